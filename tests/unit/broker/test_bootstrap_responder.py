@@ -32,12 +32,12 @@ CONFIG = config.Config(
 class Node:
     def __init__(self) -> None:
         self.waits_for = ["n2", "n3"]
-        self.ways: dict[str, dict[str, Any]] = {
+        self.peer_states: dict[str, dict[str, Any]] = {
             "n2": {"reachable": False, "reason": "Connection refused", "refused": None},
             "n3": {"reachable": True, "reason": None, "refused": None},
         }
         self.clock = VirtualClock()
-        self.waiting = BootstrapResponder(CONFIG, self.clock, lambda: self.waits_for, lambda: self.ways)
+        self.waiting = BootstrapResponder(CONFIG, self.clock, lambda: self.waits_for, lambda: self.peer_states)
         self.port = free_port()
         self.streams: list[trio.SocketStream] = []
 
@@ -85,7 +85,7 @@ async def test_status_lists_the_awaited_nodes_with_reasons():
 
 async def test_peer_rejection_is_shown_as_the_reason():
     node = Node()
-    node.ways["n2"] = {"reachable": False, "reason": "closed", "refused": "n2 has another data directory"}
+    node.peer_states["n2"] = {"reachable": False, "reason": "closed", "refused": "n2 has another data directory"}
     async with node.running():
         client = await node.connect()
         assert "n2 (n2 has another data directory)" in (await client.call(m.ClusterStatus)).status["cluster"]["waits"]
@@ -125,7 +125,7 @@ async def test_clients_are_disconnected_when_a_broker_takes_over():
 
 async def test_only_the_admin_file_key_is_accepted() -> None:
     node, key = Node(), api_keys.new(SeededRandom(1))
-    node.waiting = BootstrapResponder(CONFIG, node.clock, lambda: ["n2"], lambda: node.ways, lambda: (key,))
+    node.waiting = BootstrapResponder(CONFIG, node.clock, lambda: ["n2"], lambda: node.peer_states, lambda: (key,))
     async with node.running():
         client = await node.connect(hello=False)
         await client.call(m.Hello, 1, 1, "admin", [], ["key", key.text])
@@ -138,7 +138,7 @@ async def test_only_the_admin_file_key_is_accepted() -> None:
 async def test_exempt_local_client_is_told_to_wait() -> None:
     node = Node()
     config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
-    node.waiting = BootstrapResponder(config, node.clock, lambda: ["n2"], lambda: node.ways)
+    node.waiting = BootstrapResponder(config, node.clock, lambda: ["n2"], lambda: node.peer_states)
     async with node.running():
         with pytest.raises(BrokerUnavailable, match="waiting for n2"):
             await (await node.connect()).call(m.Queues)
@@ -148,7 +148,7 @@ async def test_new_node_explains_how_to_add_it_and_redirects_clients():
     node = Node()
     leader: str | None = "127.0.0.1:7001"
     node.waiting = BootstrapResponder(
-        CONFIG, node.clock, list, lambda: node.ways, is_joining=lambda: True, leader_address=lambda: leader
+        CONFIG, node.clock, list, lambda: node.peer_states, is_joining=lambda: True, leader_address=lambda: leader
     )  # fmt: skip
     async with node.running():
         client = await node.connect()
@@ -159,5 +159,5 @@ async def test_new_node_explains_how_to_add_it_and_redirects_clients():
         assert client.answers[-1].leader == leader
     leader = None
     assert "1, 3, 5 or 7 nodes in cluster.peers" in node.waiting.describe_wait()
-    node.ways["n3"]["reachable"] = False
+    node.peer_states["n3"]["reachable"] = False
     assert "nodes: n2 (Connection refused)" in node.waiting.describe_wait()

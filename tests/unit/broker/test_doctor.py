@@ -38,7 +38,7 @@ def disk(tmp_path: Path) -> Iterator[RealDisk]:
     disk.unlock()
 
 
-def look(
+def run_checks(
     disk: RealDisk, *, clock: VirtualClock | RealClock | None = None, deep: bool = True, **sections: object
 ) -> dict[str, Finding]:
     settings = config.Config(node=config.NodeSection(data_dir=disk.root), **sections)  # type: ignore[arg-type]
@@ -57,14 +57,14 @@ def flip(path: Path, at: int) -> None:
 
 def test_directory_of_another_node_is_reported(disk: RealDisk) -> None:
     Identity(disk, RealRandom(), node_id="n9", peers=[], has_journal=False)
-    actual = look(disk)["data"]
+    actual = run_checks(disk)["data"]
     assert actual.is_problem
     assert '"n9"' in actual.text
 
 
 def test_healthy_node_is_left_unchanged(disk: RealDisk) -> None:
     before = disk.list()
-    actual = look(disk, clock=VirtualClock(), limits=config.LimitsSection(disk_free_min_bytes=0))
+    actual = run_checks(disk, clock=VirtualClock(), limits=config.LimitsSection(disk_free_min_bytes=0))
     assert wrong(actual) == []
     assert {"descriptors", "disk", "syncs", "log", "store"} <= set(actual)
     assert disk.list() == before
@@ -75,9 +75,9 @@ def test_log_corruption_is_found_but_a_torn_tail_is_accepted(disk: RealDisk) -> 
     first, *_, last = sorted(Path(disk.root, "raft").glob("*.seg"))
     with last.open("ab") as file:
         file.write(b"half a record")
-    assert not look(disk, deep=False)["log"].is_problem
+    assert not run_checks(disk, deep=False)["log"].is_problem
     flip(first, 300)
-    actual = look(disk, deep=False)["log"]
+    actual = run_checks(disk, deep=False)["log"]
     assert actual.is_problem
     assert first.name in actual.text
     assert "restore a backup" in actual.text
@@ -85,7 +85,7 @@ def test_log_corruption_is_found_but_a_torn_tail_is_accepted(disk: RealDisk) -> 
 
 def test_store_of_a_running_broker_is_not_read(disk: RealDisk) -> None:
     disk.lock()
-    actual = look(disk)["store"]
+    actual = run_checks(disk)["store"]
     assert not actual.is_problem
     assert "not checked" in actual.text
 
@@ -93,8 +93,8 @@ def test_store_of_a_running_broker_is_not_read(disk: RealDisk) -> None:
 def test_deep_check_finds_store_corruption(disk: RealDisk) -> None:
     path = Path(disk.root, "store", "data.mdb")
     path.write_bytes(path.read_bytes()[: 3 * 4096])
-    assert "store" not in look(disk, deep=False)
-    assert look(disk)["store"].is_problem
+    assert "store" not in run_checks(disk, deep=False)
+    assert run_checks(disk)["store"].is_problem
 
 
 class SlowClock(VirtualClock):
@@ -106,7 +106,7 @@ class SlowClock(VirtualClock):
 
 
 def test_slow_or_full_disk_is_reported_with_advice(disk: RealDisk) -> None:
-    actual = look(disk, clock=SlowClock(), limits=config.LimitsSection(disk_free_min_bytes=1 << 60))
+    actual = run_checks(disk, clock=SlowClock(), limits=config.LimitsSection(disk_free_min_bytes=1 << 60))
     assert wrong(actual) == ["disk", "syncs"]
     assert "tq purge" in actual["disk"].text
     assert "faster disk" in actual["syncs"].text
@@ -125,7 +125,7 @@ def test_certificate_expiry_is_reported(disk: RealDisk, tmp_path: Path, days: in
     leaf.cert_chain_pems[0].write_to_path(str(cert))
     leaf.private_key_pem.write_to_path(str(key))
     key.chmod(0o600)
-    actual = look(disk, deep=False, tls=config.TlsSection(str(cert), str(cert), str(key)))["certificates"]
+    actual = run_checks(disk, deep=False, tls=config.TlsSection(str(cert), str(cert), str(key)))["certificates"]
     assert expected_text in actual.text
     assert actual.is_problem == (days < 30)
 
@@ -134,4 +134,4 @@ def test_restored_directory_is_healthy(tmp_path: Path) -> None:
     disk = RealDisk(str(tmp_path / "data"))
     restore.begin(disk, RealRandom(), "n1")
     restore.finish(disk, RealRandom(), 1_000)
-    assert not look(disk, deep=False)["log"].is_problem
+    assert not run_checks(disk, deep=False)["log"].is_problem

@@ -20,19 +20,19 @@ class Slow:
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.judged: list[str] = []
-        self.heard: list[bool | TqError] = []
-        self.password_check = PasswordChecker(InlineRunner(), self.clock, SeededRandom(1), self.judge)
+        self.checked: list[str] = []
+        self.results: list[bool | TqError] = []
+        self.password_check = PasswordChecker(InlineRunner(), self.clock, SeededRandom(1), self.verify)
 
-    def judge(self, secret: str, hash_: bytes) -> bool:
+    def verify(self, secret: str, hash_: bytes) -> bool:
         self.clock.advance_ms(500)
-        self.judged.append(secret)
+        self.checked.append(secret)
         return secret.encode() == hash_
 
     def check(self, secret: str) -> None:
-        self.password_check.check(secret, b"right", self.heard.append)
+        self.password_check.check(secret, b"right", self.results.append)
 
-    def look(self, times: int = 2) -> None:
+    def run_ticks(self, times: int = 2) -> None:
         for _ in range(times):
             self.password_check.tick()
 
@@ -40,29 +40,29 @@ class Slow:
 def test_correct_password_is_cached() -> None:
     slow = Slow()
     slow.check("right")
-    assert slow.heard == []
-    slow.look()
+    assert slow.results == []
+    slow.run_ticks()
     for _ in range(1_000):
         slow.check("right")
-    assert slow.heard == [True] * 1_001
-    assert slow.judged == ["right"]
+    assert slow.results == [True] * 1_001
+    assert slow.checked == ["right"]
 
 
 def test_wrong_password_delays_the_next_check() -> None:
     slow = Slow()
     slow.check("wrong")
-    slow.look()
-    assert slow.heard == [False]
+    slow.run_ticks()
+    assert slow.results == [False]
     slow.check("guess")
-    slow.look()
-    assert slow.judged == ["wrong"]
+    slow.run_ticks()
+    assert slow.checked == ["wrong"]
     slow.clock.advance_ms(QUEUE_TIMEOUT_MS)
-    slow.look()
-    assert isinstance(slow.heard[1], BrokerUnavailable)
+    slow.run_ticks()
+    assert isinstance(slow.results[1], BrokerUnavailable)
     for _ in range(PENDING_MAX + 1):
         slow.check("guess")
-    assert isinstance(slow.heard[2], BrokerUnavailable)
-    assert not slow.judged[1:]
+    assert isinstance(slow.results[2], BrokerUnavailable)
+    assert not slow.checked[1:]
 
 
 def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyPatch) -> None:

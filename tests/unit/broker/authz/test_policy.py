@@ -30,7 +30,7 @@ HIDDEN_STRINGS = ("salaries", "'fire'", "eva")
 CRONS = ("nightly", "wages", "bonus")
 AN_ID = b"o" * 16
 OF_THE_LOG = {"index", "raft", "last", "last_term", "commit", "applied", "checkpointed", "disk_free_bytes"}
-"""It has an entry for each change, whosever that is."""
+"""Fields that depend on the log's length, which grows with changes to any queue."""
 ONCE = Retry(1)
 THEIR_PLAN = {**PLAN, "task": cron_task("fire", queue="salaries")}
 
@@ -110,7 +110,7 @@ TAKEN: dict[type[m.Message], Sequence[Fields]] = {
     m.SetCron: [(b"d" * 16, "nightly", "set", {"plan": PLAN})],
     m.DeclareCrons: [(SESSION, [["nightly", PLAN], ["tasks.clean", PLAN], ["hourly", PLAN]])],
 }
-"""Names are of the whole cluster: who takes one learns that it is taken, and no more."""
+"""Names are shared by all queues, so a caller may learn that one is taken, but nothing else."""
 
 
 def test_every_request_has_a_row() -> None:
@@ -125,12 +125,12 @@ class Cluster:
     """
 
     def __init__(self, count: int, *, is_linked: bool = False) -> None:
-        self.world = Guarded()
-        admin = self.admin = self.world.come(ADMIN)
+        self.rig = Guarded()
+        admin = self.admin = self.rig.come(ADMIN)
         key = make_key(admin, "ana", "submit", "read", "work", "operate", queues=["mail"])
         visible = [task(number, queue="mail", retry=ONCE) for number in (1, 4, 5)]
         admin.submit(*visible, task(2, queue="mail", tags=("dismissal",), retry=ONCE))
-        self.ana: Peer = self.world.come(key)
+        self.ana: Peer = self.rig.come(key)
         self.ana.register(1, queues=("mail",))
         self.theirs = admin.register(2, ("work", "fire"), ("mail", "salaries"))
         self.ana.call(m.SubmitTask, [task(21, queue="mail")], True, [[MY_GROUP, "g", None, [task_id(21)], []]])
@@ -138,7 +138,7 @@ class Cluster:
         self.ana.call(m.SetCron, b"m" * 16, "hourly", "set", {"plan": PLAN})
         for number in range(count):
             self._hide(number)
-            self.world.come(make_key(admin, f"payroll-{number}", "read", seed=50 + number, expires_in_ms=86_400_000))
+            self.rig.come(make_key(admin, f"payroll-{number}", "read", seed=50 + number, expires_in_ms=86_400_000))
         if count:
             grants = admin.reply(admin.send_claim(self.theirs, 1, 2 * count, 0, ("salaries",))).grants
             admin.report(self.theirs, *[fail(grant) for grant in grants[1:]])
@@ -146,7 +146,7 @@ class Cluster:
         if is_linked:
             self._link(count)
         for _ in range(12):  # Let bulk operations finish and the history catch up.
-            self.world.advance_ms(1_000)
+            self.rig.advance_ms(1_000)
             self.ana.heartbeat(SESSION)
             admin.heartbeat(self.theirs, *[[row["id"], row["fence"]] for row in self._running()])
 
@@ -181,7 +181,7 @@ class Cluster:
         """Return the responses and pushed messages, without the values that depend only on the log position."""
         before = len(self.ana.pushes)
         rid = self.ana.ask(kind, *fields)
-        self.world.settle()
+        self.rig.settle()
         reply = self.ana.answers[rid]
         events = [row[2:] for push in self.ana.pushes[before:] if isinstance(push, m.Event) for row in push.events]
         if isinstance(reply, m.ErrorReply):

@@ -20,11 +20,11 @@ class Both:
     """Task 1 is in the queue mail.a, and task 2 is in the queue secret."""
 
     def __init__(self) -> None:
-        self.world = Guarded()
-        self.admin = self.world.come(ADMIN)
+        self.rig = Guarded()
+        self.admin = self.rig.come(ADMIN)
         self.admin.submit(task(1, queue="mail.a"), task(2, queue="secret", unique=("u", 1), idempotency_key="k"))
         key = make_key(self.admin, "ana", "submit", "read", "work", "operate", queues=["mail.*"])
-        self.ana: Peer = self.world.come(key)
+        self.ana: Peer = self.rig.come(key)
 
 
 @pytest.fixture

@@ -26,9 +26,9 @@ def both() -> Both:
 
 def purge(both: Both, id: bytes) -> None:
     both.admin.call(m.CancelTask, [id], 0)
-    both.world.advance_ms(1_000)
+    both.rig.advance_ms(1_000)
     both.admin.call(m.PurgeTasks, id, [id])
-    both.world.advance_ms(1_000)
+    both.rig.advance_ms(1_000)
     with pytest.raises(NotFound) as raised:
         both.admin.get(id)
     assert raised.value.detail["purged"]
@@ -142,8 +142,8 @@ def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> Non
 
 
 def test_key_can_use_only_its_own_key_value_prefix(both: Both) -> None:
-    operator = both.world.come(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
-    viewer = both.world.come(make_key(both.admin, "eve", "read", seed=3))
+    operator = both.rig.come(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
+    viewer = both.rig.come(make_key(both.admin, "eve", "read", seed=3))
     own, other = note_prefix("bob") + "1", note_prefix("ana") + "1"
     operator.call(m.ChangeNotes, [[0, own, b"value", 60_000]])
     assert operator.call(m.ReadNotes, [own]).notes == [b"value"]

@@ -21,7 +21,7 @@ class Rig:
         self.clock = VirtualClock()
         self.others_ms = others_ms
         self.answer_ms = 0
-        self.asked = 0
+        self.queries = 0
         self.changes: list[tuple[ClockState, ClockState]] = []
         self.jumped_ms = 0
         self.voters = list(others_ms)
@@ -31,7 +31,7 @@ class Rig:
         )  # fmt: skip
 
     def ask(self, done: ReportsCallback) -> None:
-        self.asked += 1
+        self.queries += 1
         walls_ms = {
             peer: self.clock.wall_ms() - self.jumped_ms + offset_ms
             for peer, offset_ms in self.others_ms.items()
@@ -42,7 +42,7 @@ class Rig:
             self.watch.on_report(peer, wall_ms)
         done({})
 
-    def look(self) -> ClockState:
+    def poll(self) -> ClockState:
         self.clock.advance_ms(POLL_INTERVAL_MS)
         self.watch.run_once()
         return self.watch.state
@@ -56,12 +56,12 @@ def test_peers_are_polled_every_few_seconds() -> None:
     rig = Rig(n2=0, n3=0)
     rig.watch.run_once()
     rig.watch.run_once()
-    assert rig.asked == 1
+    assert rig.queries == 1
     rig.clock.advance_ms(POLL_INTERVAL_MS - 1)
     rig.watch.run_once()
-    assert rig.asked == 1
-    assert rig.look() is ClockState.OK
-    assert rig.asked == 2
+    assert rig.queries == 1
+    assert rig.poll() is ClockState.OK
+    assert rig.queries == 2
 
 
 @pytest.mark.parametrize("sign", [1, -1])
@@ -78,14 +78,14 @@ def test_peers_are_polled_every_few_seconds() -> None:
 def test_own_offset_is_measured(sign: int, off_ms: int, state: ClockState) -> None:
     rig = Rig(n2=0, n3=0)
     rig.jump(sign * off_ms)
-    assert rig.look() is state
+    assert rig.poll() is state
     assert rig.watch.offset_ms == sign * off_ms
     assert rig.changes == ([] if state is ClockState.OK else [(ClockState.OK, state)])
 
 
 def test_wrong_peer_clock_is_attributed_to_the_peer() -> None:
     rig = Rig(n2=2 * FAR_MS, n3=10)
-    assert rig.look() is ClockState.OK
+    assert rig.poll() is ClockState.OK
     assert rig.watch.offset_ms == -10  # The clock of n3 is the median.
     assert rig.watch.is_too_skewed("n2")
     assert not rig.watch.is_too_skewed("n3")
@@ -95,45 +95,45 @@ def test_wrong_peer_clock_is_attributed_to_the_peer() -> None:
 def test_state_changes_are_reported_once() -> None:
     rig = Rig(n2=0, n3=0)
     rig.jump(-FAR_MS - 1)
-    assert [rig.look() for _ in range(3)] == [ClockState.FAR] * 3
+    assert [rig.poll() for _ in range(3)] == [ClockState.FAR] * 3
     rig.jump(FAR_MS + 1)
-    assert [rig.look() for _ in range(3)] == [ClockState.OK] * 3
+    assert [rig.poll() for _ in range(3)] == [ClockState.OK] * 3
     assert rig.changes == [(ClockState.OK, ClockState.FAR), (ClockState.FAR, ClockState.OK)]
 
 
 def test_two_differing_clocks_only_warn() -> None:
     rig = Rig(n2=10 * FAR_MS, n3=None)
-    assert rig.look() is ClockState.WARN
+    assert rig.poll() is ClockState.WARN
     assert not rig.watch.is_too_skewed("n2")
 
 
 def test_unavailable_peer_counts_with_its_last_report() -> None:
     rig = Rig(n2=0, n3=0)
-    assert rig.look() is ClockState.OK
+    assert rig.poll() is ClockState.OK
     rig.others_ms["n3"] = None
     for _ in range(100):
-        assert rig.look() is ClockState.OK
+        assert rig.poll() is ClockState.OK
     rig.jump(FAR_MS + 1)
-    assert rig.look() is ClockState.FAR
+    assert rig.poll() is ClockState.FAR
 
 
 def test_non_voter_is_ignored() -> None:
     rig = Rig(n2=0, n3=0, **{f"n{number}": 2 * FAR_MS for number in range(4, 8)})
-    assert rig.look() is ClockState.FAR
+    assert rig.poll() is ClockState.FAR
     rig.voters[:] = ["n2", "n3"]
-    assert rig.look() is ClockState.OK
+    assert rig.poll() is ClockState.OK
 
 
 def test_late_response_is_ignored() -> None:
     rig = Rig(n2=0, n3=0)
-    rig.look()
+    rig.poll()
     rig.answer_ms = RESPONSE_AGE_MS_MAX + 90_000  # This process was paused.
-    rig.look()
+    rig.poll()
     assert rig.watch.state is ClockState.OK
     assert abs(rig.watch.offset_ms) < 10
 
 
 def test_single_node_polls_no_peers() -> None:
     rig = Rig()
-    assert rig.look() is ClockState.OK
-    assert (rig.asked, rig.watch.offset_ms) == (0, 0)
+    assert rig.poll() is ClockState.OK
+    assert (rig.queries, rig.watch.offset_ms) == (0, 0)

@@ -16,7 +16,7 @@ from tq.statemachine import decode, format_version
 from tq.statemachine.commands import QueueSet
 
 NEXT = format_version.FORMATS[-1] + 1
-"""A format that no code has yet."""
+"""A format that no release supports yet."""
 
 
 class Rig:
@@ -25,8 +25,8 @@ class Rig:
     def __init__(self) -> None:
         self.voters = ["n1", "n2", "n3"]
         self.in_state = 1
-        self.asked: list[Callable[[Any], None]] = []
-        self.formats = FormatGate("n1", lambda: self.voters, lambda: self.in_state, self.asked.append)
+        self.queries: list[Callable[[Any], None]] = []
+        self.formats = FormatGate("n1", lambda: self.voters, lambda: self.in_state, self.queries.append)
 
     def refusal(self, format_: int = NEXT) -> TqError | None:
         return self.formats.format_error(format_)
@@ -62,15 +62,15 @@ def test_node_without_a_format_report_must_be_upgraded(rig: Rig, reported: objec
 
 def test_unqueried_node_is_queried_and_the_error_is_retryable(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
-    assert len(rig.asked) == 1  # One query is already in flight.
+    assert len(rig.queries) == 1  # One query is already in flight.
     refusal = rig.refusal()
     assert isinstance(refusal, BrokerUnavailable)
     assert refusal.retryable
     assert "n3" in refusal.message
-    assert len(rig.asked) == 1
-    rig.asked[0]({})  # The query has ended without a response from n3.
+    assert len(rig.queries) == 1
+    rig.queries[0]({})  # The query has ended without a response from n3.
     rig.refusal()
-    assert len(rig.asked) == 2
+    assert len(rig.queries) == 2
 
 
 def test_unavailable_node_counts_with_its_last_report(rig: Rig) -> None:
@@ -110,7 +110,7 @@ def test_single_node_queries_no_peers() -> None:
     rig = Rig()
     rig.voters = ["n1"]
     assert rig.refusal() is None
-    assert rig.asked == []
+    assert rig.queries == []
 
 
 # ---- with real brokers -----------------------------------------------------------------------------------

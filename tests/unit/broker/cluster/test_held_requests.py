@@ -28,14 +28,14 @@ class Wire:
 class Rig:
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.asked: list[tuple[Any, int]] = []
+        self.dispatched: list[tuple[Any, int]] = []
         self.has_leader = True
         self.holding = HeldRequests(self.clock, lambda: NotLeader("nobody leads", retry_after=0.1))
         self.wire = Wire()
 
     def _ask(self, wire: Any, message: Any) -> None:
         if self.has_leader:
-            self.asked.append((wire, message.rid))
+            self.dispatched.append((wire, message.rid))
         else:
             self.holding.hold(wire, message)
 
@@ -58,7 +58,7 @@ def test_held_requests_are_dispatched_once_in_order(rig):
     rig.hold(3, wire=other)
     rig.release()
     rig.release()
-    assert rig.asked == [(rig.wire, 1), (rig.wire, 2), (other, 3)]
+    assert rig.dispatched == [(rig.wire, 1), (rig.wire, 2), (other, 3)]
     rig.clock.advance_ms(HOLD_MS)
     rig.holding.reject_expired()
     assert rig.wire.errors == other.errors == []
@@ -81,7 +81,7 @@ def test_request_of_a_closed_connection_is_dropped(rig):
     rig.hold(1)
     rig.wire.is_closed = True
     rig.release()
-    assert (rig.asked, len(rig.holding)) == ([], 0)
+    assert (rig.dispatched, len(rig.holding)) == ([], 0)
 
 
 def test_request_without_a_leader_is_held_again(rig):
@@ -91,7 +91,7 @@ def test_request_without_a_leader_is_held_again(rig):
     assert len(rig.holding) == 2
     rig.has_leader = True
     rig.release()
-    assert [rid for _wire, rid in rig.asked] == [1, 2]
+    assert [rid for _wire, rid in rig.dispatched] == [1, 2]
 
 
 def test_redispatch_does_not_extend_the_deadline(rig):

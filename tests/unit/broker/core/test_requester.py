@@ -24,10 +24,10 @@ class Plain:
         self.is_closed = False
         self.unsent_bytes = 0
         self.on_close: dict[object, Callable[[], object]] = {}
-        self.got: list[Any] = []
+        self.received: list[Any] = []
 
     def send(self, message: m.Message) -> bool:
-        self.got.append(message)
+        self.received.append(message)
         return True
 
     def accept_hello(self, reply: m.HelloReply) -> None:
@@ -58,7 +58,7 @@ def test_every_request_gets_a_response() -> None:
         # Every request starts with its rid.
         rig.broker.handle_request(requester, kind(rid, *fields))  # type: ignore[call-arg]
         rig.settle()
-        answers = [message for message in plain.got if getattr(message, "rid", None) == rid]
+        answers = [message for message in plain.received if getattr(message, "rid", None) == rid]
         assert [message.TYPE for message in answers] == [kind.TYPE | 0x80], kind
 
 
@@ -72,4 +72,4 @@ def test_pushed_messages_are_delivered() -> None:
     peer = rig.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 5_000)
-    assert {type(message) for message in plain.got} >= {m.Event, m.ClaimReply, m.CancelRunning}
+    assert {type(message) for message in plain.received} >= {m.Event, m.ClaimReply, m.CancelRunning}

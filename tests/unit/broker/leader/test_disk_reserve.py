@@ -37,17 +37,17 @@ def test_reserve_is_held_until_the_disk_is_full(disk: RealDisk, monkeypatch: pyt
     watch.set_reserve(DiskReserve(disk))
     assert taken(disk) == MARK // 2
 
-    def look(free_: int) -> int:
+    def measure(free_: int) -> int:
         nonlocal free
         free = free_
         clock.advance_ms(1_000)
         watch.run_once()
         return taken(disk)
 
-    assert look(MARK // 2) == MARK // 2
-    assert look(MARK // 2 - 1) == 0
-    assert look(2 * MARK + TIGHT_BYTES - 1) == 0, "not until there is enough free space"
-    assert look(2 * MARK + TIGHT_BYTES) == MARK // 2
+    assert measure(MARK // 2) == MARK // 2
+    assert measure(MARK // 2 - 1) == 0
+    assert measure(2 * MARK + TIGHT_BYTES - 1) == 0, "not until there is enough free space"
+    assert measure(2 * MARK + TIGHT_BYTES) == MARK // 2
     disk.unlock()
     disk.lock()
     free = 0

@@ -23,7 +23,7 @@ class Use:
         return self.coming
 
 
-def look(watch, clock, disk, free):
+def measure(watch, clock, disk, free):
     disk.fill_after(free)
     clock.advance_ms(CHECK_INTERVAL_MS)
     watch.run_once()
@@ -34,12 +34,12 @@ def test_watermark_has_hysteresis():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use())
     assert not watch.is_low
-    assert not look(watch, clock, disk, 1_000)
-    assert look(watch, clock, disk, 999)
+    assert not measure(watch, clock, disk, 1_000)
+    assert measure(watch, clock, disk, 999)
     assert watch.free_bytes == 999
-    assert look(watch, clock, disk, 1_049), "the state does not oscillate at the watermark"
-    assert not look(watch, clock, disk, 1_050)
-    assert not look(watch, clock, disk, 1_000)
+    assert measure(watch, clock, disk, 1_049), "the state does not oscillate at the watermark"
+    assert not measure(watch, clock, disk, 1_050)
+    assert not measure(watch, clock, disk, 1_000)
 
 
 def test_full_disk_is_detected_at_startup():
@@ -72,23 +72,23 @@ def test_freed_space_is_detected_immediately():
 def test_zero_disables_the_watermark():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 0, Use())
-    assert not look(watch, clock, disk, 0)
+    assert not measure(watch, clock, disk, 0)
 
 
 def test_unused_store_space_counts_as_free():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=300))
-    assert not look(watch, clock, disk, 700)
-    assert look(watch, clock, disk, 699)
+    assert not measure(watch, clock, disk, 700)
+    assert measure(watch, clock, disk, 699)
     assert watch.free_bytes == 699
-    assert not look(watch, clock, disk, 750)
+    assert not measure(watch, clock, disk, 750)
 
 
 def test_compactable_log_counts_as_free_and_pending_writes_do_not():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(log=300, coming=40, dirty=20))
-    assert not look(watch, clock, disk, 800)
-    assert look(watch, clock, disk, 799)
+    assert not measure(watch, clock, disk, 800)
+    assert measure(watch, clock, disk, 799)
 
 
 def test_log_retention_is_limited_to_the_space_above_the_watermark():
@@ -102,24 +102,24 @@ def test_log_retention_is_limited_to_the_space_above_the_watermark():
         (999, 0),
         (1, 0),
     ):
-        look(watch, clock, disk, free)
+        measure(watch, clock, disk, free)
         assert watch.log_bytes_max == retained
 
 
 def test_log_needs_real_disk_space():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=1 << 30))
-    assert not look(watch, clock, disk, 250)
-    assert look(watch, clock, disk, 249)
-    assert not look(watch, clock, disk, 250)
+    assert not measure(watch, clock, disk, 250)
+    assert measure(watch, clock, disk, 249)
+    assert not measure(watch, clock, disk, 250)
 
 
 def test_store_writes_reuse_its_free_pages():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=1_500, dirty=400))
-    assert not look(watch, clock, disk, 300)
+    assert not measure(watch, clock, disk, 300)
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=100, dirty=400))
-    assert look(watch, clock, disk, 549)
+    assert measure(watch, clock, disk, 549)
 
 
 def test_burst_cannot_cross_the_watermark_unnoticed():

@@ -84,7 +84,7 @@ class Client:
 
 @attrs.frozen
 class Running:
-    world: BrokerRig
+    rig: BrokerRig
     port: int
     nursery: trio.Nursery
     streams: list[Any] = attrs.field(factory=list)
@@ -101,17 +101,17 @@ class Running:
 async def running(
     settings: config.Config = CONFIG, tls: ClientTls | None = None, room: ConnectionLimits | None = None
 ) -> AsyncIterator[Running]:
-    world = BrokerRig(settings=settings)
-    broker = world.broker
+    rig = BrokerRig(settings=settings)
+    broker = rig.broker
     port = free_port()
     listener = open_listener(port)
     with listener:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
-                driver.run, world.node, broker.before_turn, broker.on_committed, broker.on_role, broker.on_reads
+                driver.run, rig.node, broker.before_turn, broker.on_committed, broker.on_role, broker.on_reads
             )
             nursery.start_soon(listen.accept_clients, broker, [listener], nursery, room, tls)
-            run = Running(world, port, nursery)
+            run = Running(rig, port, nursery)
             try:
                 yield run
             finally:
@@ -143,7 +143,7 @@ async def test_many_requests_in_flight():
         rids = [await client.send(m.SubmitTask, [task(number)]) for number in range(200)]
         for rid in rids:
             assert (await client.answer(rid)).items == [0]
-        assert run.world.broker.leadership.proposer.statistics().entries < 200, "grouped"
+        assert run.rig.broker.leadership.proposer.statistics().entries < 200, "grouped"
 
 
 async def test_large_reply_is_written_in_parts():
@@ -152,7 +152,7 @@ async def test_large_reply_is_written_in_parts():
         payload = bytes(8 * limits.MIB)
         assert (await client.call(m.SubmitTask, [task(1, payload=payload)])).items == [0]
         rids = [await client.send(m.GetTask, task_id(1)) for _ in range(4)]
-        await eventually(lambda: any(c.unsent_bytes for c in run.world.broker.connections))
+        await eventually(lambda: any(c.unsent_bytes for c in run.rig.broker.connections))
         for rid in rids:
             assert (await client.answer(rid)).task["payload"] == payload
 
@@ -164,7 +164,7 @@ async def test_slow_reader_is_paused_without_blocking_others():
         payload = bytes(9 * limits.MIB)
         await client.call(m.SubmitTask, [task(1, payload=payload)])
         rids = [await client.send(m.GetTask, task_id(1)) for _ in range(3)]
-        await eventually(lambda: any(c.unsent_bytes > 8 * limits.MIB for c in run.world.broker.connections))
+        await eventually(lambda: any(c.unsent_bytes > 8 * limits.MIB for c in run.rig.broker.connections))
         rids += [await client.send(m.Ping) for _ in range(3)]
         other = await run.connect()
         for _ in range(20):
@@ -178,7 +178,7 @@ async def test_end_of_stream_closes_the_connection():
         client = await run.connect()
         await client.stream.send_eof()
         await client.until_closed()
-        await eventually(lambda: not run.world.broker.connections)
+        await eventually(lambda: not run.rig.broker.connections)
 
 
 async def test_requests_before_the_end_of_stream_are_executed():
@@ -197,11 +197,11 @@ async def test_reset_during_a_parked_claim():
         client = await run.connect()
         await client.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
         await client.send(m.ClaimTask, b"s" * 16, 1, [], 1, 20_000)
-        await eventually(lambda: len(run.world.broker.leadership.claims) == 1)
+        await eventually(lambda: len(run.rig.broker.leadership.claims) == 1)
         client.stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
         await client.stream.aclose()
-        await eventually(lambda: not run.world.broker.connections)
-        assert len(run.world.broker.leadership.claims) == 0
+        await eventually(lambda: not run.rig.broker.connections)
+        assert len(run.rig.broker.leadership.claims) == 0
 
 
 # ---- limits -----------------------------------------------------------------------------------------
@@ -213,9 +213,9 @@ async def test_connection_above_the_limit_is_rejected_with_a_reason():
         with pytest.raises(Backpressure) as refused:
             await run.connect()
         assert refused.value.retry_after == 1
-        assert run.world.broker.statistics.counters.connections_rejected == 1
+        assert run.rig.broker.statistics.counters.connections_rejected == 1
         await first.stream.aclose()
-        await eventually(lambda: len(run.world.broker.connections) == 1)
+        await eventually(lambda: len(run.rig.broker.connections) == 1)
         assert await run.connect()
 
 
@@ -241,7 +241,7 @@ async def test_connection_without_hello_times_out(autojump_clock):
         await client.until_closed()
         assert trio.current_time() - began == pytest.approx(limits.HELLO_TIMEOUT_MS / 1000, abs=1)
         await trio.sleep(listen.LINGER_S + 1)
-        assert not run.world.broker.connections
+        assert not run.rig.broker.connections
 
 
 async def test_incomplete_hello_times_out(autojump_clock):
@@ -300,7 +300,7 @@ async def test_other_protocols_get_an_error_and_are_closed(data):
         with pytest.raises(ProtocolError):
             await unauthenticated.answer(None)
         await unauthenticated.until_closed()
-        await eventually(lambda: not run.world.broker.connections)
+        await eventually(lambda: not run.rig.broker.connections)
         assert await run.connect()
 
 
@@ -345,11 +345,11 @@ async def test_waits_of_a_broken_connection_are_cancelled_immediately():
         client = await run.connect()
         await client.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
         await client.send(m.ClaimTask, b"s" * 16, 1, [], 1, 20_000)
-        await eventually(lambda: len(run.world.broker.leadership.claims) == 1)
+        await eventually(lambda: len(run.rig.broker.leadership.claims) == 1)
         await client.stream.send_all(bytes(4))
         with pytest.raises(ProtocolError):
             await client.answer(None)
-        assert len(run.world.broker.leadership.claims) == 0
+        assert len(run.rig.broker.leadership.claims) == 0
 
 
 async def test_unsupported_protocol_version_is_rejected_with_a_reason():
@@ -367,7 +367,7 @@ async def test_listener_recovers_from_descriptor_exhaustion(monkeypatch):
         refusals = [0]
 
         class Poor:
-            """A listener whose process has no descriptor left, three times."""
+            """A listener whose first three accepts fail for lack of file descriptors."""
 
             family = socket.AF_INET
 
@@ -386,6 +386,6 @@ async def test_listener_recovers_from_descriptor_exhaustion(monkeypatch):
         port = free_port()
         with open_listener(port) as listener:
             poor: Any = Poor(listener)
-            run.nursery.start_soon(listen.accept_clients, run.world.broker, [poor], run.nursery)
+            run.nursery.start_soon(listen.accept_clients, run.rig.broker, [poor], run.nursery)
             await run.connect(port=port)
         assert refusals == [3]

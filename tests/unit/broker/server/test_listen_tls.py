@@ -76,13 +76,13 @@ async def test_large_replies_are_written_in_parts(signer: Signer) -> None:
         payload = bytes(range(256)) * (8 * limits.MIB // 256)
         await client.call(m.SubmitTask, [task(1, payload=payload)])
         rids = [await client.send(m.GetTask, task_id(1)) for _ in range(2)]
-        await eventually(lambda: any(c.unsent_bytes for c in run.world.broker.connections))
+        await eventually(lambda: any(c.unsent_bytes for c in run.rig.broker.connections))
         pings = [await client.send(m.Ping) for _ in range(3)]
         for rid in rids:
             assert (await client.answer(rid)).task["payload"] == payload
         for rid in pings:
             await client.answer(rid)
-        assert not any(c.unsent_bytes for c in run.world.broker.connections)
+        assert not any(c.unsent_bytes for c in run.rig.broker.connections)
 
 
 async def test_data_sent_with_the_end_of_the_handshake_is_read(
@@ -184,7 +184,7 @@ async def test_certificate_rejection_by_a_client_is_explained(signer: Signer, tm
                 await trio.to_thread.run_sync(
                     shake_hands, run.port, client, "elsewhere.example" if case == "host" else "127.0.0.1"
                 )
-            await eventually(lambda: not run.world.broker.connections)
+            await eventually(lambda: not run.rig.broker.connections)
     reported = " ".join(str(line.get("error")) for line in logs)
     assert {"signer": "TQ_CA_FILE", "expired": "has expired", "host": "host name"}[case] in reported
 
@@ -194,7 +194,7 @@ async def test_disconnect_during_the_handshake_is_harmless(signer: Signer) -> No
         for data in (b"", b"\x16", b"\x16\x03\x01\x02\x00" + bytes(100), b"\x16" * 5_000):
             with socket.create_connection(("127.0.0.1", run.port)) as sock:
                 sock.sendall(data)
-        await eventually(lambda: not run.world.broker.connections)
+        await eventually(lambda: not run.rig.broker.connections)
         assert await connect(run, signer.client())
 
 

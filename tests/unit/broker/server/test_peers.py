@@ -99,9 +99,9 @@ async def three(nursery: trio.Nursery) -> AsyncIterator[list[Here]]:
         listener.close()
 
 
-async def until(look: Any) -> None:
+async def until(condition: Any) -> None:
     with trio.fail_after(60):
-        while not look():
+        while not condition():
             await trio.sleep(0.005)
 
 

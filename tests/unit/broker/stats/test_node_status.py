@@ -20,9 +20,9 @@ def node(id: str, role: str = "follower", leader: str | None = "n1", term: int =
 
 
 def view(
-    *reported: dict[str, Any], size: int = 3, me: str = "n1", ways: dict[str, Any] | None = None
+    *reported: dict[str, Any], size: int = 3, me: str = "n1", peer_states: dict[str, Any] | None = None
 ) -> dict[str, Any]:
-    return cluster_view(b"c" * 16, "tq", me, PEERS[:size], {one["id"]: one for one in reported}, ways or {})
+    return cluster_view(b"c" * 16, "tq", me, PEERS[:size], {one["id"]: one for one in reported}, peer_states or {})
 
 
 def test_all_nodes_follow_one_leader() -> None:
@@ -53,8 +53,11 @@ def test_node_being_rebuilt_does_not_count() -> None:
 
 
 def test_silent_node_is_shown_with_a_reason() -> None:
-    ways = {"n2": {"reason": "Connection refused", "refused": None}, "n3": {"reason": "x", "refused": "another disk"}}
-    shown = view(node("n1", "leader"), ways=ways)
+    peer_states = {
+        "n2": {"reason": "Connection refused", "refused": None},
+        "n3": {"reason": "x", "refused": "another disk"},
+    }
+    shown = view(node("n1", "leader"), peer_states=peer_states)
     assert shown["may_lose"] == 0
     assert {key: value for key, value in shown["nodes"][1].items() if value is not None} == {
         "id": "n2", "address": "127.0.0.1:20", "reachable": False, "reason": "Connection refused"
@@ -67,7 +70,7 @@ def test_silent_node_is_shown_with_a_reason() -> None:
 def test_only_a_silent_node_is_shown_as_catching_up() -> None:
     copy = {"bytes": 1, "of_bytes": 2}
     leader = node("n1", "leader", copies={"n2": copy, "n3": copy})
-    _, lost, busy = view(leader, ways={"n2": {"refused": "an older copy"}})["nodes"]
+    _, lost, busy = view(leader, peer_states={"n2": {"refused": "an older copy"}})["nodes"]
     assert (lost["copy"], lost["reason"]) == (None, "an older copy")
     assert (busy["copy"], busy["reason"]) == (copy, "its connection is busy while it catches up with the leader")
 

@@ -27,8 +27,8 @@ def queues_read(rig: BrokerRig, min_index: int = 0) -> queue_summary.QueueSummar
         try:
             next(making)
         except StopIteration as end:
-            look: queue_summary.QueueSummary = end.value
-            return look
+            summary: queue_summary.QueueSummary = end.value
+            return summary
 
 
 def scanned(rig: BrokerRig) -> list[dict[str, Any]]:

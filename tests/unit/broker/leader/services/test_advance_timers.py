@@ -25,13 +25,13 @@ class Rig:
         self.proposed: list[tuple[Any, Any]] = []
         self.refuse = False
         self.applied_index = 1
-        self.looks = 0
+        self.store_reads = 0
         self.service = TimerService(
             self._next_due_ms, lambda: self.now_ms, SeededRandom(1), self._propose, lambda: self.applied_index
         )
 
     def _next_due_ms(self, kind: Timer) -> int | None:
-        self.looks += 1
+        self.store_reads += 1
         return self.due.get(kind)
 
     def _propose(self, command, operations, size, done):
@@ -59,10 +59,10 @@ def test_store_is_checked_only_after_an_entry_or_when_due(rig):
     rig.due = {Timer.DUE: 1_500, Timer.DEADLINE: 2_000}
     assert rig.service.wait_ms() == 0
     rig.service.run_once()
-    assert (rig.looks, rig.service.wait_ms()) == (len(TIMER_KINDS), 500)
+    assert (rig.store_reads, rig.service.wait_ms()) == (len(TIMER_KINDS), 500)
     rig.now_ms = 1_499
     rig.service.run_once()
-    assert (rig.looks, rig.service.wait_ms()) == (len(TIMER_KINDS), 1)
+    assert (rig.store_reads, rig.service.wait_ms()) == (len(TIMER_KINDS), 1)
     rig.due[Timer.EXPIRES] = 1_400
     rig.applied_index += 1
     assert rig.service.wait_ms() == 0

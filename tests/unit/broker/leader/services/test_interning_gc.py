@@ -26,10 +26,12 @@ class Rig:
         self.name_counts = {"queues": 0, "types": 3}
         self.is_sweeping = False
         self.is_full = False
-        self.under_way: list[Any] = []
+        self.in_flight: list[Any] = []
         self.proposed = 0
-        self.wanted = NameAdmission(lambda: self, self.clock, self._propose)
-        self.service = NameCollector(lambda: self, self.clock, self._propose, structlog.get_logger(), self.wanted)
+        self.name_admission = NameAdmission(lambda: self, self.clock, self._propose)
+        self.service = NameCollector(
+            lambda: self, self.clock, self._propose, structlog.get_logger(), self.name_admission
+        )
 
     def _propose(self, command, operations, size, done):
         if self.is_full:
@@ -37,12 +39,12 @@ class Rig:
         assert isinstance(command, NamesForget)
         assert command.limit <= operations <= limits.ENTRY_OPERATIONS_MAX
         self.proposed += 1
-        self.under_way.append(done)
+        self.in_flight.append(done)
 
     def answer(self, answer: object) -> None:
-        self.under_way.pop()(answer, 1)
+        self.in_flight.pop()(answer, 1)
 
-    def looks(self, by_ms: int) -> int:
+    def proposals_after(self, by_ms: int) -> int:
         """Advance the time, run a tick, and return the number of proposals."""
         before = self.proposed
         self.clock.advance_ms(by_ms)
@@ -57,56 +59,56 @@ def rig() -> Rig:
 
 def test_sweep_starts_when_half_the_capacity_is_used(rig):
     rig.name_counts["queues"] = limits.NAMES_MAX // 2 - 1
-    assert rig.looks(50) == 0
+    assert rig.proposals_after(50) == 0
     rig.name_counts["queues"] += 1
-    assert rig.looks(50) == 1
-    assert rig.looks(50) == 0, "one at a time"
+    assert rig.proposals_after(50) == 1
+    assert rig.proposals_after(50) == 0, "one at a time"
     rig.answer(False)
     assert rig.proposed == 2, "the next slice follows immediately"
     rig.clock.advance_ms(1_950)  # Plus the earlier 50.
     rig.name_counts["queues"] = 100
     rig.answer(True)
     rig.name_counts["queues"] = limits.NAMES_MAX // 2
-    assert rig.looks(50) == 0
+    assert rig.proposals_after(50) == 0
     rig.name_counts["queues"] += 50
-    assert rig.looks(39_900) == 0, "the pause is twenty times the sweep's duration"
-    assert rig.looks(50) == 1
+    assert rig.proposals_after(39_900) == 0, "the pause is twenty times the sweep's duration"
+    assert rig.proposals_after(50) == 1
 
 
 def test_sweep_of_a_previous_leader_is_finished(rig):
     rig.is_sweeping = True
-    assert rig.looks(50) == 1
+    assert rig.proposals_after(50) == 1
 
 
 def test_sweep_pauses_while_older_nodes_exist(rig):
     rig.name_counts["types"] = limits.NAMES_MAX
-    assert rig.looks(50) == 1
+    assert rig.proposals_after(50) == 1
     rig.answer(Unsupported("upgrade n2"))
-    assert rig.looks(REJECTED_PAUSE_MS - 1) == 0
-    assert rig.looks(1) == 1
+    assert rig.proposals_after(REJECTED_PAUSE_MS - 1) == 0
+    assert rig.proposals_after(1) == 1
 
 
 def test_backpressure_is_retried_at_the_next_tick(rig):
     rig.name_counts["types"] = limits.NAMES_MAX
     rig.is_full = True
-    assert rig.looks(50) == 0
+    assert rig.proposals_after(50) == 0
     rig.is_full = False
-    assert rig.looks(50) == 1
+    assert rig.proposals_after(50) == 1
 
 
 def test_sweep_repeats_periodically_while_all_names_are_used(rig):
     rig.name_counts["types"] = limits.NAMES_MAX
-    assert rig.looks(50) == 1
+    assert rig.proposals_after(50) == 1
     rig.answer(True)
-    assert rig.looks(PAUSE_MS_MIN - 1) == 0
-    assert rig.looks(1) == 1
+    assert rig.proposals_after(PAUSE_MS_MIN - 1) == 0
+    assert rig.proposals_after(1) == 1
 
 
 def test_warning_is_logged_once_near_the_limit(rig):
     def warnings() -> int:
         with structlog.testing.capture_logs() as logs:
-            rig.looks(REJECTED_PAUSE_MS)
-            if rig.under_way:
+            rig.proposals_after(REJECTED_PAUSE_MS)
+            if rig.in_flight:
                 rig.answer(True)
         return len(logs)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import typing
-
 from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq.broker.core import periodic
 from tq.broker.leader.services.advance_timers import TimerService
@@ -64,7 +62,7 @@ def test_services_run_only_on_a_serving_leader():
     assert service.runs == 2
 
 
-def test_running_a_service_twice_is_harmless():
+def test_running_a_servicetwice_is_harmless():
     """Two nodes may both consider themselves the leader. A command that is proposed twice takes effect once."""
     rig = BrokerRig()
     peer = rig.connect()
@@ -76,12 +74,13 @@ def test_running_a_service_twice_is_harmless():
     for _ in range(6):
         rig.clock.advance_ms(900)
         rig.broker.leadership.leases._advance_time()
-    for service_ in rig.broker.leadership.services * 2:
-        service_.run_once()
+    for service in rig.broker.leadership.services * 2:
+        service.run_once()
     rig.broker.leadership.leases._ending_until_ms.clear()
-    for service_ in rig.broker.leadership.services * 2:
-        typing.cast(typing.Any, service_)._under_way = set() if isinstance(service_, TimerService) else None
-        service_.run_once()
+    for service in rig.broker.leadership.services * 2:
+        if isinstance(service, TimerService):
+            service._in_flight.clear()
+        service.run_once()
     rig.settle()
     actual = peer.get(task_id(1))
     assert (actual["state"], actual["crashes"]) == ("pending", 1)
