@@ -209,7 +209,7 @@ __all__ = [
     "step",
 ]
 
-_HOMES = {
+_NAMES_BY_MODULE = {
     "tq.app.app": ("App",),
     "tq.app.as_completed": ("as_completed",),
     "tq.app.crons": ("CronOptions",),
@@ -294,13 +294,13 @@ _HOMES = {
     "tq.worker.middleware": ("Middleware", "Outcome"),
     "tq.worker.resource_marker": ("resource",),
 }
-_HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
+_MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 sys.meta_path.append(_compat.OldPathFinder())
 
 
 def __getattr__(name: str) -> Any:
-    module = _HOME_OF.get(name)
+    module = _MODULE_BY_NAME.get(name)
     if module is None:
         raise AttributeError(f"module 'tq' has no attribute {name!r}")
     return getattr(import_module(module), name)

@@ -1,4 +1,4 @@
-"""``python -m tq``: the program ``tq``, wherever its script was installed."""
+"""``python -m tq``, which runs the ``tq`` command even if its script is not on the path."""
 
 from __future__ import annotations
 

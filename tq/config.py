@@ -53,7 +53,7 @@ def validate_optional_url(_instance: object, attribute: attrs.Attribute[Any], va
 
 
 class Between:
-    """Validator: a whole number from ``low`` to ``high``."""
+    """An attrs validator for an integer from ``low`` to ``high``, inclusive."""
 
     def __init__(self, low: int, high: int) -> None:
         self.low = low
@@ -96,7 +96,7 @@ def validate_origins(_instance: object, attribute: attrs.Attribute[Any], value: 
 
 
 def describe_invalid_host(name: str) -> str | None:
-    """Why no browser has this name in an address."""
+    """Explain why ``name`` can never be the host in a browser's request. Return None if it can."""
     if _is_url_host(name):
         return None
     return (
@@ -106,7 +106,7 @@ def describe_invalid_host(name: str) -> str | None:
 
 
 def describe_invalid_origin(origin: str) -> str | None:
-    """Why no browser says that a page is of there."""
+    """Explain why ``origin`` can never match a browser's ``Origin`` header. Return None if it can."""
     parts = _ORIGIN.fullmatch(origin)
     if parts is None or not _is_url_host(parts["name"]) or origin != origin.lower():
         return (
@@ -121,7 +121,7 @@ def describe_invalid_origin(origin: str) -> str | None:
 
 PUNYCODE_HINT: Final = "Write non-ASCII names in Punycode, such as xn--mnchen-3ya.example"
 DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
-"""Browsers leave them out."""
+"""The ports that browsers omit from an origin."""
 _ORIGIN: Final = re.compile(r"(?P<scheme>https?)://(?P<name>\[[^\]]+\]|[^:]+)(:(?P<port>.*))?", re.IGNORECASE)
 
 
@@ -148,7 +148,7 @@ def validate_networks(_instance: object, attribute: attrs.Attribute[Any], value:
 
 
 def split_commas(text: str) -> list[str]:
-    """Of what has commas between."""
+    """Split a comma-separated list, and drop whitespace and empty items."""
     return [part.strip() for part in text.split(",") if part.strip()]
 
 
@@ -161,7 +161,7 @@ WILDCARD_HOSTS = ("0.0.0.0", "::")
 
 
 def is_loopback(address: str) -> bool:
-    """A name counts as one: what it stands for is seen when the socket is opened."""
+    """Return whether the address is a loopback address. A host name counts as one, and is checked when it is bound."""
     host, _port = parse_address("address", address)
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -170,7 +170,7 @@ def is_loopback(address: str) -> bool:
 
 
 def is_strictly_local(address: str) -> bool:
-    """Only this machine can reach it, for sure: any name but localhost may stand for another address tomorrow."""
+    """Return whether only this machine can reach the address. Among host names, only localhost qualifies."""
     host, _port = parse_address("address", address)
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -179,7 +179,7 @@ def is_strictly_local(address: str) -> bool:
 
 
 def parse_address(field: str, value: str) -> tuple[str, int]:
-    """``"127.0.0.1:7379"`` or ``"[::1]:7379"`` -> host and port. Raises ValueError naming the field."""
+    """Split ``"127.0.0.1:7379"`` or ``"[::1]:7379"`` into host and port. Raises ValueError that names ``field``."""
     host, _colon, port = value.strip().rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if not _is_host(bare) or (":" in host and bare is host) or not _is_port(port):
@@ -190,12 +190,12 @@ def parse_address(field: str, value: str) -> tuple[str, int]:
 
 
 def _is_host(text: str) -> bool:
-    """An address, or what can be a name at all."""
+    """Return whether the text is an IP address or a syntactically possible host name."""
     try:
         text.encode("idna")
     except UnicodeError:
         return False
-    return bool(text) and not any(mark.isspace() for mark in text)
+    return bool(text) and not any(character.isspace() for character in text)
 
 
 def _is_port(text: str) -> bool:
@@ -252,7 +252,7 @@ class NodeSection:
 
 @attrs.frozen
 class PeerEntry:
-    """One node of the cluster, as all of them know it."""
+    """The ID and addresses of one node in ``cluster.peers``."""
 
     id: str = attrs.field(validator=validate_name)
     peer: str = attrs.field(validator=validate_address)
@@ -264,15 +264,19 @@ PEERS_EXAMPLE = '{id = "n1", peer = "127.0.0.1:7380", client = "127.0.0.1:7379"}
 
 
 def validate_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[PeerEntry, ...]) -> None:
-    """No two share a name or an address. What is no size to form a cluster of may be one to join (``Identity``)."""
+    """Reject duplicate IDs and addresses, and impossible cluster sizes.
+
+    Sizes such as 4 pass, because a node may join a cluster of that size. ``raft/membership/bootstrap.py`` decides which
+    sizes can form a new cluster.
+    """
     if len(value) == 2 or len(value) > limits.RAFT_MEMBERS_MAX:
         raise ValueError(f"{attribute.name} lists {len(value)} nodes, but a cluster must have 1, 3, 5 or 7")
-    for what in ("id", "peer", "client"):
-        told = [getattr(entry, what) for entry in value]
-        twice = {one for one in told if told.count(one) > 1}
-        if twice:
+    for field in ("id", "peer", "client"):
+        values = [getattr(entry, field) for entry in value]
+        duplicates = {item for item in values if values.count(item) > 1}
+        if duplicates:
             raise ValueError(
-                f'{attribute.name}: {what} = "{min(twice)}" is listed twice. Each node needs its own {what}'
+                f'{attribute.name}: {field} = "{min(duplicates)}" is listed twice. Each node needs its own {field}'
             )
 
 
@@ -420,7 +424,7 @@ class StorageSection:
 
     @property
     def segment_bytes(self) -> int:
-        """Of one file of the log. It is cut by whole files, so several make up what is kept."""
+        """The size of one journal file. The log is compacted by whole files, so the retained part spans several."""
         return min(limits.JOURNAL_SEGMENT_BYTES, self.log_keep_bytes // 4)
 
 
@@ -481,18 +485,18 @@ class TlsSection:
 
     def __attrs_post_init__(self) -> None:
         for names in (("ca_file", "cert_file", "key_file"), ("client_cert_file", "client_key_file")):
-            given = [name for name in names if getattr(self, name)]
-            if len(given) not in (0, len(names)):
-                missing = " and ".join(f"tls.{name}" for name in names if name not in given)
-                raise ValueError(f"{given[0]} is set, so {missing} must be set too")
+            configured = [name for name in names if getattr(self, name)]
+            if len(configured) not in (0, len(names)):
+                missing = " and ".join(f"tls.{name}" for name in names if name not in configured)
+                raise ValueError(f"{configured[0]} is set, so {missing} must be set too")
 
     @property
     def is_enabled(self) -> bool:
-        """Between the nodes."""
+        """Whether the nodes use TLS between each other."""
         return bool(self.ca_file)
 
     def validate_client_certificate(self) -> None:
-        """Raises ValueError: they cannot come over TLS."""
+        """Raise ValueError if the node has no certificate to present to clients."""
         if not self.client_cert_and_key[0]:
             raise ValueError(
                 "tls.cert_file is not set, but clients must use TLS because other machines can reach node.listen or "
@@ -502,7 +506,7 @@ class TlsSection:
 
     @property
     def client_cert_and_key(self) -> tuple[str, str]:
-        """Files of the certificate that clients see, and of its key; empty where there is none."""
+        """The paths of the certificate that clients see and of its private key. Both are empty if there is none."""
         if self.client_cert_file:
             return self.client_cert_file, self.client_key_file
         return self.cert_file, self.key_file
@@ -577,6 +581,7 @@ class HttpSection:
 
     @property
     def address(self) -> str:
+        """The address to listen on, with ``auto`` resolved to the default."""
         return f"127.0.0.1:{limits.PORT_HTTP}" if self.listen == HTTP_AUTO else self.listen
 
     @property
@@ -659,16 +664,18 @@ class Config:
 
     @property
     def accepts_client_tls(self) -> bool:
-        """Of clients and workers."""
+        """Whether clients and workers can connect over TLS."""
         if self.tls.clients == "auto":
             return not is_loopback(self.node.listen)
         return self.tls.clients != "false"
 
     @property
     def requires_api_keys(self) -> bool:
-        """Of clients and workers. By itself as soon as one of them may be on another machine, wherever it connects;
-        what the name in ``node.listen`` stands for is seen when the socket is opened
-        (``tq/broker/server/addresses.py``)."""
+        """Whether clients and workers need an API key.
+
+        With ``auto``, keys are required as soon as other machines may reach any node. A host name in ``node.listen`` is
+        resolved only when the socket is bound (see ``tq/broker/server/addresses.py``).
+        """
         if self.auth.required != "auto":
             return self.auth.required != "false"
         return not is_loopback(self.node.listen) or not all(
@@ -677,18 +684,18 @@ class Config:
 
     @property
     def allows_remote_anonymous(self) -> bool:
-        """Somebody has said so: clients may be on other machines, and need no key."""
+        """Whether the operator has disabled API keys although clients may connect from other machines."""
         addresses = [self.node.listen, *(entry.client for entry in self.cluster.peers)]
         return self.auth.required == "false" and not all(map(is_strictly_local, addresses))
 
     @property
     def client_address(self) -> str:
-        """Where clients reach this node, as the others tell it."""
+        """The address at which clients reach this node, as the other nodes report it."""
         return self.peer_entry.client if self.cluster.peers else self.node.advertise or self.node.listen
 
     @property
     def peer_entry(self) -> PeerEntry:
-        """This node as the others of its cluster know it."""
+        """This node's entry in ``cluster.peers``. For a joining node that is not listed, it is derived from its ID."""
         peer, client = (parse_address("", address)[1] for address in (self.node.peer_listen, self.node.listen))
         host = self.node.id
         return self._listed_entry or PeerEntry(host, f"{host}:{peer}", self.node.advertise or f"{host}:{client}")
@@ -699,7 +706,7 @@ class Config:
 
     @property
     def connectable_address(self) -> str | None:
-        """The same; None: it is all addresses of this machine, and nobody can dial that."""
+        """``client_address``, or None if that is a wildcard address, to which a client cannot connect."""
         host, _port = parse_address("address", self.client_address)
         return None if host in WILDCARD_HOSTS else self.client_address
 
@@ -708,10 +715,10 @@ SECRET_BYTES_MIN = 16
 
 
 def read_secret(file: str) -> bytes:
-    """The secret of the cluster, without white space around it.
+    """Read the cluster's shared secret, without surrounding whitespace.
 
     Raises:
-        ConfigError: no such file, too short, or readable by other users.
+        ConfigError: The file is missing, too short, or readable by other users.
     """
     secret = read_private_file("cluster.secret_file", file).strip()
     if len(secret) < SECRET_BYTES_MIN:
@@ -723,11 +730,12 @@ def read_secret(file: str) -> bytes:
 
 
 def read_private_file(key: str, file: str) -> bytes:
-    """What is in a file that a key of the configuration names, and that others must not read. Its
-    group may: Kubernetes writes secrets so.
+    """Read a file that other users must not be able to read. ``key`` is the setting that names it.
+
+    The file's group may read it, because Kubernetes mounts secrets that way.
 
     Raises:
-        ConfigError: no such file, or readable by everybody, where that could be changed.
+        ConfigError: The file is missing, or is world-readable on a file system where that could be fixed.
     """
     path = Path(file)
     try:
@@ -741,7 +749,7 @@ def read_private_file(key: str, file: str) -> bytes:
 
 
 def describe_exposure(key: str, file: str) -> str | None:
-    """What to do about a private file that all users can read, where that can be changed. Raises OSError."""
+    """Return an error message if a private file is world-readable and its mode can be changed. Raises OSError."""
     path = Path(file)
     if not is_world_accessible(file) or os.statvfs(path).f_flag & os.ST_RDONLY:
         return None
@@ -749,14 +757,17 @@ def describe_exposure(key: str, file: str) -> str | None:
 
 
 def is_world_accessible(file: str) -> bool:
-    """Any user of this machine can read it. Raises OSError."""
+    """Return whether the file's mode grants any permission to other users. Raises OSError."""
     return bool(Path(file).stat().st_mode & 0o007)
 
 
 @attrs.frozen
 class LoadedConfig:
-    """config, and where each of its values came from:
-    ``{"node.listen": "file" | "TQ_NODE__LISTEN" | "flag" | "default"}``."""
+    """A configuration and the source of each of its values.
+
+    Attributes:
+        origins: Maps a setting such as ``"node.listen"`` to ``"file"``, ``"flag"``, ``"default"`` or a variable's name.
+    """
 
     config: Config
     origins: dict[str, str]
@@ -778,18 +789,18 @@ SECTIONS: dict[str, type] = {
 
 
 def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None) -> LoadedConfig:
-    """Merge file, environment and flags.
+    """Merge the file, the environment and the command-line flags into a validated configuration.
+
+    A relative path in the file, or a default path when there is a file, is relative to the file's directory. A path
+    from the environment or a flag is relative to the working directory, as the user who typed it expects.
 
     Args:
-        path: the TOML file, or None for defaults.
-        environ: usually ``os.environ``; only ``TQ_SECTION__KEY`` names are looked at.
-        flags: ``{"node.listen": value}``; None values are passed over.
-
-    A relative path of the file, or the default beside a file, is below the file's folder; one from the
-    environment or a flag is below the current one, as the person who typed it means it.
+        path: The TOML file, or None to use the defaults.
+        environ: Usually ``os.environ``. Only variables of the form ``TQ_SECTION__KEY`` are read.
+        flags: Values by setting, such as ``{"node.listen": value}``. None values are ignored.
 
     Raises:
-        ConfigError: names every key that cannot be used.
+        ConfigError: The message lists every invalid setting.
     """
     tree: dict[str, dict[str, Any]] = {name: {} for name in SECTIONS}
     origins = {f"{name}.{field.name}": "default" for name, cls in SECTIONS.items() for field in attrs.fields(cls)}
@@ -808,11 +819,11 @@ def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any]
     if not problems:
         try:
             config = Config(**sections)
-        except ValueError as error:  # what the sections have to do with each other
+        except ValueError as error:  # A rule that spans several sections.
             problems.append(str(error))
     if config is None:
-        where = f" in {path}" if path else ""
-        raise ConfigError(f"invalid configuration{where}:\n  " + "\n  ".join(problems))
+        location = f" in {path}" if path else ""
+        raise ConfigError(f"invalid configuration{location}:\n  " + "\n  ".join(problems))
     return LoadedConfig(_resolve_paths(path, config, origins), origins)
 
 
@@ -823,16 +834,16 @@ PATH_SETTINGS = {
 
 
 def _resolve_paths(file: Path | None, config: Config, origins: Mapping[str, str]) -> Config:
-    """Relative paths of the file, or defaults beside a file, are below the file's folder."""
+    """Expand ``~`` in path settings, and resolve those from the file or the defaults against the file's directory."""
     for key in sorted(PATH_SETTINGS):
         section, _, name = key.partition(".")
         record = getattr(config, section)
         value = getattr(record, name)
-        folder = file.parent if file is not None and origins[key] in ("file", "default") else None
+        directory = file.parent if file is not None and origins[key] in ("file", "default") else None
         try:
-            path = expand_home(value, folder or Path())
-            if path and folder is not None:
-                path = str(folder.absolute() / path)  # links stay: Kubernetes sets them to other files
+            path = expand_home(value, directory or Path())
+            if path and directory is not None:
+                path = str(directory.absolute() / path)  # Symlinks are not resolved, because Kubernetes repoints them.
         except UnicodeEncodeError as error:
             raise ConfigError(
                 f'{key} = "{value}": the locale of this process ({error.encoding}) does not allow these characters '
@@ -842,36 +853,39 @@ def _resolve_paths(file: Path | None, config: Config, origins: Mapping[str, str]
     return config
 
 
-def expand_home(path: str, folder: Path) -> str:
-    """With ``~`` and ``$HOME`` as in a shell, unless something has that very name in the folder."""
-    if not path.startswith(("~", "$")) or os.path.exists(folder / path):
+def expand_home(path: str, directory: Path) -> str:
+    """Expand ``~`` and variables such as ``$HOME`` like a shell, unless the literal name exists in ``directory``."""
+    if not path.startswith(("~", "$")) or os.path.exists(directory / path):
         return path
     return os.path.expanduser(os.path.expandvars(path))
 
 
 CONFUSABLE_CHARACTERS = {"\xa0": "a no-break space", "“": "a typographic quote", "”": "a typographic quote", "„": "a typographic quote", "’": "a typographic quote", "–": "an en dash"}  # fmt: skip
-"""What is copied from web pages and word processors, and looks right."""
+"""Characters that look like ASCII, and that get copied from web pages and word processors."""
 
 
 def find_confusable(line: str) -> str:
-    """The first of these in the line; empty: there is none."""
-    return next((name for mark, name in CONFUSABLE_CHARACTERS.items() if mark in line), "")
+    """Return the description of a confusable character in the line, or an empty string."""
+    return next((name for character, name in CONFUSABLE_CHARACTERS.items() if character in line), "")
 
 
 def _parse_toml(text: str) -> dict[str, Any]:
-    """Raises TOMLDecodeError, with what cannot be seen in the line."""
+    """Parse TOML. If the invalid line has a confusable character, the ``TOMLDecodeError`` names it."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        at = re.search(r"at line (\d+)", str(error))
-        line = text.split("\n")[int(at[1]) - 1] if at else ""
-        found = find_confusable(line)
+        position = re.search(r"at line (\d+)", str(error))
+        line = text.split("\n")[int(position[1]) - 1] if position else ""
+        confusable = find_confusable(line)
         raise tomllib.TOMLDecodeError(
-            f"{error}: the line contains {found}. Replace it with the plain ASCII character" if found else str(error)
+            f"{error}: the line contains {confusable}. Replace it with the plain ASCII character"
+            if confusable
+            else str(error)
         ) from None
 
 
 def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, str], problems: list[str]) -> None:
+    """Add the file's values to ``tree`` and ``origins``, and its structural errors to ``problems``."""
     try:
         text = user_files.read_text(path)
         document = _parse_toml(text.replace("\r\n", "\n").replace("\r", "\n"))
@@ -900,6 +914,7 @@ def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, 
 def _merge_environment(
     environ: Mapping[str, str], tree: dict[str, dict[str, Any]], origins: dict[str, str], problems: list[str]
 ) -> None:
+    """Add the values of ``TQ_SECTION__KEY`` variables to ``tree`` and ``origins``, and their errors to ``problems``."""
     for variable, text in environ.items():
         if not variable.startswith("TQ_") or "__" not in variable:
             continue
@@ -919,57 +934,60 @@ def _merge_environment(
 
 
 def describe_ignored_variables(environ: Mapping[str, str]) -> Iterator[str]:
-    """Variables that are meant for a key and passed over, and what to write."""
-    known = {
+    """Yield a warning for each variable that names a setting but has only one underscore after the section."""
+    settings_by_variable = {
         f"TQ_{name}_{field.name}".upper(): (name, field.name)
         for name, cls in SECTIONS.items()
         for field in attrs.fields(cls)
     }
     for variable in environ:
-        if variable in known:
-            section, name = known[variable]
+        if variable in settings_by_variable:
+            section, name = settings_by_variable[variable]
             yield f"{variable} is ignored. Use TQ_{section.upper()}__{name.upper()}, with two underscores"
 
 
 INTEGER_DIGITS_MAX = 30
-"""More are no number of ours, and int() refuses thousands with a message about itself."""
+"""No setting needs more digits. For thousands of digits, ``int()`` would raise a confusing error of its own."""
 
 
 class _EnvironmentValue(str):
-    """A value from the environment: the one layer in which "300" may stand for 300."""
+    """A value from the environment, which is the only source in which the string "300" may mean the integer 300."""
 
 
 def _build_section(
     section: str, cls: type, values: dict[str, Any], origins: Mapping[str, str], problems: list[str]
 ) -> Any:
-    """The section's record; None where there are problems, and then they are told, each with where it came from."""
-    told = len(problems)
+    """Convert and validate one section. If it is invalid, add each error and its source to ``problems`` and return
+    None.
+    """
+    earlier_count = len(problems)
     fields = {field.name: field for field in attrs.fields(attrs.resolve_types(cls))}
-    usable: dict[str, Any] = {}
+    converted: dict[str, Any] = {}
     for name, value in values.items():
         field = fields.get(name)
         try:
             if field is None:
                 raise ValueError(f"{name} is not a setting{_suggest(name, fields)}")
-            usable[name] = _convert_value(name, value, field.type)
+            converted[name] = _convert_value(name, value, field.type)
             if field.validator is not None:
-                field.validator(None, field, usable[name])
+                field.validator(None, field, converted[name])
         except ValueError as error:
             origin = origins[f"{section}.{name}"]
             source = (
                 "" if origin == "file" else " (from a command-line option)" if origin == "flag" else f" (from {origin})"
             )
             problems.append(f"{section}.{error}{source}")
-    if len(problems) > told:
+    if len(problems) > earlier_count:
         return None
     try:
-        return cls(**usable)
-    except ValueError as error:  # what its keys have to do with each other
+        return cls(**converted)
+    except ValueError as error:  # A rule that spans several settings of the section.
         problems.append(f"{section}.{error}")
     return None
 
 
 def _convert_value(name: str, value: Any, kind: Any) -> Any:
+    """Convert a value to the setting's type. The ValueError names the setting and its unit."""
     try:
         return _CONVERTER.structure(value, kind)
     except ValueError as error:
@@ -977,9 +995,10 @@ def _convert_value(name: str, value: Any, kind: Any) -> Any:
         raise ValueError(f"{name} = {error}{unit}") from None
 
 
-def _suggest(name: str, known: Iterable[str]) -> str:
-    close = find_closest(name, known)
-    return f". Did you mean {close[0]}?" if close else f". The valid names are {', '.join(sorted(known))}"
+def _suggest(name: str, valid_names: Iterable[str]) -> str:
+    """Return a sentence to append to an error: the closest valid name, or else all valid names."""
+    close = find_closest(name, valid_names)
+    return f". Did you mean {close[0]}?" if close else f". The valid names are {', '.join(sorted(valid_names))}"
 
 
 def _convert_integer(value: Any, _type: type) -> int:
@@ -1012,19 +1031,19 @@ def _convert_choice(value: Any, kind: Any) -> Any:
 def _convert_peers(value: Any, _type: type) -> tuple[PeerEntry, ...]:
     if not isinstance(value, list) or not all(isinstance(entry, dict) for entry in value):
         raise ValueError(f"{_format_value(value)}: must be a list of nodes, for example [{PEERS_EXAMPLE}, ...]")
-    found = []
+    peers = []
     keys = [field.name for field in attrs.fields(PeerEntry)]
     for entry in value:
         if sorted(entry) != sorted(keys) or not all(isinstance(text, str) for text in entry.values()):
             raise ValueError(
                 f"{_format_value(entry)}: each node needs exactly the string fields {', '.join(keys)}, for example {PEERS_EXAMPLE}"
             )
-        found.append(PeerEntry(**entry))
-    return tuple(found)
+        peers.append(PeerEntry(**entry))
+    return tuple(peers)
 
 
 def _format_value(value: Any) -> str:
-    """As TOML has it, near enough, and not longer than a line."""
+    """Format a value approximately as TOML, truncated to fit in a line."""
     text = f'"{value}"' if isinstance(value, str) else str(value).lower() if isinstance(value, bool) else str(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
@@ -1042,10 +1061,10 @@ _CONVERTER = _create_converter()
 
 
 def as_tree(config: Config) -> dict[str, dict[str, Any]]:
-    """Plain values, section by section, as ``tq config show`` prints them."""
+    """Return the configuration as plain dictionaries by section, as ``tq config show`` prints it."""
     return {name: attrs.asdict(getattr(config, name)) for name in SECTIONS}
 
 
 def describe_setting(section: str, name: str) -> str:
-    """What a key does, in a line."""
+    """Return the one-line description of a setting."""
     return str(getattr(attrs.fields(SECTIONS[section]), name).metadata["comment"])

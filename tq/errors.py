@@ -14,12 +14,13 @@ from typing import Any, ClassVar, Literal
 from tq.util.redact import find_key_id, mask_secrets
 
 Fault = Literal["caller", "broker", "cluster"]
-SHOWN_CHARS_MAX = 80  # of a value, in a message
+SHOWN_CHARS_MAX = 80
+"""The maximum length of a value that is quoted in an error message."""
 NOT_AGAIN = "Not tried again: "
-"""Begins the last line of a traceback where the worker knows why no other attempt is made."""
+"""Starts the last line of a traceback when the worker knows why the task is not retried. Clients parse this string."""
 
 ERRORS: dict[str, type[TqError]] = {}
-"""Code -> class; filled as the classes below are made."""
+"""The exception class for each error code. Subclasses of ``TqError`` register themselves."""
 
 
 class TqError(Exception):
@@ -96,7 +97,7 @@ class InvalidRequest(TqError):
         return cls(f"{field} is {shown}: {bound}", detail={"field": field, "value": shown, "bound": bound})
 
 
-_REPR = reprlib.Repr()  # takes any error of a value's own repr
+_REPR = reprlib.Repr()  # Unlike repr(), it survives a __repr__ that raises.
 _REPR.maxother = maxsize
 
 
@@ -107,9 +108,8 @@ def _format_value(value: object) -> str:
     if isinstance(value, (str, bytes)):
         value = value[:SHOWN_CHARS_MAX]
     shown = _REPR.repr_instance(value, 1)
-    if (
-        shown == f"<{type(value).__name__} instance at {id(value):#x}>"
-    ):  # it has thousands of digits, or an error of its own
+    # reprlib returns this placeholder if __repr__ raises, as it does for an integer with thousands of digits.
+    if shown == f"<{type(value).__name__} instance at {id(value):#x}>":
         return f"a value of type {type(value).__name__} that cannot be shown"
     return shown if len(shown) <= SHOWN_CHARS_MAX else shown[: SHOWN_CHARS_MAX - 3] + "..."
 

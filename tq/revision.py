@@ -1,10 +1,10 @@
-"""The commit that this tq was made from: ``25ce1269``, or ``25ce1269+dirty`` if files were changed since.
+"""The commit that this installation was built from, such as ``25ce1269``, or ``25ce1269+dirty`` with local changes.
 
-A build has it in ``revision.txt``, which ``hatch_build.py`` writes; into an archive that git makes, git does. A
-checkout that runs as it stands asks git, once in a process and only for who wants to know. Brokers and workers want it
-when they start, for the checkout may be elsewhere when somebody asks them; but they do not wait for it.
+A build stores the commit in ``revision.txt``: ``hatch_build.py`` writes it for packages, and git writes it for
+archives. In a checkout, git is queried on demand, once per process. Brokers and workers start the query when they
+start, because the checkout may be at another commit later, but they do not wait for it.
 
-Builds run this file by itself, so it imports nothing of tq.
+The build runs this file on its own, so it must not import anything from tq.
 """
 
 from __future__ import annotations
@@ -23,32 +23,38 @@ GIT_TIMEOUT_S: Final = 5.0
 
 @cache
 def revision() -> str | None:
-    """None: nobody knows."""
+    """Return the abbreviated commit, or None if it is unknown."""
     try:
-        said = FILE.read_text("utf-8").strip()
+        text = FILE.read_text("utf-8").strip()
     except OSError:
-        said = ""
-    if not said or said.startswith("$"):  # as it stands in a checkout
-        said = _read_git_revision(FILE.parents[1])
-    commit, plus, changed = said.partition("+")
-    return commit[:DIGITS] + plus + changed or None
+        text = ""
+    if not text or text.startswith("$"):  # In a checkout, the file contains git's placeholder.
+        text = _read_git_revision(FILE.parents[1])
+    commit, plus, suffix = text.partition("+")
+    return commit[:DIGITS] + plus + suffix or None
 
 
 @cache
 def begin() -> Callable[..., str | None]:
-    """Find it out beside other work. What is returned says it, or None if it is not known within ``wait_s``."""
+    """Start determining the revision in a background thread.
+
+    Returns a function that returns the revision, or None if it is not known within its ``wait_s`` argument.
+    """
     thread = threading.Thread(target=revision, name="tq revision", daemon=True)
     thread.start()
 
-    def tell(wait_s: float = 0.0) -> str | None:
+    def get_revision(wait_s: float = 0.0) -> str | None:
         thread.join(wait_s)
         return None if thread.is_alive() else revision()
 
-    return tell
+    return get_revision
 
 
 def _read_git_revision(root: Path) -> str:
-    """Of this folder, and of none above it: that would be a repository in which tq is only installed."""
+    """Return the commit of the repository at ``root``, or an empty string.
+
+    Parent directories are ignored, because a repository there belongs to a project in which tq is merely installed.
+    """
     if not (root / ".git").exists():
         return ""
     command = [
@@ -56,7 +62,7 @@ def _read_git_revision(root: Path) -> str:
         "describe", "--always", "--exclude=*", "--abbrev=40", "--dirty=+dirty",
     ]  # fmt: skip
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=GIT_TIMEOUT_S, check=False, cwd=root)
+        process = subprocess.run(command, capture_output=True, text=True, timeout=GIT_TIMEOUT_S, check=False, cwd=root)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.strip()
+    return process.stdout.strip()

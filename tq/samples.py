@@ -1,9 +1,10 @@
-"""Handlers to try tq with: ``tq worker tq.samples``.
+"""Sample handlers for trying tq: ``tq worker tq.samples``.
 
-echo      returns its payload
-sleep     waits the seconds its payload says (text, 1 if empty), and returns them
-compute   counts the primes below the number its payload says (text), in a process of its own
-fail      raises, with its payload as the message; "fatal: ..." for good, "retry: ..." again after a second
+- ``echo`` returns its payload.
+- ``sleep`` waits for the number of seconds in its payload (1 by default), and returns that number.
+- ``compute`` counts the primes below the number in its payload, in a child process.
+- ``fail`` raises an error with its payload as the message. The prefix "fatal:" fails the task permanently, and "retry:"
+  retries it after a second.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ HANDLERS = Handlers()
 
 
 class Failed(Exception):
-    """What ``fail`` was asked for."""
+    """The error that the ``fail`` handler raises."""
 
 
 @HANDLERS.handler("echo")
@@ -50,19 +51,19 @@ def compute(payload: bytes, ctx: Context) -> bytes:
 @HANDLERS.handler("fail")
 def fail(payload: bytes, ctx: Context) -> bytes:
     text = payload.decode(errors="replace") or "intentional failure"
-    verb, colon, rest = text.partition(":")
-    if colon and verb == "fatal":
+    prefix, colon, rest = text.partition(":")
+    if colon and prefix == "fatal":
         raise Fatal(rest.strip())
-    if colon and verb == "retry":
+    if colon and prefix == "retry":
         raise RetryAfter(1, rest.strip())
     raise Failed(text)
 
 
 def count_primes_below(bound: int) -> int:
-    """How many primes are less than ``bound``: a sieve of odd numbers."""
+    """Count the primes below ``bound`` with a sieve of odd numbers."""
     if bound <= 2:
         return 0
-    sieve = bytearray([1]) * (bound // 2)  # sieve[i] stands for 2 i + 1; the place of 1 counts for 2
+    sieve = bytearray([1]) * (bound // 2)  # sieve[i] represents 2 * i + 1. The entry for 1 counts the prime 2.
     for i in range(1, (math.isqrt(bound - 1) + 1) // 2 + 1):
         if i < len(sieve) and sieve[i]:
             prime = 2 * i + 1

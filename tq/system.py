@@ -1,10 +1,12 @@
-"""The only door to the outside: clocks, randomness, files. Everything else gets them as arguments.
+"""Interfaces for the clock, randomness and the disk, and their real implementations.
 
-The simulator plays the same interfaces (``tq/sim``), so what is tested under it is what runs. Sockets are
-opened in the shells (``broker/server/listen.py``, ``client/io/sync_driver.py``, ``worker`` ...) with trio or the
-standard library; what they carry is decided by sans-I/O objects that never see them.
+All other code receives these objects as arguments. The simulator (``tq/sim``) implements the same interfaces, so it
+tests the code that runs in production.
+
+Sockets are not covered here. Drivers such as ``broker/server/listen.py`` and ``client/io/sync_driver.py`` open them
+with trio or the standard library, and objects without I/O decide what is sent.
 """
-# ruff: noqa: TID251 - this file is the door that the banned calls stand behind
+# ruff: noqa: TID251 - only this module may call the banned functions
 
 from __future__ import annotations
 
@@ -17,12 +19,12 @@ import time
 from typing import Protocol
 
 LOCK_NAME = "lock"
-MOUNTS = "/proc/self/mountinfo"  # of Linux
+MOUNTS = "/proc/self/mountinfo"  # Linux only.
 NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "9p"})
 
 
 class Clock(Protocol):
-    """``monotonic_ms`` never runs backwards and has no meaning across processes; ``wall_ms`` is Unix time."""
+    """A source of time. Monotonic time never decreases and is local to a process. ``wall_ms`` is Unix time."""
 
     def monotonic_ms(self) -> int: ...
     def monotonic_s(self) -> float: ...
@@ -30,60 +32,64 @@ class Clock(Protocol):
 
 
 class Random(Protocol):
+    """A source of randomness."""
+
     def bytes(self, count: int) -> bytes: ...
     def below(self, bound: int) -> int:
-        """A whole number in ``[0, bound)``."""
+        """Return an integer in ``[0, bound)``."""
         ...
 
 
 class File(Protocol):
-    """One open file. Errors are OSError, as of the real thing; nothing is durable before ``sync``."""
+    """An open file. Methods raise OSError like a real file, and no write is durable before ``sync``."""
 
     path: str
 
     def append(self, data: bytes) -> None:
-        """Write all of ``data`` at the end. After an error any part of it may stand there."""
+        """Write all of ``data`` at the end. After an error, any part of it may have been written."""
         ...
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write all of ``data`` over what stands at ``offset``. It needs no room, but for what goes beyond the end."""
+        """Overwrite the bytes at ``offset`` with ``data``. Only bytes beyond the end need free disk space."""
         ...
 
     def read(self, offset: int, count: int) -> bytes:
-        """Up to ``count`` bytes from ``offset``; fewer only at the end of the file."""
+        """Read ``count`` bytes from ``offset``, or fewer at the end of the file."""
         ...
 
     def size(self) -> int: ...
     def truncate(self, size: int) -> None:
-        """Cut the file, or lengthen it with zeros."""
+        """Shorten the file, or extend it with zeros."""
         ...
 
     def sync(self) -> None:
-        """fdatasync: content and size are durable when this returns. Must not be retried after an error."""
+        """Make the content and size durable (``fdatasync``). It must not be retried after an error."""
         ...
 
     def close(self) -> None: ...
 
 
 class Disk(Protocol):
-    """Files below one data directory. Paths are relative to it, with ``/``."""
+    """The files in one data directory. Paths are relative to the directory and use ``/``."""
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open to read and append. With ``create`` the file must not exist (its name is durable after
-        ``sync_directory``)."""
+        """Open a file for reading and writing.
+
+        With ``create``, the file must not exist yet. Its name is durable after ``sync_directory``.
+        """
         ...
 
     def list(self, path: str = "") -> list[str]:
-        """Names in a directory, sorted; empty if it does not exist."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
         ...
 
     def exists(self, path: str) -> bool: ...
     def make_directory(self, path: str) -> None:
-        """Make one directory; nothing happens if it exists. Durable after ``sync_directory`` of its parent."""
+        """Create a directory unless it exists. It is durable after ``sync_directory`` of its parent."""
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Replace ``new``. Durable after ``sync_directory`` of its directory."""
+        """Rename a file, replacing ``new``. The change is durable after ``sync_directory`` of its directory."""
         ...
 
     def remove(self, path: str) -> None:
@@ -93,11 +99,11 @@ class Disk(Protocol):
     def sync_directory(self, path: str = "") -> None: ...
     def free_bytes(self) -> int: ...
     def lock(self) -> None:
-        """Take the directory for this process until it ends; OSError if another has it."""
+        """Lock the data directory until this process exits. Raises OSError if another process holds the lock."""
         ...
 
     def unlock(self) -> None:
-        """Let it go before the process ends."""
+        """Release the lock before the process exits."""
         ...
 
 
@@ -113,12 +119,12 @@ class RealClock:
 
 
 def thread_cpu_s() -> float:
-    """Of a processor, that this thread has used."""
+    """Return the CPU time that this thread has used, in seconds."""
     return time.thread_time()
 
 
 class RealRandom:
-    """The kernel's randomness: for ids, secrets and jitter alike."""
+    """The kernel's random number generator, used for IDs, secrets and jitter."""
 
     def __init__(self) -> None:
         self._system = random.SystemRandom()
@@ -131,8 +137,11 @@ class RealRandom:
 
 
 class RealFile:
-    """A file descriptor. No position is kept that a cut could make wrong, and none is fixed to the end: Linux appends
-    to a file in append mode, wherever a write is to go."""
+    """A ``File`` backed by a file descriptor.
+
+    It keeps no file position, which a truncation could invalidate. It does not use ``O_APPEND`` either, because Linux
+    would then append every write, even one with an explicit offset.
+    """
 
     def __init__(self, descriptor: int, path: str) -> None:
         self.path = path
@@ -148,24 +157,25 @@ class RealFile:
         self._write_rest(offset, data, 0)
 
     def _write_rest(self, offset: int, data: bytes, written: int) -> None:
+        """Write ``data[written:]`` at its position after ``offset``, continuing after short writes."""
         while written < len(data):
-            more = os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
-            if more == 0:
+            count = os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
+            if count == 0:
                 raise OSError(errno.EIO, "the write returned no bytes", self.path)
-            written += more
+            written += count
 
     def read(self, offset: int, count: int) -> bytes:
         data = os.pread(self._descriptor, count, offset)
         if len(data) == count or not data:
             return data
         parts = [data]
-        got = len(data)
-        while got < count:
-            part = os.pread(self._descriptor, count - got, offset + got)
+        received = len(data)
+        while received < count:
+            part = os.pread(self._descriptor, count - received, offset + received)
             if not part:
                 break
             parts.append(part)
-            got += len(part)
+            received += len(part)
         return b"".join(parts)
 
     def size(self) -> int:
@@ -178,33 +188,36 @@ class RealFile:
         os.fdatasync(self._descriptor)
 
     def close(self) -> None:
-        """Safe to call twice. Reports what a late write-back has to say (OSError)."""
+        """Close the file, if it is still open. Raises OSError if a delayed write failed."""
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
 
 
 class RealDisk:
-    """The directory ``root``, made if it is not there. Only its owner may read it: tasks carry people's data.
+    """A ``Disk`` backed by the directory ``root``, which is created if necessary.
+
+    Only the owner can read the directory, because tasks contain personal data.
 
     Attributes:
-        file_system: its type, such as "ext4"; None: not known.
-        is_remote: the files are another machine's, or a program's.
+        file_system: The file system type, such as "ext4", or None if it is unknown.
+        is_remote: Whether the directory is on a network or FUSE file system.
     """
 
     def __init__(self, root: str, *, may_be_remote: bool = False) -> None:
-        """may_be_remote: it may be locked on a file system of the network, too. One
-        that has data there already may always."""
+        """``may_be_remote`` allows ``lock`` on a remote file system. A directory that already has data is always
+        allowed.
+        """
         self.root = os.path.abspath(root)
         self._lock_descriptor = -1
         _make_with_parents(self.root)
-        mounts, real = _read_mounts(), os.path.realpath(self.root)
-        self.file_system = find_file_system(mounts, real)
-        self.is_remote = is_remote(mounts, real)
+        mounts, real_root = _read_mounts(), os.path.realpath(self.root)
+        self.file_system = find_file_system(mounts, real_root)
+        self.is_remote = is_remote(mounts, real_root)
         self._is_rejected = self.is_remote and not may_be_remote and not self.list()
 
     def real_path(self, path: str) -> str:
-        """Where ``path`` is for the kernel: for LMDB, which opens its files itself."""
+        """Return the absolute path, for LMDB, which opens its files itself."""
         if path.startswith("/") or ".." in path.split("/"):
             raise ValueError(f"the path {path!r} is outside the data directory")
         return os.path.join(self.root, path) if path else self.root
@@ -245,9 +258,9 @@ class RealDisk:
         _sync_directory(self.real_path(path))
 
     def free_bytes(self) -> int:
-        """What an ordinary user may still write; the reserve of root is not counted."""
-        facts = os.statvfs(self.root)
-        return facts.f_bavail * facts.f_frsize
+        """Return the space available to an ordinary user, which excludes the blocks reserved for root."""
+        stats = os.statvfs(self.root)
+        return stats.f_bavail * stats.f_frsize
 
     def lock(self) -> None:
         if self._lock_descriptor >= 0:
@@ -278,11 +291,11 @@ class RealDisk:
 
     @property
     def reserved_bytes(self) -> int:
-        """What ``hold_back`` has taken, be it in an earlier process."""
+        """The disk space that ``reserve`` has allocated, possibly in an earlier process."""
         return os.fstat(self._lock_descriptor).st_size
 
     def reserve(self, count: int) -> None:
-        """Have the lock file take so many bytes of the disk, and no others. Raises OSError; then it takes none."""
+        """Allocate exactly ``count`` bytes for the lock file. If that raises OSError, nothing stays allocated."""
         os.ftruncate(self._lock_descriptor, 0)
         if count:
             try:
@@ -297,43 +310,45 @@ def _read_mounts() -> str:
         with os.fdopen(os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC), encoding="utf-8", errors="surrogateescape") as file:
             return file.read()
     except OSError:
-        return ""  # another system than Linux
+        return ""  # The system is not Linux.
 
 
-def is_remote(mounts: str, real: str) -> bool:
-    """Whether the files there are another machine's, or a program's."""
-    kind = find_file_system(mounts, real) or ""
+def is_remote(mounts: str, real_path: str) -> bool:
+    """Return whether the path is on a network or FUSE file system, according to the mount table ``mounts``."""
+    kind = find_file_system(mounts, real_path) or ""
     if kind == "9p" and find_file_system(mounts, "/") == "9p":
-        return False  # a sandbox (gVisor) that shows its own disk so
+        return False  # The gVisor sandbox presents its local disk as 9p.
     return kind in NETWORK_FILE_SYSTEMS or kind.startswith("fuse.")
 
 
-def find_file_system(mounts: str, real: str) -> str | None:
-    """The type of what is mounted where ``real`` is; see proc(5) on mountinfo."""
-    found, length = None, 0
+def find_file_system(mounts: str, real_path: str) -> str | None:
+    """Return the type of the file system that contains the path. ``mounts`` has the mountinfo format of proc(5)."""
+    file_system, longest = None, 0
     for line in mounts.splitlines():
         mount, _, rest = line.partition(" - ")
-        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), mount.split(" ")[4]).rstrip("/")
-        if len(point) >= length and (real + "/").startswith(point + "/"):  # the last one hides those before it
-            found, length = rest.split(" ")[0], len(point)
-    return found
+        mount_point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), mount.split(" ")[4]).rstrip("/")
+        if len(mount_point) >= longest and (real_path + "/").startswith(
+            mount_point + "/"
+        ):  # A later mount hides earlier ones.
+            file_system, longest = rest.split(" ")[0], len(mount_point)
+    return file_system
 
 
-def _sync_directory(real: str) -> None:
-    descriptor = os.open(real, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def _sync_directory(real_path: str) -> None:
+    descriptor = os.open(real_path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _make_with_parents(real: str) -> None:
-    """Make the directory and its parents, and the names of all that was made durable."""
-    made = []
-    at = real
-    while not os.path.isdir(at):
-        made.append(at)
-        at = os.path.dirname(at)
-    for path in reversed(made):
+def _make_with_parents(real_path: str) -> None:
+    """Create the directory and its parents, and make each new name durable."""
+    missing = []
+    ancestor = real_path
+    while not os.path.isdir(ancestor):
+        missing.append(ancestor)
+        ancestor = os.path.dirname(ancestor)
+    for path in reversed(missing):
         os.mkdir(path, 0o700)
         _sync_directory(os.path.dirname(path))

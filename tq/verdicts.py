@@ -13,7 +13,9 @@ class Verdict(Exception):
     """The base class of ``RetryAfter``, ``Snooze`` and ``Fatal``. Raise one of those instead of this class."""
 
     def __reduce__(self) -> Any:
-        """With what it holds: exceptions are made again from their message, and these are not made of one."""
+        """Pickle without calling ``__init__``. By default it would be called with the message, which is not its
+        argument.
+        """
         return _again, (type(self), self.args), self.__dict__
 
 
@@ -96,21 +98,26 @@ class Stopped(BaseException):
 
 
 def parts_of(error: BaseException) -> list[BaseException]:
-    """What an exception group holds, in whatever depth: nurseries and task groups raise all errors in one. Else the
-    error itself."""
-    found, left = [], [error]
-    while left:
-        one = left.pop()
-        if isinstance(one, BaseExceptionGroup):
-            left += reversed(one.exceptions)
+    """Return the leaves of a nested exception group, or a list with the error itself if it is not a group.
+
+    Nurseries and task groups wrap all errors in an exception group.
+    """
+    leaves, pending = [], [error]
+    while pending:
+        current = pending.pop()
+        if isinstance(current, BaseExceptionGroup):
+            pending += reversed(current.exceptions)
         else:
-            found.append(one)
-    return found
+            leaves.append(current)
+    return leaves
 
 
 def deciding(error: BaseException) -> BaseException:
-    """Of an exception group the one that says what becomes of the attempt: a ``Fatal`` whatever failed beside it, or
-    what is there alone, or only verdicts. Else the group."""
+    """Return the exception that determines the attempt's outcome.
+
+    For an exception group, that is any ``Fatal`` in it, or else its only error, or its first error if all are verdicts.
+    In all other cases it is the group itself.
+    """
     parts = parts_of(error)
     for part in parts:
         if isinstance(part, Fatal):
@@ -119,6 +126,7 @@ def deciding(error: BaseException) -> BaseException:
 
 
 def _again(kind: type[Verdict], args: tuple[Any, ...]) -> Verdict:
+    """Recreate an unpickled verdict. Pickles contain this function's name."""
     return kind.__new__(kind, *args)
 
 
@@ -127,6 +135,6 @@ def _validate_seconds(name: str, seconds: float) -> float:
         if isinstance(seconds, (int, float)) and math.isfinite(seconds) and seconds >= 0:
             return seconds
         shown = repr(seconds)
-    except OverflowError:  # a whole number that no float can hold
+    except OverflowError:  # The integer is too large for a float.
         shown = "<a very large integer>"
     raise ValueError(f"{name}({shown}): seconds must be a finite number that is not negative")

@@ -23,7 +23,7 @@ def test_a_name_stands_in_all_lists_of_its_door(door: ModuleType) -> None:
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tq.")
         for alias in node.names
     }
-    assert typed == door._HOME_OF
+    assert typed == door._MODULE_BY_NAME
     assert set(door.__all__) == set(typed)
     for name in door.__all__:
         assert getattr(door, name) is not None

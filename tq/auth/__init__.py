@@ -1,0 +1,1 @@
+"""API keys, permissions, browser logins and passwords."""

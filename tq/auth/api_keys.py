@@ -1,12 +1,12 @@
-"""How a client's key is written, and known again. What it may do stands in the
-cluster's state (``tq/statemachine/access/keyring.py``).
+"""Generation and parsing of API keys. Their permissions are in the replicated state
+(``statemachine/access/keyring.py``).
 
-A key is ``tq_`` and 12 characters of an id, ``_`` and 43 of a secret, and 6 of a checksum of all before
-it. So a damaged one is told before anything is sent, and scanners find one that has leaked. Its
-characters are digits to the base of 62.
+A key consists of ``tq_``, a 12-character ID, ``_``, a 43-character secret and a 6-character checksum of everything
+before it, all in base 62. The checksum detects a corrupt key before anything is sent, and the prefix lets secret
+scanners find a leaked key.
 
-Whoever asks for a key makes it: the cluster is given its hash. The secret has 256
-bits, so one round of SHA-256 is enough.
+The client generates the key, and sends only its hash to the cluster. The secret has 256 bits, so one round of SHA-256
+is enough.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ assert _BASE**CHECKSUM_CHARS >= 1 << 32
 
 @attrs.frozen
 class ApiKey:
-    """``text`` is all of it: whoever has that has the key. It is in no ``repr``."""
+    """An API key. ``text`` is the complete key including its secret, so it is excluded from ``repr``."""
 
     id: str
     text: str = attrs.field(repr=False)
 
     @property
     def hash(self) -> bytes:
-        """What the cluster keeps of it."""
+        """The hash that the cluster stores."""
         return sha256(self.text.encode()).digest()
 
     def matches_hash(self, hash: bytes) -> bool:
-        """In the same time, however much of it is right."""
+        """Compare this key's hash with ``hash`` in constant time."""
         return hmac.compare_digest(self.hash, hash)
 
 
 def new(random: Random, id: str | None = None) -> ApiKey:
-    """A new secret; for a key that is there already, if it is named."""
+    """Generate a key. With ``id``, generate a new secret for that existing key."""
     id = id or _encode_base62(random.below(_BASE**ID_CHARS), ID_CHARS)
     body = f"{PREFIX}{id}_{_encode_base62(int.from_bytes(random.bytes(32)), SECRET_CHARS)}"
     return ApiKey(id, body + _checksum(body))
@@ -76,23 +76,24 @@ def parse_bearer(authorization: bytes) -> str | None:
 
 
 def parse(text: Any) -> ApiKey:
-    """White space and quotes around it are no part of it. Raises InvalidRequest, which
-    says nothing of what stands there."""
+    """Parse a key, ignoring surrounding whitespace and quotes. Raises InvalidRequest, which never repeats the text."""
     text = text.strip().strip("\"'").strip() if isinstance(text, str) else ""
-    found = _PATTERN.fullmatch(text)
-    if found is None:
+    match = _PATTERN.fullmatch(text)
+    if match is None:
         raise _invalid_key(
             f"is malformed. A key consists of `{PREFIX}`, {ID_CHARS} characters, `_` and "
             f"{SECRET_CHARS + CHECKSUM_CHARS} more characters"
         )
     if _checksum(text[:-CHECKSUM_CHARS]) != text[-CHECKSUM_CHARS:]:
         raise _invalid_key("has a wrong or missing character. Copy it again")
-    return ApiKey(found[1], text)
+    return ApiKey(match[1], text)
 
 
 def parse_file(text: str) -> tuple[ApiKey, ...]:
-    """What a file of keys holds: one, or two while it is changed. The first is shown,
-    both are accepted. Raises InvalidRequest."""
+    """Parse a key file, which has one key, or two during a rotation. Raises InvalidRequest.
+
+    A client presents the first key, and a broker accepts both.
+    """
     lines = [line for line in text.splitlines() if line.strip()]
     if not 1 <= len(lines) <= FILE_KEYS_MAX:
         raise _invalid_key(f"file has {len(lines)} lines. It must contain one key, or two keys on separate lines")
@@ -111,5 +112,5 @@ def _checksum(body: str) -> str:
     return _encode_base62(crc32(body.encode()), CHECKSUM_CHARS)
 
 
-def _invalid_key(what: str) -> InvalidRequest:
-    return InvalidRequest(f"the API key {what}", detail={"field": "api_key"})
+def _invalid_key(problem: str) -> InvalidRequest:
+    return InvalidRequest(f"the API key {problem}", detail={"field": "api_key"})

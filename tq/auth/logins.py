@@ -1,9 +1,9 @@
-"""A login: what a browser keeps in place of a key. It says whose it is and until when,
-signed, so that every node can check it alone.
+"""Logins: signed, expiring tokens that a browser keeps instead of an API key. Every node can verify one on its own.
 
-It is ``tql_``, 12 digits of the cluster's id, the id of the key, the end of it in ms, and a signature, with ``_``
-between. The nodes sign with their own secret, which is in no log and no backup, and with the hash of the key's secret:
-so it ends with the key, and with that secret when the key is rotated.
+A login consists of ``tql``, 12 digits of the cluster ID, the key's ID, the expiry time in milliseconds and a signature,
+separated by ``_``. The signature uses the nodes' secret, which is in neither the log nor a backup, and covers the hash
+of the key's secret. A login therefore stops working when its key expires, is revoked, or loses that secret in a
+rotation.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PATTERN: Final = re.compile(
 
 @attrs.frozen
 class Login:
-    """``text`` is all of it; whoever has that has the login. It is in no ``repr``."""
+    """A parsed login. ``text`` is the complete token, which is a credential, so it is excluded from ``repr``."""
 
     cluster: str
     id: str
@@ -31,19 +31,20 @@ class Login:
     text: str = attrs.field(repr=False)
 
     def is_signed_with(self, secret: bytes, hash: bytes) -> bool:
-        """Whether a node with this secret has signed it, for a key with this hash."""
+        """Return whether the login was signed with the nodes' ``secret``, for an API key with this ``hash``."""
         return hmac.compare_digest(self.text, _sign(self.text.rpartition("_")[0], secret, hash))
 
 
-def new(cluster_id: bytes, id: str, ends_ms: int, secret: bytes, hash: bytes) -> Login:
+def new(cluster_id: bytes, id: str, expires_ms: int, secret: bytes, hash: bytes) -> Login:
+    """Create a login for the API key with this ``id`` and ``hash``, signed with the nodes' ``secret``."""
     cluster = cluster_id.hex()[:CLUSTER_DIGITS]
-    return Login(cluster, id, ends_ms, _sign(f"tql_{cluster}_{id}_{ends_ms}", secret, hash))
+    return Login(cluster, id, expires_ms, _sign(f"tql_{cluster}_{id}_{expires_ms}", secret, hash))
 
 
 def parse(text: Any) -> Login | None:
-    """None: it is something else."""
-    found = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
-    return None if found is None else Login(found[1], found[2], int(found[3]), found[0])
+    """Parse a login without verifying it. Return None if the text is not a login."""
+    match = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
+    return None if match is None else Login(match[1], match[2], int(match[3]), match[0])
 
 
 def _sign(body: str, secret: bytes, hash: bytes) -> str:

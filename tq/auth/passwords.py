@@ -1,7 +1,7 @@
-"""Secrets that a person has chosen, which others can guess: hashed slowly, by bcrypt. It takes about
-half a second, so never do it on a loop.
+"""API keys with a user-chosen password, which have the form ``NAME:SECRET``. ``api_keys.py`` has the generated keys.
 
-A key of this kind is ``NAME:SECRET``, and the name is the key's (``tq.auth.api_keys`` has those that are made).
+Passwords can be guessed, so they are hashed with bcrypt. That takes about half a second, and must never run on an event
+loop.
 """
 
 from __future__ import annotations
@@ -24,23 +24,25 @@ DIGEST_CHARS: Final = 31
 _PATTERN: Final = re.compile(
     rb"\$bcrypt-sha256\$v=2,t=2b,r=(?P<rounds>\d{1,2})\$(?P<salt>[./0-9A-Za-z]{22})\$[./0-9A-Za-z]{31}"
 )
-"""That of passlib's ``bcrypt_sha256``."""
+"""The hash format of passlib's ``bcrypt_sha256``."""
 
 
 @attrs.frozen
 class PasswordKey:
+    """The name of an API key and its password."""
+
     name: str
     secret: str = attrs.field(repr=False)
 
 
 def parse(text: str) -> PasswordKey | None:
-    """None: that is no such key."""
+    """Split ``NAME:SECRET``. Return None if the text does not have that form."""
     name, colon, secret = text.partition(":")
     return PasswordKey(name, secret) if name and colon and 0 < len(secret) <= SECRET_CHARS_MAX else None
 
 
 def hash_password(secret: str) -> bytes:
-    """Raises InvalidRequest: it is too short."""
+    """Hash a password with a new salt. Raises InvalidRequest if it is too short or too long."""
     from bcrypt import gensalt
 
     if not SECRET_CHARS_MIN <= len(secret) <= SECRET_CHARS_MAX:
@@ -50,21 +52,24 @@ def hash_password(secret: str) -> bytes:
 
 
 def verify(secret: str, hash_: bytes) -> bool:
-    """Nothing is, for a hash that is none, or that would take minutes: whoever
-    registered it may have made it himself."""
-    form = _PATTERN.fullmatch(hash_)
-    if form is None or int(form["rounds"]) > ROUNDS_MAX:
+    """Return whether the password matches the hash.
+
+    A malformed hash never matches, and neither does one that would take minutes to check. The client that registered
+    the key may have crafted the hash.
+    """
+    match = _PATTERN.fullmatch(hash_)
+    if match is None or int(match["rounds"]) > ROUNDS_MAX:
         return False
     try:
-        return hmac.compare_digest(_hash(secret, int(form["rounds"]), form["salt"]), hash_)
+        return hmac.compare_digest(_hash(secret, int(match["rounds"]), match["salt"]), hash_)
     except ValueError:
         return False
 
 
 def _hash(secret: str, rounds: int, salt: bytes) -> bytes:
-    """bcrypt looks at 72 bytes alone, so it gets a digest of the secret."""
-    from bcrypt import hashpw  # only brokers, and who makes such keys, have it
+    """Compute the hash. bcrypt uses only the first 72 bytes of its input, so the password is digested first."""
+    from bcrypt import hashpw  # tq-client does not install bcrypt, and needs it only to create such keys.
 
-    short = b64encode(hmac.digest(salt, secret.encode(), "sha256"))
-    digest = hashpw(short, b"$2b$%02d$%s" % (rounds, salt))[-DIGEST_CHARS:]
+    prehash = b64encode(hmac.digest(salt, secret.encode(), "sha256"))
+    digest = hashpw(prehash, b"$2b$%02d$%s" % (rounds, salt))[-DIGEST_CHARS:]
     return b"$bcrypt-sha256$v=2,t=2b,r=%d$%s$%s" % (rounds, salt, digest)

@@ -1,6 +1,6 @@
-"""What a key may do: permissions, the roles that are names for several, and the queues that it is bound to.
+"""Permissions of API keys, the roles that bundle them, and queue restrictions.
 
-Which request needs which permission stands in the table of ``tq/broker/authz/policy.py``.
+``tq/broker/authz/policy.py`` lists the permission that each request needs.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import attrs
 
 
 class Permission(enum.IntFlag):
-    """Names are in the log and on the wire; numbers are in memory only."""
+    """A permission. The log and the protocol use the names, so the numbers exist only in memory."""
 
-    SUBMIT = 1  # submit; and of a task whose id one knows: look, wait, cancel
-    READ = 2  # look at everything
-    WORK = 4  # what a worker does
-    OPERATE = 8  # retry, purge, pause: what decides about the work of others
-    ADMIN = 16  # keys, the cluster, the audit
+    SUBMIT = 1  # Submit tasks. Read, wait for and cancel a task by its ID.
+    READ = 2  # Read everything.
+    WORK = 4  # Claim tasks and report their outcomes.
+    OPERATE = 8  # Retry, purge and pause, which affect other clients' tasks.
+    ADMIN = 16  # Manage API keys and the cluster, and read the audit log.
 
 
 ALL: Final = Permission.SUBMIT | Permission.READ | Permission.WORK | Permission.OPERATE | Permission.ADMIN
@@ -36,11 +36,11 @@ ROLES: Final = {
 
 
 def from_names(names: Iterable[str]) -> Permission:
-    """Raises KeyError: there is no such permission."""
-    found = NONE
+    """Combine permissions by name, where ``admin`` implies all others. Raises KeyError for an unknown name."""
+    permissions = NONE
     for name in names:
-        found |= NAMES[name]
-    return ALL if found & Permission.ADMIN else found
+        permissions |= NAMES[name]
+    return ALL if permissions & Permission.ADMIN else permissions
 
 
 def names_of(permissions: Permission) -> list[str]:
@@ -57,7 +57,10 @@ def note_prefix(key_name: str) -> str:
 
 @attrs.frozen
 class QueueScope:
-    """Those that some patterns mean: a name, or the beginning of names and a ``*``. No pattern: all there are."""
+    """The queues that match a set of patterns. A pattern is a name, or a prefix followed by ``*``.
+
+    Without patterns, all queues match.
+    """
 
     patterns: tuple[str, ...] = ()
     is_unrestricted: bool = attrs.field(init=False, eq=False)
@@ -80,6 +83,7 @@ class QueueScope:
         return queue in self._names or queue.startswith(self._prefixes)
 
     def find_hidden(self, queues: Sequence[str]) -> list[str]:
+        """Return those of ``queues`` that are outside this scope."""
         return [queue for queue in queues if queue not in self]
 
 

@@ -1,7 +1,7 @@
-"""What may be said of a schedule, of a key and of the settings of a queue, as ``task_options.py`` has it for a task.
+"""Definitions of the options for schedules, API keys and queues. ``task_options.py`` has those for tasks.
 
-All doors read these records: a row is the option of the command line, with its words; its bounds hold everywhere.
-Only bounds and words are imported here: every ``tq --help`` reads this file.
+Each row defines a command-line option, its help text, and the limits that all entry points enforce. Every ``tq --help``
+loads this module, so it imports only limits and enums.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ SCHEDULE: Final = (
         Timestamp(),
     ),
 )
-"""When its task runs, beside expression and time zone."""
+"""The options of a schedule, in addition to its expression and time zone."""
 
 KEY: Final = (
     Field("queues", "PATTERN", "Restrict the key to this queue, or to queues that match a pattern such as 'mail.*'. Can be repeated.", flag="queue", is_repeatable=True),

@@ -1,27 +1,27 @@
-"""CBOR as tq speaks it: definite lengths, no tags, no NaN, no duplicate keys, nothing behind the end.
+"""tq's strict subset of CBOR: definite lengths, no tags, no NaN, no duplicate keys and no trailing data.
 
-Two readers; both raise ``ValueError`` and nothing else, whatever the bytes are.
+There are two decoders. Both raise only ``ValueError``, whatever the input.
 
-- ``loads`` accepts None, booleans, integers of 64 bits (-2**63 .. 2**64 - 1), finite floats, text, bytes,
-  arrays and maps with text keys, to a bounded depth. What comes out needs no further look at its kinds.
-- ``loads_shaped`` is for a caller that compares the exact type of each item that it uses, as ``spec.parse``
-  and ``messages.decode`` do. It saves the walk over the values, so four things get by: floats that are not
-  finite, ``undefined`` and simple values, byte strings as keys, integers down to -2**64. ``require_plain``
-  is that walk, for the one item of a message that has no fixed shape.
+- ``loads`` accepts None, booleans, 64-bit integers (-2**63 to 2**64 - 1), finite floats, strings, bytes, arrays, and
+  maps with string keys, up to a limited depth. Its result contains no other types.
+- ``loads_shaped`` is for callers that check the exact type of each item that they use, such as ``task_spec.parse`` and
+  the protocol codec. It skips the walk over the values, so four things get through: non-finite floats, ``undefined``
+  and simple values, byte strings as keys, and integers down to -2**64. ``require_plain`` performs that walk, for a
+  field that has no fixed shape.
 
-``dumps`` is the plain encoder of the library; what it writes from those types, ``loads`` reads back. What is written a
-hundred times a call of ours and has one shape is put together by hand, to the same bytes.
+``dumps`` is the library's encoder, and ``loads`` reads back what it writes for the accepted types. Values of a fixed
+shape that are written many times per request are assembled by hand, into the same bytes.
 
-The library stops behind the first value; its file tells where that is. To make a decoder costs as much as to read a
-small message, so each is used again. It belongs to one call at a time: others may read in other threads, or in a
-``__del__`` in the middle of this one. One that has refused something is given up.
+The library stops after the first value, so the position of its file reveals trailing data. Creating a decoder costs as
+much as decoding a small message, so decoders are pooled. Each is used by one call at a time, because other threads, or
+a ``__del__`` method during this call, may decode too. A decoder that has rejected its input is discarded.
 
-Keys are text because other kinds (arrays, integers, floats) have hashes that a stranger can make collide;
-a frame of such keys would hold the broker for minutes.
+Map keys must be strings, because an attacker can make the hashes of arrays, integers and floats collide. A frame full
+of such keys would block the broker for minutes.
 
-Rejected: the library's defaults, which skip trailing bytes, take duplicate keys and build regular
-expressions, big integers and shared references from tags; comparing with the value encoded again (refuses
-heads that are longer than they must be, which is plain CBOR).
+Rejected alternatives: the library's defaults, which ignore trailing bytes, accept duplicate keys, and build regular
+expressions, big integers and shared references from tags; and comparing the input with the re-encoded value, which
+rejects valid CBOR whose headers are longer than necessary.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ dumps = cbor2.dumps
 
 
 def dumps_bytes(data: bytes) -> bytes:
-    """``dumps`` of a byte string. A short one takes a tenth of the time: the encoder costs a microsecond a call."""
+    """Encode a byte string. For short ones this is ten times faster than ``dumps``, which takes a microsecond."""
     size = len(data)
     return _BYTES_HEADERS[size] + data if size < 256 else dumps(data)
 
 
 def dumps_uint(number: int) -> bytes:
-    """``dumps`` of a whole number below 2**64. A large one takes a fifth of the time."""
+    """Encode an unsigned integer below 2**64. For large ones this is five times faster than ``dumps``."""
     if number > 0xFFFF_FFFF:
         return _pack_u64(0x1B, number)
     return _pack_u32(0x1A, number) if number > 0xFFFF else dumps(number)
 
 
 def array_header(count: int) -> bytes:
-    """What stands before ``count`` items, below 2**16 of them."""
+    """Return the header of an array of ``count`` items, where ``count`` is below 2**16."""
     if count < 24:
         return bytes((0x80 | count,))
     return bytes((0x98, count)) if count < 256 else b"\x99" + count.to_bytes(2, "big")
@@ -65,48 +65,55 @@ _BYTES_HEADERS = [dumps(bytes(size))[: 1 if size < 24 else 2] for size in range(
 
 
 def loads(data: bytes) -> Any:
-    """Decode exactly one value that fills ``data``. Raises ValueError, whatever the bytes are."""
+    """Decode exactly one value that fills ``data``. Raises ValueError for any invalid input."""
     value = loads_shaped(data)
     require_plain(value)
     return value
 
 
 def loads_shaped(data: bytes) -> Any:
-    """As ``loads``, for a caller that checks the exact type of every item it takes from the value."""
+    """Decode like ``loads``, for a caller that checks the exact type of every item that it uses."""
     return _read(_readers, CBOR_DEPTH_MAX, data)
 
 
-def loads_joined(datas: Sequence[bytes]) -> list[Any]:
-    """What ``loads_shaped`` makes of each, in a third of the time, if each is one value. That is for the caller to see:
-    here they are read as one array, and one that is too long takes from its neighbour."""
-    values: list[Any] = _read(_readers, CBOR_DEPTH_MAX, array_header(len(datas)) + b"".join(datas))
+def loads_joined(encoded: Sequence[bytes]) -> list[Any]:
+    """Decode several values like ``loads_shaped``, three times faster, by reading them as one array.
+
+    The caller must verify that each item is exactly one value. An incomplete item would consume bytes of the next one.
+    """
+    values: list[Any] = _read(_readers, CBOR_DEPTH_MAX, array_header(len(encoded)) + b"".join(encoded))
     return values
 
 
 def loads_entry(data: bytes) -> Any:
-    """As ``loads_shaped``, for an entry of the log: whatever a message could hold must be read back from there."""
+    """Decode a log entry like ``loads_shaped``. The depth limit is higher, so that any message's content fits in an
+    entry.
+    """
     return _read(_entry_readers, ENTRY_DEPTH_MAX, data)
 
 
-def check_value_count(datas: Sequence[bytes], most: int) -> None:
-    """Raises ValueError: they hold more than ``most`` values. The library takes up to half a microsecond for each and
-    cannot be interrupted: 16 MiB of empty lists hold a broker for seconds. Here only their heads are looked at."""
+def check_value_count(encoded: Sequence[bytes], maximum: int) -> None:
+    """Raise ValueError if the encoded items contain more than ``maximum`` values in total.
+
+    The library needs up to half a microsecond per value and cannot be interrupted, so 16 MiB of empty lists would block
+    a broker for seconds. This check reads only the headers.
+    """
     count = 0
-    for data in datas:
-        at, end = 0, len(data)
-        while at < end:
+    for data in encoded:
+        offset, end = 0, len(data)
+        while offset < end:
             count += 1
-            if count > most:
-                raise ValueError(f"it contains more than {most:,} CBOR values")
-            head = data[at]
-            at += 1
-            size = head & 31
+            if count > maximum:
+                raise ValueError(f"it contains more than {maximum:,} CBOR values")
+            header = data[offset]
+            offset += 1
+            size = header & 31
             if size >= 24:
                 width = 1 << (size - 24)
-                size = int.from_bytes(data[at : at + width])
-                at += width
-            if 0x40 <= head < 0x80:  # bytes or a text
-                at += size
+                size = int.from_bytes(data[offset : offset + width])
+                offset += width
+            if 0x40 <= header < 0x80:  # A byte string or a text string.
+                offset += size
 
 
 Reader = tuple[io.BytesIO, Callable[[], Any]]
@@ -121,7 +128,7 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
         file = io.BytesIO()
         reader = file, cbor2.CBORDecoder(file, max_depth=depth_max, **_STRICT).decode
     file, decode = reader
-    file.__init__(data)  # type: ignore[misc]  # a new file would cost the decoder as much as a new decoder
+    file.__init__(data)  # type: ignore[misc]  # Replacing the decoder's file would cost as much as a new decoder.
     try:
         value = decode()
     except cbor2.CBORError as error:
@@ -135,22 +142,22 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
 
 
 def require_plain(value: object) -> None:
-    """Raise ValueError if ``value`` holds what ``loads_shaped`` lets by."""
+    """Raise ValueError if ``value`` contains something that ``loads_shaped`` accepts but ``loads`` does not."""
     if type(value) in _ALWAYS_PLAIN:
         return
-    rest = [value]
-    while rest:
-        item = rest.pop()
+    pending = [value]
+    while pending:
+        item = pending.pop()
         kind = type(item)
         if kind in _ALWAYS_PLAIN:
             continue
         if kind is list:
-            rest.extend(item)  # type: ignore[arg-type]
+            pending.extend(item)  # type: ignore[arg-type]
         elif kind is dict:
             for key in item:  # type: ignore[attr-defined]
                 if type(key) is not str:
                     raise ValueError("a map has a key that is not a string")
-            rest.extend(item.values())  # type: ignore[attr-defined]
+            pending.extend(item.values())  # type: ignore[attr-defined]
         elif kind is int:
             if not INT_MIN <= item <= INT_MAX:  # type: ignore[operator]
                 raise ValueError("an integer does not fit in 64 bits")
@@ -166,14 +173,14 @@ INT_MAX = (1 << 64) - 1
 
 _ALWAYS_PLAIN = frozenset({str, bytes, bool, type(None)})
 
-_RETAINED_BYTES_MAX = 4096  # that a reader may hold until it is used again
+_RETAINED_BYTES_MAX = 4096  # The largest input that a pooled decoder keeps in memory while it is idle.
 
 
 def _reject_tag(*_args: Any) -> NoReturn:
     raise ValueError("CBOR tags are not allowed")
 
 
-# The library's own tags can be overridden, not switched off; a test tries every number.
+# The library's built-in tags can be overridden but not disabled. A test tries every tag number.
 _TAGS_BUILT_IN = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 43000, 52, 54, 100, 256, 258, 260, 261, 1004, 55799)
 _STRICT: dict[str, Any] = {
     "tag_hook": _reject_tag,

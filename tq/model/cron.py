@@ -1,21 +1,22 @@
-"""When a schedule is due: a cron expression in a time zone, or a period.
+"""Calculation of a schedule's run times, from a cron expression in a time zone or from an interval.
 
-Theory. ``cronsim`` knows which times of day an expression means; it is asked as if clocks were never changed. What a
-change of clocks makes of them is decided here, by three rules:
+``cronsim`` finds the wall-clock times that match an expression, as if there were no daylight saving time. This module
+then handles clock changes with three rules:
 
-- A time that is skipped runs once, right after the gap.
-- A time that happens twice runs once, the first time.
-- Where minute or hour begin with ``*``, and with ``@every``, elapsed time counts:
-  every quarter of an hour is that on all days.
+- A time that is skipped runs once, immediately after the gap.
+- A time that occurs twice runs once, at its first occurrence.
+- If the minute or hour field starts with ``*``, and for ``@every``, elapsed time counts. "Every quarter of an hour"
+  stays evenly spaced on every day.
 
-Zones come from the package ``tzdata`` alone, so nodes agree whatever their machines have installed. Its version may
-differ between nodes; so only a leader decides by it, and the log has what came of that
-(``tq/broker/leader/services/tick_crons.py``).
+Time zones come only from the ``tzdata`` package, so nodes agree regardless of what their machines have installed. The
+package's version may still differ between nodes. Therefore only the leader calculates run times, and the log stores the
+results (``tq/broker/leader/services/tick_crons.py``).
 
-Most programs that import this have no schedules, so what it stands on is loaded when it is first needed.
+Most programs that import this module have no schedules, so its dependencies are imported on first use.
 
-Rejected: cronsim's own handling of zones (other rules for expressions with seconds; wrong where clocks are changed by
-half an hour); croniter (runs 02:30 twice on the day of 25 hours, and has no types).
+Rejected alternatives: cronsim's own time zone handling, which uses different rules for expressions with seconds and is
+wrong where clocks change by half an hour; and croniter, which runs 02:30 twice on a 25-hour day and has no type
+annotations.
 """
 
 from __future__ import annotations
@@ -50,15 +51,15 @@ SYNTAX_HINT: Final = (
 )
 INTERVAL_MS_MIN: Final = SECOND_MS
 
-_EPOCH: Final = datetime(1970, 1, 1)  # as the clocks on the wall
+_EPOCH: Final = datetime(1970, 1, 1)  # Naive, because it is used for wall-clock times.
 _LAST_MS: Final = (datetime(9999, 1, 1) - _EPOCH) // timedelta(milliseconds=1)
-"""No schedule goes on behind this: ``datetime`` ends with that year."""
+"""The latest possible run time. ``datetime`` cannot represent years after 9999."""
 _DAY_S: Final = DAY_MS // SECOND_MS
 _FIELDS: Final = ("minute", "hour", "day of the month", "month", "day of the week")
 _SIZES: Final = {
     "second": (60, "s"), "minute": (60, "m"), "hour": (24, "h"), "day of the month": (31, "d"), "month": (12, ""), "day of the week": (7, ""),
 }  # fmt: skip
-"""How many values each has, and what ``@every`` calls it."""
+"""The number of values of each cron field, and the corresponding unit of ``@every``."""
 _ONE_BASED_FIELDS: Final = ("day of the month", "month")
 _STEP: Final = re.compile(r"(?:\*|(\d+)(?:-(\d+))?)/(\d+)")
 _UNITS: Final = {"ms": 1, "s": SECOND_MS, "m": 60 * SECOND_MS, "h": 3_600 * SECOND_MS, "d": DAY_MS}
@@ -68,48 +69,51 @@ _PART: Final = re.compile(r"(\d+)(ms|s|m|h|d)")
 
 
 class Timetable:
-    """The times of a schedule. Moments are Unix time in ms, whole seconds."""
+    """The run times of a schedule. Times are whole seconds, expressed as Unix time in milliseconds."""
 
     def __init__(self, expression: str, zone: str, start_ms: int | None = None, end_ms: int | None = None) -> None:
-        """``start_ms``, ``end_ms``: the first and the last moment that may be one. Raises InvalidRequest."""
+        """Parse the expression. ``start_ms`` and ``end_ms`` are inclusive. Raises InvalidRequest."""
         self._zone = _load_zone(zone)
         self._start_ms = start_ms
         self._end_ms = _LAST_MS if end_ms is None else min(end_ms, _LAST_MS)
-        words = ALIASES.get(expression.strip().lower(), expression).split()
-        self._every_ms = _parse_interval_ms(expression, words) if words[:1] == ["@every"] else 0
+        fields = ALIASES.get(expression.strip().lower(), expression).split()
+        self._every_ms = _parse_interval_ms(expression, fields) if fields[:1] == ["@every"] else 0
         if not self._every_ms:
-            self._sim = _parse_expression(expression, words)
-            self._uses_elapsed_time = any(field.startswith("*") for field in words[-5:-3])
+            self._sim = _parse_expression(expression, fields)
+            self._uses_elapsed_time = any(field.startswith("*") for field in fields[-5:-3])
             if self._next_match(0) is None:
                 raise InvalidRequest.of("expression", expression, "no date matches it")
 
     def next_after(self, moment_ms: int) -> int | None:
-        """The first time behind this moment; None: there is none any more."""
+        """Return the first run time after ``moment_ms``, or None if there is none."""
         if self._start_ms is not None:
             moment_ms = max(moment_ms, self._start_ms - 1)
         if moment_ms >= self._end_ms:
             return None
         if self._every_ms:
             first_ms = self._start_ms or 0
-            found: int | None = moment_ms + self._every_ms - (moment_ms - first_ms) % self._every_ms
+            next_ms: int | None = moment_ms + self._every_ms - (moment_ms - first_ms) % self._every_ms
         else:
             after_s = moment_ms // SECOND_MS
-            found_s = (
+            next_s = (
                 self._next_by_elapsed_time(after_s) if self._uses_elapsed_time else self._next_by_wall_clock(after_s)
             )
-            found = None if found_s is None else found_s * SECOND_MS
-        return None if found is None or found > self._end_ms else found
+            next_ms = None if next_s is None else next_s * SECOND_MS
+        return None if next_ms is None or next_ms > self._end_ms else next_ms
 
     def skip_ahead(self, time_ms: int, until_ms: int, count: int) -> tuple[int, int] | None:
-        """From one of its times to the last but ``count`` until then, and how many that passes over. None: there are
-        not so many, or they can only be counted one by one."""
-        passed = (min(until_ms, self._end_ms) - time_ms) // self._every_ms - count if self._every_ms else 0
-        return (time_ms + passed * self._every_ms, passed) if passed > 0 else None
+        """Skip from the run at ``time_ms`` so that only ``count`` later runs remain until ``until_ms``.
 
-    # ---- in seconds: moments, and what the clock on the wall shows as if it were UTC ------------------------
+        Returns the new run time and the number of skipped runs. Returns None if there is nothing to skip, or for a cron
+        expression, whose runs can only be counted one by one.
+        """
+        skipped = (min(until_ms, self._end_ms) - time_ms) // self._every_ms - count if self._every_ms else 0
+        return (time_ms + skipped * self._every_ms, skipped) if skipped > 0 else None
+
+    # The methods below use seconds. `wall_s` is a local wall-clock time, counted as if it were UTC.
 
     def _next_match(self, wall_s: int) -> int | None:
-        """The next that the expression means."""
+        """Return the next wall-clock time that matches the expression, ignoring clock changes."""
         try:
             self._sim.dt = _EPOCH + timedelta(seconds=wall_s)
             return int((next(self._sim) - _EPOCH).total_seconds())
@@ -119,36 +123,38 @@ class Timetable:
     def _next_by_wall_clock(self, after_s: int) -> int | None:
         wall_s = self._next_match(after_s + self._utc_offset(after_s))
         while wall_s is not None:
-            found_s = self._first_occurrence(wall_s)
-            if found_s > after_s:
-                return found_s
-            wall_s = self._next_match(wall_s)  # it has been, an hour ago
+            next_s = self._first_occurrence(wall_s)
+            if next_s > after_s:
+                return next_s
+            wall_s = self._next_match(wall_s)  # The clocks went back, and this time has already occurred.
         return None
 
     def _first_occurrence(self, wall_s: int) -> int:
-        """When the clock shows this for the first time; if it never does, the end of the gap."""
-        shown = (_EPOCH + timedelta(seconds=wall_s)).replace(tzinfo=self._zone)
-        at_s = int(shown.timestamp())
+        """Return when the wall clock first shows ``wall_s``. If a clock change skips that time, return the end of the
+        gap.
+        """
+        local = (_EPOCH + timedelta(seconds=wall_s)).replace(tzinfo=self._zone)
+        at_s = int(local.timestamp())
         if at_s + self._utc_offset(at_s) == wall_s:
             return at_s
-        return self._find_offset_change(int(shown.replace(fold=1).timestamp()), at_s)
+        return self._find_offset_change(int(local.replace(fold=1).timestamp()), at_s)
 
     def _next_by_elapsed_time(self, after_s: int) -> int | None:
-        """Look until the clocks are changed, and then anew."""
+        """Search with the current UTC offset until the next clock change, and then continue with the new offset."""
         while True:
             offset_s = self._utc_offset(after_s + 1)
             wall_s = self._next_match(after_s + offset_s)
             if wall_s is None:
                 return None
-            found_s, day_s = wall_s - offset_s, after_s + 1 + _DAY_S
-            if self._utc_offset(day_s) == offset_s:
-                if found_s <= day_s:
-                    return found_s
-                after_s = max(day_s, found_s - 2 * _DAY_S)  # nothing is between
+            next_s, day_later_s = wall_s - offset_s, after_s + 1 + _DAY_S
+            if self._utc_offset(day_later_s) == offset_s:
+                if next_s <= day_later_s:
+                    return next_s
+                after_s = max(day_later_s, next_s - 2 * _DAY_S)  # No run lies in between.
                 continue
-            change_s = self._find_offset_change(after_s + 1, day_s)
-            if found_s < change_s:
-                return found_s
+            change_s = self._find_offset_change(after_s + 1, day_later_s)
+            if next_s < change_s:
+                return next_s
             after_s = change_s - 1
 
     def _utc_offset(self, at_s: int) -> int:
@@ -157,7 +163,7 @@ class Timetable:
         return int(offset.total_seconds())
 
     def _find_offset_change(self, before_s: int, after_s: int) -> int:
-        """The first moment with another offset than ``before_s``; ``after_s`` has one."""
+        """Return the first second with a new UTC offset. The offsets at the two given times must differ."""
         offset_s = self._utc_offset(before_s)
         while after_s - before_s > 1:
             middle_s = (before_s + after_s) // 2
@@ -169,80 +175,84 @@ class Timetable:
 
 
 def describe_mistake(expression: str, zone: str, start_ms: int | None = None, end_ms: int | None = None) -> str | None:
-    """Why a schedule does not do what it says, though it can be read. One that is there runs on as it did; no other one
-    is made. Raises InvalidRequest."""
-    found = get_timetable(expression, zone, start_ms, end_ms)
-    words = expression.split()
-    names = _FIELDS if len(words) == 5 else ("second", *_FIELDS)
-    for name, word in zip(names, words, strict=False) if not words[0].startswith("@") else ():
-        for part in word.split(","):
-            fault = _describe_step_mistake(name, part)
-            if fault is not None:
-                return fault
+    """Explain why a valid schedule will not do what its author probably intended, or return None.
+
+    New schedules with such a mistake are rejected, but existing ones keep running. Raises InvalidRequest if the
+    schedule cannot be parsed.
+    """
+    timetable = get_timetable(expression, zone, start_ms, end_ms)
+    fields = expression.split()
+    names = _FIELDS if len(fields) == 5 else ("second", *_FIELDS)
+    for name, field in zip(names, fields, strict=False) if not fields[0].startswith("@") else ():
+        for part in field.split(","):
+            mistake = _describe_step_mistake(name, part)
+            if mistake is not None:
+                return mistake
     if start_ms is not None and end_ms is not None and end_ms < start_ms:
         return f"the schedule ends at {format_local_time(end_ms, zone)}, before it starts at {format_local_time(start_ms, zone)}"
-    if found.next_after((start_ms or 0) - 1) is None:
+    if timetable.next_after((start_ms or 0) - 1) is None:
         return "the schedule has no run between its start and its end"
     return None
 
 
 def _describe_step_mistake(name: str, part: str) -> str | None:
-    """``*/90`` of a field that begins again at 60 is its first value alone."""
-    found = _STEP.fullmatch(part)
-    if found is None:
+    """Detect a step that exceeds its range. For example, ``*/90`` in the minute field matches only minute 0."""
+    match = _STEP.fullmatch(part)
+    if match is None:
         return None
     size, unit = _SIZES[name]
-    first, last, step = (None if text is None else int(text) for text in found.groups())
+    first, last, step = (None if text is None else int(text) for text in match.groups())
     span = size if first is None else size - first if last is None else last - first + 1
     if step is None or step <= span:
         return None
-    every = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
-    return f"{part!r} matches only the {name} {(first or 0) + (name in _ONE_BASED_FIELDS)}, because the step exceeds the range{every}"
+    advice = f'. To run every {step} {name.partition(" ")[0]}s, use "@every {step}{unit}"' if unit else ""
+    return f"{part!r} matches only the {name} {(first or 0) + (name in _ONE_BASED_FIELDS)}, because the step exceeds the range{advice}"
 
 
 @lru_cache(maxsize=10_000)
 def get_timetable(expression: str, zone: str, start_ms: int | None = None, end_ms: int | None = None) -> Timetable:
-    """Raises InvalidRequest."""
+    """Return the cached timetable of a schedule. Raises InvalidRequest."""
     return Timetable(expression, zone, start_ms, end_ms)
 
 
 def format_local_time(moment_ms: int, zone: str) -> str:
-    """As the clocks there have it: ``2026-10-25 02:30 CET``."""
-    shown = datetime.fromtimestamp(moment_ms / SECOND_MS, _load_zone(zone))
-    return shown.strftime("%Y-%m-%d %H:%M:%S %Z" if shown.second else "%Y-%m-%d %H:%M %Z")
+    """Format a time in a time zone: ``2026-10-25 02:30 CET``."""
+    local = datetime.fromtimestamp(moment_ms / SECOND_MS, _load_zone(zone))
+    return local.strftime("%Y-%m-%d %H:%M:%S %Z" if local.second else "%Y-%m-%d %H:%M %Z")
 
 
 def tzdata_version() -> str:
-    """As ``2026a``."""
+    """Return the version of the time zone database, such as ``2026a``."""
     import tzdata
 
     return str(tzdata.IANA_VERSION)
 
 
-# ---- reading --------------------------------------------------------------------------------------------
+# ---- Parsing -------------------------------------------------------------------------------------------
 
 
-def _parse_expression(expression: str, words: list[str]) -> CronSim:
-    if len(words) not in (5, 6) or words[0].startswith("@"):
+def _parse_expression(expression: str, fields: list[str]) -> CronSim:
+    """Parse a cron expression. If it is invalid, try each field separately so that the error can name the wrong one."""
+    if len(fields) not in (5, 6) or fields[0].startswith("@"):
         raise InvalidRequest.of("expression", expression, SYNTAX_HINT)
     from cronsim import CronSim, CronSimError
 
     try:
-        return CronSim(" ".join(words), _EPOCH)
+        return CronSim(" ".join(fields), _EPOCH)
     except CronSimError:
-        names = _FIELDS if len(words) == 5 else ("second", *_FIELDS)
-        for place, name in enumerate(names):
-            alone = ["*"] * len(words)
-            alone[place] = words[place]
+        names = _FIELDS if len(fields) == 5 else ("second", *_FIELDS)
+        for index, name in enumerate(names):
+            single_field = ["*"] * len(fields)
+            single_field[index] = fields[index]
             try:
-                CronSim(" ".join(alone), _EPOCH)
+                CronSim(" ".join(single_field), _EPOCH)
             except CronSimError:
-                raise InvalidRequest.of("expression", expression, f"{words[place]!r} is not a valid {name}") from None
+                raise InvalidRequest.of("expression", expression, f"{fields[index]!r} is not a valid {name}") from None
         raise InvalidRequest.of("expression", expression, "no date matches it") from None
 
 
-def _parse_interval_ms(expression: str, words: list[str]) -> int:
-    text = "".join(words[1:]).lower()
+def _parse_interval_ms(expression: str, fields: list[str]) -> int:
+    text = "".join(fields[1:]).lower()
     parts = _PART.findall(text)
     every_ms = sum(int(number) * _UNITS[unit] for number, unit in parts)
     if not parts or _PART.sub("", text) or every_ms % SECOND_MS or not INTERVAL_MS_MIN <= every_ms <= DURATION_MS_MAX:
@@ -266,8 +276,8 @@ def _zone_names() -> tuple[str, ...]:
 @cache
 def _load_zone(name: str) -> ZoneInfo:
     if name not in _zone_names():
-        meant = _suggest_zone(name)
-        hint = f". Did you mean {meant!r}?" if meant else ', such as "Europe/Berlin" or "UTC"'
+        suggestion = _suggest_zone(name)
+        hint = f". Did you mean {suggestion!r}?" if suggestion else ', such as "Europe/Berlin" or "UTC"'
         raise InvalidRequest.of("tz", name, f"must be an IANA time zone{hint}")
     from zoneinfo import ZoneInfo
 
@@ -282,11 +292,11 @@ def _suggest_zone(name: str) -> str | None:
     in that zone would run at the wrong hour. Only the case, the region or one slip in a long city name may differ.
     """
     typed = name.strip().lower().replace(" ", "_")
-    found = [zone for zone in _zone_names() if zone.lower() == typed]
-    found = found or [
+    matches = [zone for zone in _zone_names() if zone.lower() == typed]
+    matches = matches or [
         zone for zone in _zone_names() if zone.startswith(_REGIONS) and _is_misspelling(typed, zone.lower())
     ]
-    return found[0] if len(found) == 1 else None
+    return matches[0] if len(matches) == 1 else None
 
 
 def _is_misspelling(typed: str, zone: str) -> bool:

@@ -1,7 +1,7 @@
-"""Cursors of lists: which order, and the last place in it that was looked at. Only
-brokers make them and read them back.
+"""The format of pagination cursors for task lists.
 
-What everybody may learn from one is how far a list has got.
+A cursor holds the sort order and the last position that was examined. Only brokers create and decode cursors. Clients
+may only use ``reached_ms`` to show how far a listing has progressed.
 """
 
 from __future__ import annotations
@@ -9,19 +9,24 @@ from __future__ import annotations
 from typing import Final
 
 BY_ID: Final = 0x40
-"""The first byte; behind it stands an id. Below this stood numbers of tables."""
+"""The first byte of a cursor in ID order, followed by a task ID. Lower values were table numbers in earlier versions.
+"""
 BY_END: Final = 0x42
-"""Behind it stand a time in ms, of 8 bytes, and an id."""
+"""The first byte of a cursor in order of finishing, followed by an 8-byte time in milliseconds and a task ID."""
 OLDEST_FIRST: Final = 1
-"""Added to it: the oldest come first."""
+"""Added to the first byte if the list starts with the oldest task."""
 _UUID7: Final = 7
 
 
 def reached_ms(cursor: bytes) -> int | None:
-    """Up to which time of submission, or of the end, a list has looked; None: it cannot be told."""
-    mark, place = cursor[:1], cursor[1:]
-    if mark in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):
-        return int.from_bytes(place[:8])
-    if mark in (bytes((BY_ID,)), bytes((BY_ID + OLDEST_FIRST,))) and len(place) == 16 and place[6] >> 4 == _UUID7:
-        return int.from_bytes(place[:6])
+    """Return the submission or finishing time that the listing has reached, or None if it is unknown."""
+    order, position = cursor[:1], cursor[1:]
+    if order in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):
+        return int.from_bytes(position[:8])
+    if (
+        order in (bytes((BY_ID,)), bytes((BY_ID + OLDEST_FIRST,)))
+        and len(position) == 16
+        and position[6] >> 4 == _UUID7
+    ):
+        return int.from_bytes(position[:6])
     return None

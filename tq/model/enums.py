@@ -1,5 +1,7 @@
-"""What all sides say of tasks, by number on the wire, in the log and in the store;
-users read the name in lower case."""
+"""The enums and constants that clients, workers and brokers share.
+
+The numbers are used on the wire, in the log and in the store, and must never change. Users see the names in lower case.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from typing import Final
 
 
 class State(enum.IntEnum):
-    """Of a task. The table of transitions is in ``tq/statemachine/tasks/task.py``."""
+    """The state of a task. The transitions are listed in ``tq/statemachine/tasks/task.py``."""
 
     WAITING = 0
     SCHEDULED = 1
@@ -24,66 +26,79 @@ class State(enum.IntEnum):
 
 
 class Reason(enum.IntEnum):
-    """Why a task ended as it did, or what it waits for. NONE is null."""
+    """Why a task is in its state. ``NONE`` is shown as null."""
 
     NONE = 0
-    ATTEMPTS = 1  # dead: none left
-    PERMANENT = 2  # dead: the worker said that no retry can help
-    POISON = 3  # dead: crashed as often as is allowed
-    DEADLINE = 4  # dead: deadline_ms passed
-    FUTILE = 5  # dead: tq saw that another attempt would fail in the same way, until something is mended
-    UNMET = 10  # skipped: a task that it depends on did not end as it must; dead: one that its function waited for
-    UNNEEDED = 11  # skipped: it is for a failure that did not happen
-    MEMBERS = 12  # dead, of a group: some of its members did not complete
-    ABANDONED = 13  # dead, of a group: it was left open, and nothing more was added
-    REPLACED = 20  # cancelled: a later task took its place
-    UNANSWERED = 22  # waiting: a promise, for somebody who answers it
-    ASLEEP = 21  # waiting: its function has begun, and waits for tasks, groups or a time
+    ATTEMPTS = 1  # Dead: it has used all of its attempts.
+    PERMANENT = 2  # Dead: the worker reported that a retry cannot succeed.
+    POISON = 3  # Dead: it reached the maximum number of crashes.
+    DEADLINE = 4  # Dead: its deadline passed.
+    FUTILE = 5  # Dead: tq determined that another attempt would fail identically until the code is fixed.
+    # Skipped: a dependency did not have the required outcome. Dead: a task that it awaited did not complete.
+    UNMET = 10
+    UNNEEDED = 11  # Skipped: it handles a failure that did not happen.
+    MEMBERS = 12  # Dead group: some members did not complete.
+    ABANDONED = 13  # Dead group: it was left open, and no more members were added.
+    REPLACED = 20  # Cancelled: a later task replaced it.
+    UNANSWERED = 22  # Waiting: it is a promise that has not been completed yet.
+    ASLEEP = 21  # Waiting: it is suspended until tasks or groups finish, or until a timer fires.
 
 
 NO_FAILURE: Final = frozenset({Reason.UNNEEDED, Reason.REPLACED})
-"""Nobody misses a task that ended for these: no group fails with it, and it is not retried unless it is named."""
+"""Reasons that do not count as failures. They do not fail a group, and such a task is retried only by its ID."""
 IMMEDIATE_UNDO_REASONS: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
-"""Of a dead task: somebody has said that it is over, so what it did is undone at once. A cancel says so, too."""
+"""Reasons for which a dead task's compensations run immediately, as they do after a cancellation."""
 NOT_TRIED: Final = "not tried yet"
-"""Why a node cannot be reached, until the first try has ended."""
+"""The reason reported for an unreachable node until the first connection attempt has finished. Other code compares it.
+"""
 
 
 class Outcome(enum.IntEnum):
-    """What a worker reports of an attempt."""
+    """The outcome that a worker reports for an attempt. Each outcome has a body of its own form."""
 
-    COMPLETE = 0  # body: [content_type, result bytes]
-    FAIL = 1  # body: [error, permanent, retry_after_ms | None, unmet?]; error: [type, message, traceback]; unmet: permanent
-    # as long as what its function waited for is not retried, too (True), or nothing is mended (False)
-    RELEASE = 2  # body: None; given back, not counted
-    SNOOZE = 3  # body: delay_ms
-    CANCELLED = 4  # body: None; answers a cancel
-    UNSTARTED = 5  # body: None; given back before it began: not counted, and it keeps its place in line
-    FOLLOW = 6  # body: [id, what for]; it ends when that task or group does, as a worker makes of it then
-    WAIT = (
-        7  # body: [[[id, is its own] ...], until_ms | None, further, more?]; for the first end of these, or that time;
-    )
-    # more: ids of others that are its own
+    COMPLETE = 0
+    """Body: ``[content_type, result]``."""
+    FAIL = 1
+    """Body: ``[[type, message, traceback], permanent, retry_after_ms | None, unmet?]``.
+
+    If ``unmet`` is True, the failure is permanent until the tasks that this one awaited are retried too. If it is
+    False, the failure is permanent until the code is fixed.
+    """
+    RELEASE = 2
+    """The worker returns the task, and the attempt does not count. Body: None."""
+    SNOOZE = 3
+    """Body: the delay in milliseconds."""
+    CANCELLED = 4
+    """The worker confirms a cancellation. Body: None."""
+    UNSTARTED = 5
+    """Like ``RELEASE``, but the task never started and keeps its position in the queue. Body: None."""
+    FOLLOW = 6
+    """The task delegates to a task or group, and is granted again when that finishes. Body: ``[id, parameter]``."""
+    WAIT = 7
+    """The task is suspended until the first of some tasks finishes, or until a time.
+
+    Body: ``[[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?]``.
+    """
 
 
 class ReportOutcome(enum.IntEnum):
-    """What became of such a report."""
+    """The broker's response to a worker's report."""
 
     APPLIED = 0
     ALREADY = 1
     STALE = 2
-    FULL = 3  # of what a task remembers: a bound is reached
+    FULL = 3  # The task's step log has reached a limit.
 
 
 class SettleOutcome(enum.IntEnum):
-    """What became of an answer to a promise."""
+    """The result of completing or failing a promise."""
 
     APPLIED = 0
-    ALREADY = 1  # it has this very answer
+    ALREADY = 1  # The promise already has the same outcome.
 
 
 class SubmitOutcome(enum.IntEnum):
-    """What became of one submitted task."""
+    """The result of submitting one task."""
 
     CREATED = 0
     DUPLICATE = 1
@@ -95,59 +110,59 @@ class SubmitOutcome(enum.IntEnum):
 
 
 class EventKind(enum.IntEnum):
-    """One per change of state that a user can see."""
+    """The kinds of events, one for each state change that users can observe."""
 
     CREATED = 0
-    READY = 1  # entered pending (again)
-    SCHEDULED = 2  # delay, backoff or snooze
+    READY = 1  # The task became pending, for the first time or again.
+    SCHEDULED = 2  # By a delay, a backoff or a snooze.
     STARTED = 3
     COMPLETED = 4
-    FAILED = 5  # an attempt; the task goes on or is dead by the next event
+    FAILED = 5  # An attempt failed. The next event shows whether the task is retried or dead.
     RELEASED = 6
     SNOOZED = 7
-    CRASHED = 8  # lease ran out or session lost
+    CRASHED = 8  # The lease expired or the session was lost.
     CANCELLING = 9
     CANCELLED = 10
     EXPIRED = 11
     DEAD = 12
     RETRIED = 13
     PURGED = 14
-    TIMED_OUT = 15  # an attempt
+    TIMED_OUT = 15  # An attempt timed out.
     STALE_REFUSED = 16
-    QUEUE_PAUSED = 17  # of a queue, as those below: no task, type or fence. extra: [by, reason]
+    QUEUE_PAUSED = 17  # Queue events have no task, type or fencing token. extra: [by, reason]
     QUEUE_RESUMED = 18  # extra: [by]
-    QUEUE_SET = 19  # other settings. extra: [by, {name: value}]
+    QUEUE_SET = 19  # Other settings changed. extra: [by, {name: value}]
     SKIPPED = 20
-    WAITING = 21  # behind CREATED and RETRIED, or its function waits. extra: for how many tasks
-    GROUP_CREATED = 22  # of a group, as those below: its id, no queue, type or fence. extra: its name
+    WAITING = 21  # Follows CREATED or RETRIED, or the task was suspended. extra: the number of awaited tasks
+    GROUP_CREATED = 22  # Group events have the group's ID, but no queue, type or fencing token. extra: its name
     GROUP_ENDED = 23  # extra: its state
-    GROUP_RESUMED = 24  # a member of an ended one was retried
+    GROUP_RESUMED = 24  # A member of a finished group was retried.
     GROUP_PURGED = 25
 
 
 class Feature(enum.StrEnum):
-    """What a worker session knows that those of the first release do not: a task
-    that needs it is granted to nobody else.
+    """A capability that workers of the first release lack. A task that needs it is granted only to sessions that have
+    it.
 
-    It stands among the session's types, behind a space, which no type of a task begins with. So log
-    entries of every format have it, old brokers take it for a type that no task has, and a session that
-    was opened before an upgrade needs no other one.
+    A feature is listed among the session's task types, with a leading space, which no task type may have. Log entries
+    of every format can therefore carry it, and old brokers treat it as a type that no task has. A session that was
+    opened before an upgrade does not have to be reopened.
     """
 
-    INPUTS = " inputs"  # grants with results of other tasks
-    STEPS = " steps"  # grants with what earlier attempts have remembered
+    INPUTS = " inputs"  # Grants may include the results of other tasks.
+    STEPS = " steps"  # Grants may include the step log.
 
 
 FEATURES: Final = frozenset(Feature)
 
 
 def join_names(names: Sequence[str]) -> str:
-    """As people write it: ``n1, n2 and n3``."""
+    """Join names as in a sentence: ``n1, n2 and n3``."""
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
 def strip_errno(error: str) -> str:
-    """Of an OSError of a connection: without its number, and the address, which stands beside it."""
+    """Remove the error number and the address from a connection error, because the caller shows the address."""
     return _ERRNO.sub("", error)
 
 
@@ -155,38 +170,38 @@ _ERRNO: Final = re.compile(r"^\[Errno -?\d+\] (Error connecting to \(.*?\): )?")
 
 
 def enum_names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
-    """By number."""
+    """Return the lower-case names of an enum's members, indexed by their number."""
     return tuple(member.name.lower() for member in kind)
 
 
 COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT = map(int, Outcome)
-"""As plain numbers, for who looks at many outcomes or sends them."""
+"""The outcomes as plain integers, which are faster to compare and encode."""
 
 JOB_OPERATIONS: Final = ("retry", "purge", "cancel")
 JOB_RETRY, JOB_PURGE, JOB_CANCEL = range(len(JOB_OPERATIONS))
 
 STEP_HEADER: Final = "tq-step"
-"""Of a task that undoes a step: the id by which that was done."""
+"""On a compensation task: the ID of the step that it compensates."""
 RUN_AGAIN_HEADER: Final = "tq-again"
-"""Of a task that runs an ended one again: id of that."""
+"""On a task that reruns a finished task: that task's ID."""
 CRON_HEADER: Final = "tq-cron"
 CRON_TIME_HEADER: Final = "tq-scheduled-at"
-"""Of the tasks of a schedule: its name, and the time in ms that they are for. Workers of any version hand them on."""
+"""On a schedule's tasks: its name, and the scheduled time in milliseconds. Workers of all versions pass headers on."""
 PROMISE_SCHEMA_HEADER: Final = "tq-answer"
 PROMISE_KEY_HEADER: Final = "tq-key"
-"""Of promises: JSON Schema of the result, and the key of one that has a key."""
+"""On a promise: the JSON Schema of its result, and its key if it has one."""
 PROMISE_HEADERS: Final = frozenset((PROMISE_SCHEMA_HEADER, PROMISE_KEY_HEADER))
-"""What an app asks has one of them."""
+"""A promise that an app created has at least one of these headers."""
 MISFIRES: Final = ("once", "skip", "all")
-"""What becomes of runs that a schedule has missed."""
+"""The policies for runs that a schedule has missed."""
 OVERLAPS: Final = ("skip", "queue", "cancel", "allow")
-"""What becomes of a run when the last one has not ended."""
+"""The policies for a run that is due while the previous run is unfinished."""
 
 STATE_NAMES: Final = enum_names(State)
 PURGED: Final = "purged"
-"""Beside states, of what stands in a group where a member was purged."""
+"""A pseudo-state for a group member that has been purged."""
 GROUP: Final = "group"
-"""Beside states, in rows of results that a task takes: a group within a group, whose members follow."""
+"""A pseudo-state in the rows of a task's inputs: a nested group, whose members follow."""
 SUBMIT_OUTCOMES: Final = enum_names(SubmitOutcome)
 EVENT_KINDS: Final = enum_names(EventKind)
 FINAL_STATES: Final = frozenset({State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD})
@@ -198,7 +213,7 @@ STATE_GROUPS: Final = {
     "ended": FINAL_STATES,
     "failed": FINAL_STATES - {State.COMPLETED},
 }
-"""What a filter may name beside single states."""
+"""Names for sets of states, which filters accept in addition to single states."""
 
 _FINAL_ERRORS: Final = {
     "poison": ("WorkerLost", "its worker was lost repeatedly while it ran"),
@@ -211,22 +226,24 @@ _FINAL_ERRORS: Final = {
     "skipped": ("TaskSkipped", "a task that it depends on did not end as it must"),
     "purged": ("NotFound", "it has ended and was purged"),
 }
-"""By reason, else by state."""
+"""The error type and message by reason or state.
+
+The types must never change. Bulk operations filter by them, so old log entries would apply differently.
+"""
 
 
 def final_error(state: str, reason: str | None = None) -> list[str]:
-    """``[type, message, traceback]``, as of an attempt that failed, for a task that ended and did not complete, though
-    no handler raised anything."""
+    """Return ``[type, message, traceback]`` for a task that did not complete although its handler raised nothing."""
     kind, message = _FINAL_ERRORS.get(reason or state) or _FINAL_ERRORS.get(state) or ("TaskFailed", f"it is {state}")
     return [kind, message, ""]
 
 
 class MemberState(enum.StrEnum):
-    """What a node is to its cluster, by the log."""
+    """A node's membership status, according to the log."""
 
     VOTES = "votes"
-    JOINS = "joins"  # follows, and votes when it is up to date
-    SPARE = "spare"  # follows, and gets the vote of a node that is removed
+    JOINS = "joins"  # It replicates the log, and becomes a voter once it has caught up.
+    SPARE = "spare"  # It replicates the log, and becomes a voter when a voter is removed.
     LEAVES = "leaves"
     REMOVED = "removed"
 
@@ -234,8 +251,8 @@ class MemberState(enum.StrEnum):
 class RejectionKind(enum.StrEnum):
     """Why a node rejects a peer, as ``peers.*.refused_kind`` in the cluster status reports it."""
 
-    EMPTY = "empty"  # the peer has an empty data directory
-    DUPLICATE = "duplicate"  # the same, but the member of that name was running at the same time
+    EMPTY = "empty"  # The peer has an empty data directory.
+    DUPLICATE = "duplicate"  # The same, while the member with that name was running.
     OTHER = "other"
 
 
@@ -244,5 +261,7 @@ NODE_KEYS: Final = (
     "disk_free_bytes", "disk_is_low", "disk_full_in_ms", "sync_p99_ms", "wall_ms", "clock_offset_ms", "clock", "log_time_ahead_ms", "uptime_ms", "version", "revision", "tzdata", "page", "certificate_ends_ms", "warnings", "clients_without_key", "without_leader_ms", "peers",
     "snapshot", "snapshot_refused", "raft", "standing", "copy", "listed", "newcomers",
 )  # fmt: skip
-"""Of each node in the status of a cluster, whatever is known of it: null if that is nothing. Programs look just when a
-node is down."""
+"""The keys of every node in the cluster status.
+
+Unknown values are null instead of missing, because programs read the status precisely when a node is down.
+"""

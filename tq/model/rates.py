@@ -1,8 +1,9 @@
-"""Rates: ``100/s``, ``5/m``, ``1/10s``, ``100/s burst 20``. How they are written, and how many may start by one.
+"""Parsing and evaluation of rate limits such as ``100/s``, ``5/m``, ``1/10s`` and ``100/s burst 20``.
 
-What has started by a rate is kept as one number: the moment from which on nothing is owed (GCRA; log time, in ns). Each
-start moves it on by one interval. It may lie ahead of now by the burst, less one: so up to ``burst`` start at once, and
-over any time no more than the rate yields and the burst. A clock that leaps gives one burst, however far it leaps.
+The limiter uses the generic cell rate algorithm (GCRA). Its whole state is one number, ``moment_ns``: the theoretical
+arrival time, in nanoseconds of log time. Each task that starts advances it by one interval. A task may start while that
+time is at most ``burst - 1`` intervals ahead of now. Up to ``burst`` tasks can therefore start together, and no period
+has more starts than the rate allows plus one burst. A clock jump of any size allows only one burst.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ from tq.errors import InvalidRequest
 
 _UNITS: Final = {"ms": 1, "s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 _TEXT: Final = re.compile(r"([0-9]{1,9})/([0-9]{0,9})(ms|s|min|m|h|d)(?: burst ([0-9]{1,9}))?")
-_NS: Final = 1_000_000  # a ms
+_NS: Final = 1_000_000  # Nanoseconds per millisecond.
 SYNTAX_HINT: Final = "a rate such as 100/s, 5/m, 1/10s or 100/s burst 20"
 
 
 class Rate(NamedTuple):
-    """``starts`` in ``per_ms``, and up to ``burst`` at once: what BURST_MS yield, unless it is said."""
+    """A limit of ``starts`` tasks per ``per_ms``, of which up to ``burst`` may start together.
+
+    The default burst is the number of starts that the rate allows in ``limits.RATE_BURST_MS``.
+    """
 
     starts: int
     per_ms: int
@@ -28,44 +32,44 @@ class Rate(NamedTuple):
 
     def __str__(self) -> str:
         unit = next(name for name in ("d", "h", "m", "s", "ms") if self.per_ms % _UNITS[name] == 0)
-        many = self.per_ms // _UNITS[unit]
+        unit_count = self.per_ms // _UNITS[unit]
         burst = f" burst {self.burst}" if self.burst != _default_burst(self.starts, self.per_ms) else ""
-        return f"{self.starts}/{many if many > 1 else ''}{unit}{burst}"
+        return f"{self.starts}/{unit_count if unit_count > 1 else ''}{unit}{burst}"
 
     @property
     def interval_ns(self) -> int:
-        """Rounded up: never more than the rate."""
+        """The time between two starts, rounded up so that the rate is never exceeded."""
         return -(-self.per_ms * _NS // self.starts)
 
     def available(self, moment_ns: int, now_ms: int) -> int:
-        """How many may start now."""
+        """Return how many tasks may start now."""
         interval_ns, now_ns = self.interval_ns, now_ms * _NS
         return max(0, (now_ns + self.burst * interval_ns - max(moment_ns, now_ns)) // interval_ns)
 
     def consume(self, moment_ns: int, now_ms: int, count: int) -> int:
-        """The moment after ``count`` starts; below 0: that many are given back."""
+        """Return the theoretical arrival time after ``count`` starts. A negative count refunds starts."""
         return max(0, max(moment_ns, now_ms * _NS) + count * self.interval_ns)
 
     def adopt(self, moment_ns: int, now_ms: int) -> int:
-        """The moment when this rate takes the place of another one: no more is owed than for a burst."""
+        """Convert the theoretical arrival time of a previous rate, so that at most one burst of this rate is owed."""
         return min(moment_ns, now_ms * _NS + self.burst * self.interval_ns)
 
     def next_start_ms(self, moment_ns: int) -> int:
-        """When the next one may start."""
+        """Return the earliest time at which the next task may start."""
         return max(0, -(-(moment_ns - (self.burst - 1) * self.interval_ns) // _NS))
 
 
 def parse(field: str, text: Any) -> Rate:
-    """Raises InvalidRequest, naming the field."""
-    found = _TEXT.fullmatch(text) if text.__class__ is str else None
-    if found is None:
+    """Parse a rate. Raises InvalidRequest that names ``field``."""
+    match = _TEXT.fullmatch(text) if text.__class__ is str else None
+    if match is None:
         raise InvalidRequest.of(field, text, f"must be {SYNTAX_HINT}")
-    starts, per_ms = int(found[1]), int(found[2] or 1) * _UNITS[found[3]]
+    starts, per_ms = int(match[1]), int(match[2] or 1) * _UNITS[match[3]]
     if not (1 <= starts <= limits.RATE_STARTS_MAX and 1 <= per_ms <= limits.RATE_PER_MS_MAX):
         raise InvalidRequest.of(
             field, text, f"must allow 1 to {limits.RATE_STARTS_MAX:,} tasks in a period of 1 ms to 366 days"
         )
-    burst = int(found[4]) if found[4] else _default_burst(starts, per_ms)
+    burst = int(match[4]) if match[4] else _default_burst(starts, per_ms)
     if not 1 <= burst <= limits.RATE_STARTS_MAX:
         raise InvalidRequest.of(field, text, f"must have a burst of 1 to {limits.RATE_STARTS_MAX:,}")
     return Rate(starts, per_ms, burst)

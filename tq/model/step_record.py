@@ -1,11 +1,14 @@
-"""What a task remembers of its run, row by row: as its worker writes it, and as clients and the page show it.
+"""The encoding of step records: the rows in which a durable task's steps, sleeps and waits are stored.
 
-A row is a CBOR array ``[kind, key, name, ms, ...]``: what it is known by in its task (empty of what no run asks for
-again), how people call it, how long it took; then what its kind has, in the order of the arguments of the function here
-that makes it. The broker keeps rows as they are, with the log time of their entry, and looks into none.
+Workers write the rows, and workers, clients and the web UI read them. The broker stores each row unchanged, with the
+log time of its entry, and never decodes it.
 
-Rows live as long as their task, and workers of several versions write them: a kind gets further fields only at its end,
-and never another meaning. ``read`` passes over what it does not know.
+A row is the CBOR array ``[kind, key, name, ms, ...]``. The key identifies the row within its task, and is empty if no
+replay looks the row up. The name is for display, and ``ms`` is how long the step took. The remaining fields depend on
+the kind, and are listed in ``_FIELDS``.
+
+Rows live as long as their task, and workers of different versions write them. A kind may therefore gain fields only at
+the end, and existing fields never change their meaning. ``decode`` ignores fields that it does not know.
 """
 
 from __future__ import annotations
@@ -22,32 +25,36 @@ KEY_BYTES = 16
 
 
 class Kind(enum.IntEnum):
-    RESULT = 0  # a step returned
-    ERROR = 1  # a step raised, and the function went on
-    BEGUN = 2  # a step that can be undone was about to begin
+    """The kind of a step record. The numbers are stored."""
+
+    RESULT = 0  # A step returned a value.
+    ERROR = 1  # A step raised an exception, and the task continued.
+    BEGUN = 2  # A step with a compensation (``undo``) was about to start.
     SLEEP = 3
-    TASKS = 4  # submitted, or waited for: tasks, groups, promises
-    CUT = 5  # a time-out of the event loop has cut off a step or a wait
-    PASSED = 6  # what an earlier run had remembered, and this one did not ask for
+    TASKS = 4  # The task submitted or waited for tasks, groups or promises.
+    CUT = 5  # An event loop timeout cancelled a step or a wait.
+    PASSED = 6  # Lists the records of an earlier attempt that this replay did not use.
 
 
 @attrs.frozen
 class StepRecord:
-    """One row.
+    """A decoded step record.
 
     Attributes:
-        key: what it is known by in its task.
-        name: of the step's function, or of what was submitted or waited for.
-        ms: how long it took.
-        content_type, result: of what a step returned; None: nothing.
-        error: ``[type, message, traceback]`` of what it raised.
-        raises: what raises it again; the worker's own.
-        for_ms, until_ms: of a sleep, or the time-out of a wait: so long from the row on, or until that Unix time.
-        ids: of the tasks, groups and promises; of a step that can be undone, the one that its undo will have.
-        part_of: key of the row that names the task which is to be undone; empty: it is a step.
-        keys: those that a run did not ask for.
-        has_failed: the function has ended because these did not complete.
-        is_open: the function waits for them; how that ends is in a later row.
+        key: Identifies the record within its task.
+        name: The name of the step's function, or of the task that was submitted or awaited.
+        ms: How long the step took.
+        content_type: The media type of ``result``.
+        result: The encoded return value of the step, or None if there is none.
+        error: ``[type, message, traceback]`` of the exception that the step raised.
+        raises: The data from which a worker recreates that exception. Only workers interpret it.
+        for_ms: The length of a sleep or of a wait's timeout, counted from the record's log time.
+        until_ms: The end of a sleep or of a wait's timeout, in Unix time. Used instead of ``for_ms``.
+        ids: The IDs of the tasks, groups and promises. For ``BEGUN``, the ID that the compensation task will have.
+        part_of: For ``BEGUN``, the key of the record that names the task to compensate. Empty if a step is compensated.
+        keys: For ``PASSED``, the keys of the unused records.
+        has_failed: The task failed because the tasks in ``ids`` did not complete.
+        is_open: The task is still waiting for ``ids``. A later record has the outcome.
     """
 
     kind: Kind
@@ -67,7 +74,7 @@ class StepRecord:
     is_open: bool = False
 
     def ends_ms(self, time_ms: int) -> int | None:
-        """When the sleep or the time-out is over, in Unix time. time_ms: of the row. None: it has no end."""
+        """Return the Unix time at which the sleep or timeout ends, or None. ``time_ms`` is the record's log time."""
         return self.until_ms if self.for_ms is None else time_ms + self.for_ms
 
 
@@ -80,7 +87,7 @@ def encode_error(key: bytes, name: str, ms: int, error: list[str], raises: Any) 
 
 
 def encode_begun(key: bytes, name: str, undo: bytes, part_of: bytes = b"") -> bytes:
-    """undo: id of the task that will undo it."""
+    """Encode the start of a step with a compensation. ``undo`` is the ID that the compensation task will have."""
     fields = [int(Kind.BEGUN), key, name, 0, [undo]]
     return cbor.dumps([*fields, part_of] if part_of else fields)
 
@@ -99,15 +106,18 @@ def encode_tasks(
     has_failed: bool = False,
     is_open: bool = False,
 ) -> bytes:
+    """Encode a submission of, or a wait for, the tasks, groups and promises in ``ids``."""
     fields = [int(Kind.TASKS), key, name, 0, list(ids), for_ms, until_ms]
     return cbor.dumps([*fields, has_failed, is_open] if has_failed or is_open else fields)
 
 
 def encode_cut(key: bytes, name: str, ms: int) -> bytes:
+    """Encode a step or wait that an event loop timeout cancelled after ``ms``."""
     return cbor.dumps([int(Kind.CUT), key, name, ms])
 
 
 def encode_passed(keys: Sequence[bytes]) -> bytes:
+    """Encode the keys of earlier records that a replay did not use."""
     return cbor.dumps([int(Kind.PASSED), b"", "", 0, list(keys)])
 
 
@@ -120,10 +130,11 @@ _FIELDS = {
     Kind.CUT: (),
     Kind.PASSED: ("keys",),
 }
+"""The attributes of ``StepRecord`` that follow ``ms`` in a row of each kind."""
 
 
 def decode(row: bytes) -> StepRecord:
-    """Raises ValueError for what is no row."""
+    """Decode a row. Raises ValueError if it is not a valid step record."""
     fields = cbor.loads(row)
     try:
         kind, key, name, ms, *rest = fields
@@ -134,17 +145,19 @@ def decode(row: bytes) -> StepRecord:
 
 
 _WRITTEN_TOGETHER = (Kind.ERROR, Kind.CUT)
-"""Written together, when the function goes on: what was cut off, and the error because of which it was."""
+"""Kinds that are written in one batch when the task continues: cancelled steps, and the error that cancelled them."""
 
 
 def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] | None:
-    """Numbers of the rows with which a new task can begin at this step: what had ended when it began. None: no row is
-    of that step."""
-    place = next((number for number, step in enumerate(steps) if step.key == key), None)
-    if place is None:
+    """Return the numbers of the rows that had finished when the step with ``key`` started.
+
+    A task that is rerun from that step starts with a copy of these rows. Returns None if no row has the key.
+    """
+    position = next((number for number, step in enumerate(steps) if step.key == key), None)
+    if position is None:
         return None
-    while place and steps[place].kind in _WRITTEN_TOGETHER and steps[place - 1].kind in _WRITTEN_TOGETHER:
-        place -= 1  # else the one that was cut off would wait for ever for that
-    last = {step.key: step for step in steps[:place]}
-    done = {key for key, step in last.items() if not (step.is_open or step.kind is Kind.BEGUN)}
-    return [number for number, step in enumerate(steps[:place]) if (step.part_of or step.key) in done]
+    while position and steps[position].kind in _WRITTEN_TOGETHER and steps[position - 1].kind in _WRITTEN_TOGETHER:
+        position -= 1  # Otherwise the cancelled step would wait forever for the error that cancelled it.
+    latest_by_key = {step.key: step for step in steps[:position]}
+    finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind is Kind.BEGUN)}
+    return [number for number, step in enumerate(steps[:position]) if (step.part_of or step.key) in finished_keys]

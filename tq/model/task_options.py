@@ -1,10 +1,10 @@
-"""The options of a task: what may be said of one beside its type, payload, queue and priority.
+"""Definitions of a task's options: everything except its type, payload, queue and priority.
 
-All doors read this record. An option that is one text or one duration has a number in ``Option``, a field in ``Spec``
-and a row in ``FIELDS``; its check, its bytes, the option of ``tq submit`` and the argument of HTTP follow from these.
-One of another form has that at each door, by its name.
+All entry points use these definitions. An option that is a single string or duration needs a number in ``Option``, a
+field in ``Spec`` and a row in ``FIELDS``. Its validation, its encoding, its ``tq submit`` option and its HTTP argument
+are derived from those. An option of any other form is handled by name in each entry point.
 
-Only bounds are imported here: every ``tq --help`` reads this file.
+Every ``tq --help`` loads this module, so it imports only ``limits``.
 """
 
 from __future__ import annotations
@@ -14,51 +14,54 @@ from typing import Final, NamedTuple
 
 from tq import limits
 
-# ---- on the wire -----------------------------------------------------------------------------------
+# ---- Wire format ------------------------------------------------------------------------------------
 
 
 class Option(enum.IntEnum):
-    """Numbers of the optional fields. A number is never used again for something else."""
+    """The wire numbers of the options. A number is never reused."""
 
     CONTENT_TYPE = 1
     DELAY_MS = 2
-    NOT_BEFORE_MS = 3  # absolute; DELAY_MS or this
+    NOT_BEFORE_MS = 3  # Unix time. Cannot be combined with DELAY_MS.
     EXPIRES_IN_MS = 4
     TIMEOUT_MS = 5
     DEADLINE_MS = 6
     RETRY = 7  # [attempts_max, base_ms, factor_milli, cap_ms, jitter_milli]
     UNIQUE = 8  # [key, during]; during: UNIQUE_PENDING | UNIQUE_RUNNING
     IDEMPOTENCY_KEY = 9
-    TAGS = 10  # array of text, no two alike
-    HEADERS = 11  # map of text to text
+    TAGS = 10  # An array of distinct strings.
+    HEADERS = 11  # A map of strings to strings.
     RESULT_TTL_MS = 12
     DEPENDS_ON = 13  # array of [task id, on]; on: ON_SUCCESS | ON_FAILURE | ON_DONE
     ORDER_KEY = 14
-    CONCURRENCY_KEY = 15  # text, or [text, how many at once]
+    CONCURRENCY_KEY = 15  # key, or [key, concurrency limit]
     FAIR_KEY = 16
-    INPUTS = 19  # array of [id of a task in DEPENDS_ON, what for]
-    RATE_KEY = 20  # text, or [text, rate]
-    DEBOUNCE = 22  # [key, wait_ms, at_most_ms]; 0: no end
-    PROMISE = 23  # true: no worker runs it; it waits until somebody answers it
-    KEPT_FOR = 24  # id of a task: this one stays with its result until that has ended
-    UNDO_AFTER_MS = 25  # until what it did is undone, if its attempts have failed
-    UNIQUE_MS = 21  # the key of UNIQUE is held for so long from the submit, whatever becomes of the task
+    INPUTS = 19  # array of [ID of a task in DEPENDS_ON, parameter name]
+    RATE_KEY = 20  # key, or [key, rate]
+    DEBOUNCE = 22  # [key, wait_ms, at_most_ms]; an at_most_ms of 0 means no limit
+    PROMISE = 23  # If true, no worker runs the task. It waits until a client completes it.
+    KEPT_FOR = 24  # The ID of a task. This task and its result are kept until that task has finished.
+    UNDO_AFTER_MS = 25  # The delay before compensations run, after the task has used all of its attempts.
+    UNIQUE_MS = 21  # How long the UNIQUE key is held after submission, regardless of the task's outcome.
 
 
 FIRST_FORMAT: Final[dict[int, int]] = {
     Option.DEPENDS_ON: 3, Option.ORDER_KEY: 3, Option.CONCURRENCY_KEY: 3, Option.FAIR_KEY: 3, Option.INPUTS: 3, Option.RATE_KEY: 3, Option.UNIQUE_MS: 3, Option.DEBOUNCE: 3, Option.PROMISE: 4, Option.KEPT_FOR: 4, Option.UNDO_AFTER_MS: 4
 }  # fmt: skip
-"""The first format of log entries that may have an option, where that is not 1 (``tq/statemachine/format_version.py``).
-In older ones it does not exist: a node of an older version refuses it, so all must."""
+"""The first log entry format that supports each option, if that is not 1 (see ``tq/statemachine/format_version.py``).
+
+An older node rejects the option, so all nodes must reject it in entries of an older format.
+"""
 PREFERRED_FORMAT: Final[dict[int, int]] = {**FIRST_FORMAT, Option.DEPENDS_ON: 4}
-"""The format whose rules are made for an option, as soon as every node knows them."""
+"""The format to use for each option as soon as every node supports it, because its rules were designed for the option.
+"""
 
 Inputs = tuple[tuple[bytes, str], ...]
-"""Tasks whose results, or errors, a task takes, and what for: the name of a parameter, or nothing."""
+"""The IDs of the tasks whose results or errors a task receives, each with a parameter name or an empty string."""
 
 
 class Retry(NamedTuple):
-    """When a failed attempt runs again; see ``tq.statemachine.attempts.retries``."""
+    """A retry policy. See ``tq.statemachine.attempts.retries``."""
 
     attempts_max: int = limits.ATTEMPTS_DEFAULT
     base_ms: int = limits.BACKOFF_BASE_MS_DEFAULT
@@ -68,7 +71,7 @@ class Retry(NamedTuple):
 
 
 class Spec(NamedTuple):
-    """A valid task, defaults filled in. Behind priority a field for each option, of the same name."""
+    """A validated task, with defaults filled in. After ``priority``, there is one field for each ``Option``."""
 
     id: bytes
     type: str
@@ -90,9 +93,9 @@ class Spec(NamedTuple):
     depends_on: tuple[tuple[bytes, int], ...] = ()  # sorted
     inputs: Inputs = ()
     order_key: str | None = None
-    concurrency_key: tuple[str, int] | None = None  # with how many at once, from now on; 0: as it is
+    concurrency_key: tuple[str, int] | None = None  # The key and its new limit, or 0 to keep the limit.
     fair_key: str | None = None
-    rate_key: tuple[str, str] | None = None  # with the rate, from now on; empty: as it is
+    rate_key: tuple[str, str] | None = None  # The key and its new rate, or "" to keep the rate.
     unique_ms: int | None = None
     debounce: tuple[str, int, int] | None = None
     promise: bool = False
@@ -100,37 +103,39 @@ class Spec(NamedTuple):
     undo_after_ms: int | None = None
 
 
-# ---- as users say it -------------------------------------------------------------------------------
+# ---- User-facing definitions -----------------------------------------------------------------------
 
 
 class Text(NamedTuple):
-    """One line of text."""
+    """The form of an option that is a single line of text."""
 
     chars_max: int = limits.KEY_CHARS_MAX
 
 
 class Duration(NamedTuple):
-    """Seconds; on the wire whole ms, in an option whose name ends so."""
+    """The form of an option in seconds. On the wire it is an integer of milliseconds, and its name ends in ``_ms``."""
 
     minimum_ms: int = 1
     maximum_ms: int = limits.DURATION_MS_MAX
 
 
 class Timestamp(NamedTuple):
-    """A datetime or epoch seconds, or nothing; on the wire ms."""
+    """The form of an optional datetime or Unix time in seconds. On the wire it is in milliseconds."""
 
 
 class Choice(NamedTuple):
-    """The first is the default."""
+    """The form of an option with fixed choices, of which the first is the default."""
 
     choices: tuple[str, ...]
 
 
 class Flag(NamedTuple):
-    """True or False, which is the default."""
+    """The form of a boolean option that defaults to False."""
 
 
 class Integer(NamedTuple):
+    """The form of an integer option, with inclusive limits."""
+
     minimum: int = 0
     maximum: int = (1 << 63) - 1
 
@@ -139,11 +144,16 @@ Form = Text | Duration | Timestamp | Choice | Integer | Flag
 
 
 class Field(NamedTuple):
-    """What may be said.
+    """The definition of one option.
 
-    value, help: for the command line. form: None: each door has its own for it. flag: its name on the command line,
-    where that is another one. is_many: it may be repeated there. is_carried: it means nothing to the broker, which
-    stores it with the task, and shows it. default: on the command line.
+    Attributes:
+        metavar: The placeholder for the value in the command-line help.
+        help: The command-line help.
+        form: The type of the value, or None if each entry point parses it itself.
+        flag: The name of the command-line option, if it differs from ``name``.
+        is_repeatable: The command-line option can be repeated.
+        is_opaque: The broker only stores and displays the value.
+        default: The default on the command line.
     """
 
     name: str
@@ -157,7 +167,6 @@ class Field(NamedTuple):
 
     @property
     def wire_name(self) -> str:
-        """Its name on the wire."""
         return f"{self.name}_ms" if isinstance(self.form, (Duration, Timestamp)) else self.name
 
 
@@ -244,17 +253,17 @@ FIELDS: Final = (
         "id", "UUID", "Use this UUID as the task ID, so that repeating the command does not create a duplicate task."
     ),
 )
-"""In the order of ``tq submit --help``."""
+"""The task options, in the order of ``tq submit --help``."""
 
 
 def option_of(field: Field) -> Option:
-    """That of a field which has one of its own."""
+    """Return the wire option of a field. Raises KeyError if the field has none of its own."""
     return Option[field.wire_name.upper()]
 
 
 SCALAR_OPTIONS: Final = {option_of(field): field.form for field in FIELDS if isinstance(field.form, (Text, Duration))}
-"""Options that are one text or one duration."""
+"""The options that are a single string or duration, with their forms."""
 OPAQUE_OPTIONS: Final = sorted([option_of(field) for field in FIELDS if field.is_opaque])
-"""Options that the broker keeps with the task and shows, and does nothing else with."""
+"""The options that the broker only stores and displays."""
 DISPLAYED_FIELDS: Final = tuple([field.name for field in FIELDS if field.is_opaque and field.form is not None])
-"""Fields that are shown to people because of that, each in a line."""
+"""The opaque fields with a generic form, which are displayed to users with one line each."""

@@ -1,30 +1,30 @@
-"""A task as it is submitted: the one byte string that client, log, store and worker share.
+"""The encoding of a submitted task: one byte string that the client, the log, the store and the worker share.
 
-A *spec* is the CBOR array ``[id, type, payload, queue, priority, options]``; ``queue``, ``priority`` and
-``options`` may be left off from the right. ``options`` is a map from the small integers of ``Option`` to
-values; what has its default is left out. The client encodes it once; broker, log, store and grant carry
-those bytes unchanged, so nothing between the two ends decodes a payload or encodes a task again.
+A *spec* is the CBOR array ``[id, type, payload, queue, priority, options]``. The last three items are optional, from
+the right. ``options`` maps the small integers of ``Option`` to values, and omits defaults. The client encodes a spec
+once. The broker, the log, the store and the grant carry those bytes unchanged, so nothing in between decodes a payload
+or encodes a task again.
 
-Rules
-- ``parse`` is total: it returns a ``Spec`` or raises ``InvalidRequest``, ``PayloadTooLarge`` or
-  ``Unsupported``, naming the field. Nothing is clamped, nothing unknown is kept.
-- Two specs have the same content when their ``Spec`` are equal: the bytes may differ in how a default
-  was written.
-- Whole numbers only: durations in ms, factors in thousandths. No float enters the log by this door.
+Invariants:
 
-- Every node judges alike, whatever Python it runs: what may stand in a name is written out here, because
-  ``str.isprintable`` follows the Unicode tables of the interpreter for what is not ASCII.
+- For any input, ``parse`` returns a ``Spec`` or raises ``InvalidRequest``, ``PayloadTooLarge`` or ``Unsupported`` with
+  the field's name. It never clamps a value or keeps an unknown option.
+- Two specs have the same content if their ``Spec`` objects are equal. Their bytes may differ in how defaults are
+  written.
+- All numbers are integers: durations in milliseconds, and factors in thousandths. No spec puts a float into the log.
+- Every node validates identically, on any Python version. The characters allowed in names are therefore listed here,
+  because ``str.isprintable`` follows the interpreter's Unicode tables for non-ASCII text.
 
-Without options the library decodes the whole. With options the five fields are read by hand and the map is
-decoded as a flat array of numbers and values: the decoder is kept from building maps with other keys than
-text (see ``tq.model.cbor``), and nothing copies a large payload twice.
+A spec without options is decoded entirely by the library. With options, the first five fields are decoded here, and the
+map is decoded as a flat array of numbers and values. That keeps the decoder from building maps with non-string keys
+(see ``tq.model.cbor``), and avoids copying a large payload twice.
 
-Two shortcuts for what repeats. A small task whose only option is the content type of JSON is decoded as one without
-options; those bytes are its sixth item if the five before end where they begin. And the fields that came of a short
-map of options are remembered by its bytes: all tasks of one function have the same.
+There are two fast paths for common cases. A small task whose only option is the JSON content type is decoded like a
+task without options: its last bytes are its sixth item if the first five items end exactly where they begin. And the
+result of validating a short options map is cached by its bytes, because all tasks of one function share it.
 
-Rejected: a map with text keys (three times the size and time); arrays inlined in the request (cheaper to
-decode, but they must be encoded again for the log, the store and the grant).
+Rejected alternatives: a map with string keys, which needs three times the space and time; and arrays inlined in the
+request, which are cheaper to decode but must be encoded again for the log, the store and the grant.
 """
 
 from __future__ import annotations
@@ -48,32 +48,34 @@ from tq.model.task_options import Spec as Spec
 
 JSON: Final = "application/json"
 JSON_OPTIONS: Final = dumps({int(Option.CONTENT_TYPE): JSON})
-"""The options of most tasks that have some."""
-SMALL_BYTES_MAX: Final = 64 * limits.KIB  # a task that is copied rather than read by hand
-CACHED_OPTIONS_BYTES_MAX: Final = 256  # options of one task
+"""The encoded options of most tasks that have any."""
+SMALL_BYTES_MAX: Final = 64 * limits.KIB  # The largest spec that the JSON fast path copies.
+CACHED_OPTIONS_BYTES_MAX: Final = 256
 
-UNIQUE_PENDING = 0  # while waiting, scheduled or pending
-UNIQUE_RUNNING = 1  # while pending or running (the default of the client)
+UNIQUE_PENDING = 0  # The key is held while the task is waiting, scheduled or pending.
+UNIQUE_RUNNING = 1  # The key is also held while the task is running. Clients default to this.
 
 ON_SUCCESS, ON_FAILURE, ON_DONE = range(3)
-"""What must have become of a task for another one that depends on it to run."""
+"""The outcome that a dependency must have for the dependent task to run."""
 ON_NAMES: Final = ("success", "failure", "done")
 OF_TASK, OF_GROUP = range(2)
-"""What the id of an edge names. May be said: no task has the id of a group."""
+"""Whether a dependency is a task or a group. It is optional, because a task and a group never share an ID."""
 
 
 PROMISE_ID_PREFIX: Final = b"prom"
-"""So begin ids of promises with a key, and no others that are made here: those begin with the time."""
+"""The prefix of the IDs of keyed promises. All other IDs that tq generates start with a timestamp."""
 
 
 def promise_id(queue: str, name: str, key: str) -> bytes:
-    """Of a promise with a key: the same for all who name it, so that any of them may be first."""
+    """Derive the ID of a keyed promise. All parties derive the same ID, so it does not matter which of them comes
+    first.
+    """
     digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE_ID_PREFIX))
     return PROMISE_ID_PREFIX + digest.digest()
 
 
 def encode(spec: Spec) -> bytes:
-    """The bytes of ``spec``, defaults left out. Does not check; ``parse`` does."""
+    """Encode a spec, omitting defaults. This does not validate it: ``parse`` does."""
     if spec[5:] == _DEFAULT_OPTIONS:
         if spec[3:5] == _QUEUE_AND_PRIORITY:
             return dumps(spec[:3])
@@ -87,42 +89,42 @@ def encode(spec: Spec) -> bytes:
 
 
 def parse(raw: bytes, format_: int | None = None) -> Spec:
-    """Decode and check the bytes of one task.
+    """Decode and validate one task.
 
     Args:
-        format_: of the log entry that submits it; None: all options exist.
+        format_: The format of the log entry that submits the task. If None, all options are supported.
 
     Raises:
-        InvalidRequest: not a spec, or a field out of bounds.
-        PayloadTooLarge: payload, headers or the whole above their bound.
-        Unsupported: an option that does not exist yet.
+        InvalidRequest: The bytes are not a spec, or a field is out of range.
+        PayloadTooLarge: The payload, the headers or the whole spec exceed their limit.
+        Unsupported: An option is unknown, or is not supported by ``format_``.
     """
     size = len(raw)
     if size > limits.SPEC_BYTES_MAX:
         raise _too_large("spec", size, limits.SPEC_BYTES_MAX)
-    rest = _DEFAULT_OPTIONS
+    options = _DEFAULT_OPTIONS
     try:
         if raw[:1] in _HEADS_WITHOUT_OPTIONS:
             fields = loads_shaped(raw)
         else:
-            fields, rest = _decode_with_options(raw, format_)
+            fields, options = _decode_with_options(raw, format_)
     except ValueError as error:
         raise InvalidRequest(f"the task spec is malformed: {error}", detail={"field": "spec"}) from error
     count = len(fields)
     if count == 5:
-        task_id, name, payload, queue, priority = fields
+        task_id, task_type, payload, queue, priority = fields
     elif count == 3:
-        task_id, name, payload = fields
+        task_id, task_type, payload = fields
         queue, priority = _QUEUE_AND_PRIORITY
     elif count == 4:
-        task_id, name, payload, queue = fields
+        task_id, task_type, payload, queue = fields
         priority = limits.PRIORITY_DEFAULT
     else:
         raise InvalidRequest.of("spec", f"an array of {count}", "must be [id, type, payload, queue, priority, options]")
     if type(task_id) is not bytes or len(task_id) != limits.ID_BYTES:
         raise InvalidRequest.of("id", task_id, f"must be {limits.ID_BYTES} bytes")
-    if not _is_name_text(name):
-        check_name("type", name)
+    if not _is_name_text(task_type):
+        check_name("type", task_type)
     if type(payload) is not bytes:
         raise InvalidRequest.of("payload", payload, "must be a byte string")
     if not _is_name_text(queue):
@@ -133,27 +135,29 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
         )
     if len(payload) > limits.PAYLOAD_BYTES_MAX:
         raise _too_large("payload", len(payload), limits.PAYLOAD_BYTES_MAX)
-    return _new(Spec, (task_id, name, payload, queue, priority, *rest))
+    return _new(Spec, (task_id, task_type, payload, queue, priority, *options))
 
 
 Kind = tuple[str, str, int]
-"""Type, queue and priority of a task."""
+"""A task's type, queue and priority."""
 
 
 def parse_plain(raws: Sequence[bytes]) -> tuple[list[bytes], list[Kind]] | None:
-    """Ids and kinds of many tasks, if ``parse`` takes all of them and none has options but being JSON; else None. None,
-    too, if one is not written in the shortest way, as ``encode`` does."""
+    """Return the IDs and kinds of a batch of valid tasks that have no options except the JSON content type.
+
+    Returns None for any other batch, and if a task is not encoded in the shortest form, which ``encode`` always uses.
+    """
     rows = _plain_rows(raws)
     return None if rows is None else ([row[0] for row in rows], [(row[1], row[3], row[4]) for row in rows])
 
 
 def parse_each(raws: Sequence[bytes]) -> list[Spec | TqError]:
-    """``parse`` of each, or what it raises: in half the time where ``parse_plain`` would take them."""
+    """Return the spec or the error of each task. Batches that ``parse_plain`` accepts are decoded twice as fast."""
     rows = _plain_rows(raws) if raws else None
     if rows is None:
         return [_parse_or_error(raw) for raw in raws]
-    rests = [_DEFAULT_OPTIONS if raw[:1] in _HEADS_WITHOUT_OPTIONS else _JSON_DEFAULT_OPTIONS for raw in raws]
-    return [_new(Spec, (*row, *rest)) for row, rest in zip(rows, rests, strict=True)]
+    all_options = [_DEFAULT_OPTIONS if raw[:1] in _HEADS_WITHOUT_OPTIONS else _JSON_DEFAULT_OPTIONS for raw in raws]
+    return [_new(Spec, (*row, *options)) for row, options in zip(rows, all_options, strict=True)]
 
 
 def _parse_or_error(raw: bytes) -> Spec | TqError:
@@ -164,12 +168,13 @@ def _parse_or_error(raw: bytes) -> Spec | TqError:
 
 
 def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
-    """Their five fields each. The path of almost every task, so each step is there for its time: one
-    decoder for all, names checked where they change. (To cut id and payload out by hand, and to
-    remember the rest by its bytes, takes longer.)
+    """Return the five fields of each task, or None if the batch needs the general path.
 
-    Where a task ends is seen by its length: written in the shortest way it has just as many bytes. None can be written
-    shorter, so if one were longer and took from its neighbour, another one would have to be too short.
+    Almost every task takes this path, so it is optimized: it uses one decoder for the whole batch, and validates names
+    only when they change. Slicing out the ID and payload by hand and caching the rest by its bytes is slower.
+
+    The task boundaries are verified by length. Each task must have exactly the size of its shortest encoding. If one
+    task consumed bytes of its neighbour, another would have to be shorter than that, which is impossible.
     """
     if len(raws) > _ROWS_MAX or max(map(len, raws)) > limits.SPEC_BYTES_MAX:
         return None
@@ -181,9 +186,9 @@ def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
         rows = loads_joined(raws)
     except ValueError:
         return None
-    name_here: str | None = None
-    queue_here, priority_here, count_here = "", 0, 0
-    size_beside = 0  # of all but the payload
+    last_name: str | None = None
+    last_queue, last_priority, last_count = "", 0, 0
+    overhead_bytes = 0  # The encoded size without the payload.
     row: list[Any]
     for raw, row in zip(raws, rows, strict=True):
         if row.__class__ is not list:
@@ -194,21 +199,21 @@ def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
                 return None
             row += _QUEUE_AND_PRIORITY[count - 3 :]
         task_id, name, payload, queue, priority = row
-        if name != name_here or queue != queue_here or priority != priority_here or count != count_here:
+        if name != last_name or queue != last_queue or priority != last_priority or count != last_count:
             if not (_is_name_text(name) and _is_name_text(queue) and _is_priority(priority)):
                 return None
-            name_here, queue_here, priority_here, count_here = name, queue, priority, count
-            size_beside = _ID_AND_HEAD_BYTES + sum([len(dumps(field)) for field in (name, *row[3:count])])
+            last_name, last_queue, last_priority, last_count = name, queue, priority, count
+            overhead_bytes = _ID_AND_HEAD_BYTES + sum([len(dumps(field)) for field in (name, *row[3:count])])
         if (
             task_id.__class__ is not bytes
             or len(task_id) != limits.ID_BYTES
             or payload.__class__ is not bytes
-            or priority.__class__ is not int  # True is equal to 1
+            or priority.__class__ is not int  # The comparison above does not distinguish True from 1.
         ):
             return None
         size = len(payload)
-        head_bytes = 1 if size < 24 else 2 if size < 1 << 8 else 3 if size < 1 << 16 else 5
-        if size_beside + head_bytes + size != len(raw) or size > limits.PAYLOAD_BYTES_MAX:
+        header_bytes = 1 if size < 24 else 2 if size < 1 << 8 else 3 if size < 1 << 16 else 5
+        if overhead_bytes + header_bytes + size != len(raw) or size > limits.PAYLOAD_BYTES_MAX:
             return None
     return rows
 
@@ -222,7 +227,7 @@ def _is_priority(number: object) -> bool:
 
 
 def options_of(raw: bytes) -> frozenset[int]:
-    """Numbers of the options that the bytes of a valid task name, also with the value that they have unnamed."""
+    """Return the numbers of the options that a valid spec contains, including those that have their default value."""
     if raw[:1] in _HEADS_WITHOUT_OPTIONS:
         return frozenset()
     _fields, options = _read_short(raw) or _read_general(raw)
@@ -230,46 +235,48 @@ def options_of(raw: bytes) -> frozenset[int]:
 
 
 def format_of(raws: Iterable[bytes], since: Mapping[int, int] = FIRST_FORMAT) -> int:
-    """The least format of a log entry that may submit these tasks; with WANTS, the one that should. What is no task
-    at all fits any: it is refused there.
+    """Return the lowest log entry format that can submit these tasks, or the preferred one with ``PREFERRED_FORMAT``.
 
-    Few tasks need a look at their options: ``_marks`` are what names, numbers and JSON hardly ever have.
+    An invalid spec fits any format, because it is rejected when it is applied.
+
+    Few tasks need their options decoded, because the bytes in ``_LATER_SUFFIXES`` rarely occur in names, numbers or
+    JSON.
     """
     with_options = [raw for raw in raws if raw[:1] not in _HEADS_WITHOUT_OPTIONS]
     if not with_options:
         return 1
-    behind_ids = b"".join([raw[_ID_END:] for raw in with_options])
-    marks = [mark for mark in _LATER_SUFFIXES if behind_ids.find(mark) >= 0]  # `in` takes twice as long
-    marked = {raw for mark in marks for raw in with_options if raw.find(mark, _ID_END) > 0}
-    return max([_format_of(raw, since) for raw in marked], default=1)
+    after_ids = b"".join([raw[_ID_END:] for raw in with_options])
+    suffixes = [suffix for suffix in _LATER_SUFFIXES if after_ids.find(suffix) >= 0]  # `in` takes twice as long
+    candidates = {raw for suffix in suffixes for raw in with_options if raw.find(suffix, _ID_END) > 0}
+    return max([_format_of(raw, since) for raw in candidates], default=1)
 
 
 def later_options(spec: Spec) -> dict[int, Any]:
-    """Those that came after format 1 and have another value than their default, by number."""
-    return {int(number): spec[at] for number, at, default in _LATER if spec[at] != default}
+    """Return the options that were added after format 1 and have a non-default value, by number."""
+    return {int(number): spec[index] for number, index, default in _LATER if spec[index] != default}
 
 
 def opaque_options(spec: Spec) -> dict[str, Any]:
-    """What the broker only keeps and shows, by name."""
-    return {name: spec[at] if pack is None else pack(spec[at]) for name, at, pack in _CARRIED}
+    """Return the options that the broker only stores and displays, by name."""
+    return {name: spec[index] if pack is None else pack(spec[index]) for name, index, pack in _CARRIED}
 
 
 def check_name(field: str, value: object, chars_max: int = limits.NAME_CHARS_MAX) -> str:
-    """A name as types, queues, workers and tags have: not empty, no control characters, no space at the ends."""
+    """Validate a type, queue, worker name or tag: not empty, no control characters, and no whitespace at either end."""
     text = _check_text(field, value, chars_max)
     if not _is_name(text):
         raise InvalidRequest.of(field, value, "must not start or end with whitespace")
     return text
 
 
-# ---- names -----------------------------------------------------------------------------------------
+# ---- Names -----------------------------------------------------------------------------------------
 
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb]")
 _SPACES = " \u00a0\u1680\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a\u202f\u205f\u3000"
 
 
 def _is_name(text: str) -> bool:
-    """Whether a text that is not empty has no control characters and no space at its ends."""
+    """Return whether a non-empty string has no control characters and no whitespace at either end."""
     if text.isascii():
         return text.isprintable() and text[0] != " " != text[-1]
     return _CONTROLS.search(text) is None and text[0] not in _SPACES and text[-1] not in _SPACES
@@ -288,14 +295,14 @@ def _too_large(field: str, size: int, bound: int) -> PayloadTooLarge:
     return PayloadTooLarge(f"{field} has {size:,} bytes, which exceeds the limit of {bound:,}", detail=detail)
 
 
-# ---- options ---------------------------------------------------------------------------------------
+# ---- Options ---------------------------------------------------------------------------------------
 
 
-def _integer_checker(field: str, least: int, most: int) -> Callable[[Any], int]:
-    bound = f"must be between {least} and {most}"
+def _integer_checker(field: str, minimum: int, maximum: int) -> Callable[[Any], int]:
+    bound = f"must be between {minimum} and {maximum}"
 
     def check(value: Any) -> int:
-        if type(value) is not int or not least <= value <= most:
+        if type(value) is not int or not minimum <= value <= maximum:
             raise InvalidRequest.of(field, value, bound if type(value) is int else "must be an integer")
         return value
 
@@ -316,7 +323,7 @@ _RETRY_FIELDS = (
 
 
 def check_retry(value: Any) -> Retry:
-    """The five numbers of option RETRY. Raises InvalidRequest, naming the one that is wrong."""
+    """Validate the five numbers of the RETRY option. Raises InvalidRequest that names the invalid one."""
     if type(value) is not list or len(value) != len(_RETRY_FIELDS):
         raise InvalidRequest.of("retry", value, "must be [attempts_max, base_ms, factor_milli, cap_ms, jitter_milli]")
     return Retry(*[check(item) for check, item in zip(_RETRY_FIELDS, value, strict=True)])
@@ -349,13 +356,13 @@ def _check_depends_on(value: Any) -> tuple[tuple[bytes, int], ...]:
     for edge in value:
         if type(edge) is not list or not 2 <= len(edge) <= 3:
             raise InvalidRequest.of("depends_on", edge, "each item must be [id, on]")
-        id, on, *of = edge
+        id, on, *target_kind = edge
         if type(id) is not bytes or len(id) != limits.ID_BYTES:
             raise InvalidRequest.of("depends_on.id", id, f"must be {limits.ID_BYTES} bytes")
         if type(on) is not int or not ON_SUCCESS <= on <= ON_DONE:
             raise InvalidRequest.of("depends_on.on", on, f"must be {ON_SUCCESS}, {ON_FAILURE} or {ON_DONE}")
-        if of and (type(of[0]) is not int or of[0] not in (OF_TASK, OF_GROUP)):
-            raise InvalidRequest.of("depends_on.of", of[0], f"must be {OF_TASK} or {OF_GROUP}")
+        if target_kind and (type(target_kind[0]) is not int or target_kind[0] not in (OF_TASK, OF_GROUP)):
+            raise InvalidRequest.of("depends_on.of", target_kind[0], f"must be {OF_TASK} or {OF_GROUP}")
         edges.append((id, on))
     if len(set(edges)) < len(edges):
         raise InvalidRequest.of("depends_on", f"a list of {len(edges)}", "must not contain duplicates")
@@ -365,25 +372,25 @@ def _check_depends_on(value: Any) -> tuple[tuple[bytes, int], ...]:
 def _check_inputs(value: Any) -> Inputs:
     if type(value) is not list or len(value) > limits.INPUTS_MAX:
         raise InvalidRequest.of("inputs", value, f"must be a list of at most {limits.INPUTS_MAX:,} inputs")
-    for one in value:
-        if type(one) is not list or len(one) != 2 or type(one[0]) is not bytes or type(one[1]) is not str:
-            raise InvalidRequest.of("inputs", one, "each item must be [id, parameter name]")
-        if len(one[1]) > limits.NAME_CHARS_MAX:
+    for item in value:
+        if type(item) is not list or len(item) != 2 or type(item[0]) is not bytes or type(item[1]) is not str:
+            raise InvalidRequest.of("inputs", item, "each item must be [id, parameter name]")
+        if len(item[1]) > limits.NAME_CHARS_MAX:
             raise InvalidRequest.of(
-                "inputs", one[1], f"a parameter name must have at most {limits.NAME_CHARS_MAX} characters"
+                "inputs", item[1], f"a parameter name must have at most {limits.NAME_CHARS_MAX} characters"
             )
-    return tuple([(id, to) for id, to in value])
+    return tuple([(id, parameter) for id, parameter in value])
 
 
 def _check_concurrency_key(value: Any) -> tuple[str, int]:
-    key, most = _split_key_and_limit("concurrency_key", value)
-    if most is None:
+    key, limit = _split_key_and_limit("concurrency_key", value)
+    if limit is None:
         return key, 0
-    if type(most) is not int or not 1 <= most <= limits.CONCURRENCY_MAX:
+    if type(limit) is not int or not 1 <= limit <= limits.CONCURRENCY_MAX:
         raise InvalidRequest.of(
-            "concurrency_key", most, f"the limit must be an integer from 1 to {limits.CONCURRENCY_MAX}"
+            "concurrency_key", limit, f"the limit must be an integer from 1 to {limits.CONCURRENCY_MAX}"
         )
-    return key, most
+    return key, limit
 
 
 def _check_rate_key(value: Any) -> tuple[str, str]:
@@ -392,7 +399,7 @@ def _check_rate_key(value: Any) -> tuple[str, str]:
 
 
 def _split_key_and_limit(field: str, value: Any) -> tuple[str, Any]:
-    """A key, and what was said for it."""
+    """Validate ``key`` or ``[key, limit]``, and return the key and the unvalidated limit or None."""
     if type(value) is not list:
         value = [value, None]
     if len(value) != 2:
@@ -424,6 +431,7 @@ def _check_id(value: Any) -> bytes:
 
 
 def _pack_key(value: tuple[str, Any]) -> Any:
+    """Encode ``(key, limit)`` as just the key if no limit is set."""
     return value if value[1] else value[0]
 
 
@@ -458,15 +466,15 @@ _CHECKS: Final[dict[Option, Callable[[Any], Any]]] = {
     Option.PROMISE: _check_promise,
     Option.KEPT_FOR: _check_id,
 }
-"""Of options that are more than one text or duration."""
+"""The validators of the options that are not a single string or duration."""
 _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
     Option.TAGS: list, Option.HEADERS: dict, Option.CONCURRENCY_KEY: _pack_key, Option.RATE_KEY: _pack_key
 }  # fmt: skip
-"""How a value is written where that differs from how it is kept."""
+"""Converters for the options whose wire form differs from their form in ``Spec``."""
 
 
 def _checker_for(option: Option) -> Callable[[Any], Any]:
-    if option not in SCALAR_OPTIONS:  # KeyError: it has no row in FIELDS, and no check of its own
+    if option not in SCALAR_OPTIONS:  # A KeyError means that the option has neither a row in FIELDS nor a validator.
         return _CHECKS[option]
     name, form = option.name.lower(), SCALAR_OPTIONS[option]
     if isinstance(form, Text):
@@ -474,7 +482,7 @@ def _checker_for(option: Option) -> Callable[[Any], Any]:
     return _integer_checker(name, form.minimum_ms, limits.DURATION_MS_MAX)
 
 
-# One row per field of Spec from content_type on, in that order.
+# One row for each field of Spec after priority, in the same order.
 _OPTIONS = [
     (option, _checker_for(option), _PACKS.get(option))
     for option in map(Option.__getitem__, map(str.upper, Spec._fields[5:]))
@@ -492,15 +500,15 @@ _FORMAT_LAST = max(FIRST_FORMAT.values(), default=1)
 
 
 def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
-    """The fields of Spec behind priority, from numbers and values by turns."""
-    rest = list(_DEFAULT_OPTIONS)
+    """Validate alternating option numbers and values. Return the fields of ``Spec`` after ``priority``."""
+    values = list(_DEFAULT_OPTIONS)
     seen = set()
-    for at in range(0, len(pairs), 2):
-        number, value = pairs[at], pairs[at + 1]
+    for index in range(0, len(pairs), 2):
+        number, value = pairs[index], pairs[index + 1]
         if type(number) is not int:
             raise InvalidRequest.of("options", number, "each key must be an option number")
-        found = _SLOTS.get(number)
-        if found is None or (format_ is not None and FIRST_FORMAT.get(number, 1) > format_):
+        slot_and_check = _SLOTS.get(number)
+        if slot_and_check is None or (format_ is not None and FIRST_FORMAT.get(number, 1) > format_):
             name = _RESERVED.get(number)
             if name is None:
                 raise Unsupported(
@@ -513,65 +521,65 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
         if number in seen:
             raise InvalidRequest.of("options", number, "each option may appear only once")
         seen.add(number)
-        slot, check = found
-        rest[slot] = check(value)
+        slot, check = slot_and_check
+        values[slot] = check(value)
     if Option.DELAY_MS in seen and Option.NOT_BEFORE_MS in seen:
         raise InvalidRequest.of(
-            "not_before_ms", rest[_SLOTS[Option.NOT_BEFORE_MS][0]], "cannot be combined with a delay"
+            "not_before_ms", values[_SLOTS[Option.NOT_BEFORE_MS][0]], "cannot be combined with a delay"
         )
     if Option.DEBOUNCE in seen and seen & _CONFLICTS_WITH_DEBOUNCE:
         raise InvalidRequest.of(
             "debounce",
-            rest[_SLOTS[Option.DEBOUNCE][0]],
+            values[_SLOTS[Option.DEBOUNCE][0]],
             "cannot be combined with a delay, a dependency or a unique key",
         )
     if Option.UNIQUE_MS in seen and Option.UNIQUE not in seen:
-        raise InvalidRequest.of("unique_ms", rest[_SLOTS[Option.UNIQUE_MS][0]], "requires a unique key")
-    if rest[_SLOTS[Option.PROMISE][0]] and seen & _CONFLICTS_WITH_PROMISE:
+        raise InvalidRequest.of("unique_ms", values[_SLOTS[Option.UNIQUE_MS][0]], "requires a unique key")
+    if values[_SLOTS[Option.PROMISE][0]] and seen & _CONFLICTS_WITH_PROMISE:
         raise InvalidRequest.of(
             "promise",
             True,
             "cannot be combined with a delay, a dependency or a limit, because no worker runs a promise",
         )
     if Option.INPUTS in seen:
-        edges: Any = rest[_SLOTS[Option.DEPENDS_ON][0]]
-        inputs: Any = rest[_SLOTS[Option.INPUTS][0]]
+        edges: Any = values[_SLOTS[Option.DEPENDS_ON][0]]
+        inputs: Any = values[_SLOTS[Option.INPUTS][0]]
         parents = {edge[0] for edge in edges}
-        for id, _to in inputs:
+        for id, _parameter in inputs:
             if id not in parents:
                 raise InvalidRequest.of("inputs.id", id, "must also be listed in depends_on")
-    return tuple(rest)
+    return tuple(values)
 
 
-# ---- reading by hand -------------------------------------------------------------------------------
+# ---- Decoding without the library ------------------------------------------------------------------
 
-_UNSIGNED, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5  # major types of CBOR
+_UNSIGNED, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5  # CBOR major types.
 _FIELDS = (("id", _BYTES), ("type", _TEXT), ("payload", _BYTES), ("queue", _TEXT), ("priority", _UNSIGNED))
 _ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
 
-def _read_header(raw: bytes, at: int) -> tuple[int, int, int]:
-    """Major type and argument of the item at ``at``, and where its content begins."""
-    if at >= len(raw):
+def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
+    """Return the major type and argument of the CBOR item at ``offset``, and the offset of its content."""
+    if offset >= len(raw):
         raise ValueError("the data is truncated")
-    major, low = raw[at] >> 5, raw[at] & 31
-    at += 1
+    major, low = raw[offset] >> 5, raw[offset] & 31
+    offset += 1
     if low < 24:
-        return major, low, at
-    end = at + _ARGUMENT_BYTES.get(low, len(raw))
+        return major, low, offset
+    end = offset + _ARGUMENT_BYTES.get(low, len(raw))
     if end > len(raw):
         raise ValueError("the data is truncated or has an indefinite length")
-    return major, int.from_bytes(raw[at:end]), end
+    return major, int.from_bytes(raw[offset:end]), end
 
 
 def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tuple[Any, ...]]:
-    """The fields as they stand in the array, and those of Spec behind priority."""
-    bare = _without_json(raw)
-    if bare:
+    """Return the leading fields of the array, and the validated fields of ``Spec`` after ``priority``."""
+    stripped = _without_json(raw)
+    if stripped:
         try:
-            return loads_shaped(bare), _JSON_DEFAULT_OPTIONS
+            return loads_shaped(stripped), _JSON_DEFAULT_OPTIONS
         except ValueError:
-            pass  # the end of another text looks like it, or it is wrong altogether
+            pass  # Another option happens to end with the same bytes, or the spec is invalid.
     fields, options = _read_short(raw) or _read_general(raw)
     if not options:
         return fields, _DEFAULT_OPTIONS
@@ -581,7 +589,10 @@ def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tu
 
 
 def _without_json(raw: bytes) -> bytes:
-    """The same task without options, if it is small and has that one; empty if not. Its decoder will tell."""
+    """Strip the options from a small spec that seems to have only the JSON content type. Otherwise return ``b""``.
+
+    The caller confirms the guess by decoding the result.
+    """
     if len(raw) <= SMALL_BYTES_MAX and raw[:1] == _HEAD_OF_SIX and raw.endswith(JSON_OPTIONS):
         return _HEAD_OF_FIVE + raw[1 : -len(JSON_OPTIONS)]
     return b""
@@ -593,13 +604,13 @@ def _check_options_cached(options: bytes, format_: int | None) -> tuple[Any, ...
 
 
 def _flatten_options(options: bytes) -> list[Any]:
-    """Numbers and values of a map of options by turns, from its bytes; of none if there are none."""
+    """Decode an options map, or ``b""``, into a flat list of alternating numbers and values."""
     if not options:
         return []
-    major, argument, at = _read_header(options, 0)
+    major, argument, offset = _read_header(options, 0)
     if major != _MAP or argument > len(Option):
         raise ValueError(f"the options are not a map of at most {len(Option)} entries")
-    pairs: list[Any] = loads_shaped(bytes((0x98, 2 * argument)) + options[at:])
+    pairs: list[Any] = loads_shaped(bytes((0x98, 2 * argument)) + options[offset:])
     return pairs
 
 
@@ -607,8 +618,8 @@ def _format_of(raw: bytes, since: Mapping[int, int]) -> int:
     try:
         short = _read_short(raw)
         options = raw[_options_at(raw) :] if short is None else short[1]
-        if not any(mark in options for mark in _LATER_SUFFIXES):
-            return 1  # what was found stands in the payload
+        if not any(suffix in options for suffix in _LATER_SUFFIXES):
+            return 1  # The match was in the payload.
         if short is None:
             _fields, options = _read_general(raw)
         numbers = _flatten_options(options)[::2]
@@ -618,85 +629,87 @@ def _format_of(raw: bytes, since: Mapping[int, int]) -> int:
 
 
 def _encoded_suffixes(number: int) -> list[bytes]:
-    """How each way to write it ends. From 24 on a head stands before it, or a zero. Alone, 24 is the head of most
-    priorities."""
+    """Return the byte sequences with which any CBOR encoding of ``number`` ends.
+
+    From 24 on, the number is preceded by a header byte or a zero. That byte is included, because 24 on its own is the
+    header of most priorities.
+    """
     last = bytes((number,))
     return [last] if number < 24 else [b"\x18" + last, b"\0" + last]
 
 
 def _options_at(raw: bytes) -> int:
-    """Where they begin, if there are some. Raises ValueError."""
-    _major, _count, at = _read_header(raw, 0)
+    """Return the offset of the options in a spec that has some. Raises ValueError."""
+    _major, _count, offset = _read_header(raw, 0)
     for _field in _FIELDS:
-        major, argument, at = _read_header(raw, at)
+        major, argument, offset = _read_header(raw, offset)
         if major != _UNSIGNED:
-            at += argument
-    return at
+            offset += argument
+    return offset
 
 
 def _read_short(raw: bytes) -> tuple[list[Any], bytes] | None:
-    """What ``_read_by_hand`` returns, in a quarter of the time; None, if it is not
-    written as ``encode`` does, or large."""
+    """Decode like ``_read_general``, four times faster. Return None for a large or unusually encoded spec."""
     if raw[:2] != _HEADS_OF_SIX_AND_ID:
         return None
     fields: list[Any] = [raw[2:_ID_END]]
-    at = _ID_END
+    offset = _ID_END
     try:
         for major in _SHORT_MAJORS:
-            size = raw[at] - major
-            at += 1
+            size = raw[offset] - major
+            offset += 1
             if size >= 24:
                 if size == 24:
-                    size = raw[at]
-                    at += 1
+                    size = raw[offset]
+                    offset += 1
                 elif size == 25:
-                    size = raw[at] << 8 | raw[at + 1]
-                    at += 2
+                    size = raw[offset] << 8 | raw[offset + 1]
+                    offset += 2
                 else:
                     return None
             elif size < 0:
                 return None
-            end = at + size
-            fields.append(raw[at:end] if major == _SHORT_BYTES else raw[at:end].decode())
-            at = end
-        priority = raw[at]
-        at += 1
+            end = offset + size
+            fields.append(raw[offset:end] if major == _SHORT_BYTES else raw[offset:end].decode())
+            offset = end
+        priority = raw[offset]
+        offset += 1
         if priority >= 24:
             if priority != 24:
                 return None
-            priority = raw[at]
-            at += 1
+            priority = raw[offset]
+            offset += 1
     except (IndexError, ValueError):
         return None
     fields.append(priority)
-    return (fields, raw[at:]) if at < len(raw) else None
+    return (fields, raw[offset:]) if offset < len(raw) else None
 
 
 def _read_general(raw: bytes) -> tuple[list[Any], bytes]:
-    """The fields of an array with any kind of head, and the bytes of its options."""
-    major, count, at = _read_header(raw, 0)
+    """Decode the leading fields of a spec with headers of any length. Return them and the encoded options."""
+    major, count, offset = _read_header(raw, 0)
     if major != _ARRAY or not 3 <= count <= 6:
         raise ValueError("expected an array of 3 to 6 items")
     fields: list[Any] = []
     for field, expected in _FIELDS[:count]:
-        major, argument, at = _read_header(raw, at)
+        major, argument, offset = _read_header(raw, offset)
         if major != expected:
             raise InvalidRequest.of(field, f"CBOR major type {major}", f"must have major type {expected}")
         if major == _UNSIGNED:
             fields.append(argument)
             continue
-        end = at + argument
+        end = offset + argument
         if end > len(raw):
             raise ValueError("the data is truncated")
-        fields.append(raw[at:end] if major == _BYTES else raw[at:end].decode())
-        at = end
+        fields.append(raw[offset:end] if major == _BYTES else raw[offset:end].decode())
+        offset = end
     if count < 6:
-        if at != len(raw):
+        if offset != len(raw):
             raise ValueError("there is more data after the last field")
         return fields, b""
-    if at == len(raw):
+    if offset == len(raw):
         raise ValueError("the data is truncated")
-    return fields, raw[at:]
+    return fields, raw[offset:]
 
 
 _HEADS_WITHOUT_OPTIONS = frozenset((b"\x83", b"\x84", b"\x85"))
@@ -704,14 +717,14 @@ _HEAD_OF_FIVE, _HEAD_OF_SIX = b"\x85", b"\x86"
 _HEADS_OF_SIX_AND_ID = b"\x86\x50"
 _SHORT_BYTES = _BYTES << 5
 _SHORT_MAJORS = (_TEXT << 5, _SHORT_BYTES, _TEXT << 5)  # type, payload, queue
-_ROWS_MAX = 0xFFFF  # of what is joined
+_ROWS_MAX = 0xFFFF  # The most specs that `loads_joined` can decode together.
 _ID_AND_HEAD_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
-_ID_END = 18  # at least: behind the heads of the array and of the id
+_ID_END = 18  # The earliest offset after the ID: two headers and 16 bytes.
 _LATER_SUFFIXES = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
 _new = tuple.__new__
 _DEFAULT = Spec(bytes(limits.ID_BYTES), "", b"")
 FIELD_OF: Final = {number: at for at, (number, _check, _pack) in enumerate(_OPTIONS, 5)}
-"""Where the value of an option stands in a Spec."""
+"""The index of each option's field in ``Spec``."""
 _LATER = tuple((number, at, _DEFAULT[at]) for number, at in FIELD_OF.items() if FIRST_FORMAT.get(number, 1) > 1)
 _CARRIED = [(option.name.lower(), FIELD_OF[option], _PACKS.get(option)) for option in OPAQUE_OPTIONS]
 _QUEUE_AND_PRIORITY = _DEFAULT[3:5]

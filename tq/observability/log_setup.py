@@ -68,28 +68,28 @@ def configure(
     """Set up logging for this process. Call it once, before anything is logged.
 
     Args:
-        level: the lowest level that is written, one of LEVELS.
-        format_: one of FORMATS. Text has colours on a terminal, unless NO_COLOR is set or TERM is dumb.
-        facts: returns the fields to add to the line that is being written.
-        raw: where to write. Defaults to standard error.
-        heard: called for printed text that becomes a line of a JSON log. See ``user_logging`` for other lines.
+        level: The lowest level that is written, one of ``LEVELS``.
+        format_: One of ``FORMATS``. Text has colours on a terminal, unless NO_COLOR is set or TERM is dumb.
+        fields: Returns the fields to add to the line that is being written.
+        raw: Where to write. Defaults to standard error.
+        line_filter: Called for printed text that becomes a line of a JSON log. See ``log_bridge`` for other lines.
 
     Raises:
-        ConfigError: the level or the format is unknown.
+        ConfigError: The level or the format is unknown.
     """
     for name, value, choices in (("level", level, LEVELS), ("format", format_, FORMATS)):
         if value not in choices:
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
     _Settings.level_and_format, _Settings.fields, _Settings.line_filter = (level, format_), fields, line_filter
     _Settings.render = _JSON if format_ == "json" else TextRenderer(colours=has_colours())
-    lines = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
+    writer = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
     structlog.configure(
         processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
-        logger_factory=lambda *_names: _Logger(lines),
+        logger_factory=lambda *_names: _Logger(writer),
         cache_logger_on_first_use=True,
     )
-    logging.lastResort = logging.StreamHandler(lines)
+    logging.lastResort = logging.StreamHandler(writer)
     logging.lastResort.setFormatter(_Formatter())
     warnings.showwarning = _show_warning
     if format_ == "json":
@@ -155,13 +155,13 @@ class _Formatter(logging.Formatter):
 
 
 def silence() -> None:
-    """Write nothing but what is critical: for whoever plays thousands of faults on purpose."""
+    """Log only critical messages. Simulations use this, because they inject thousands of faults on purpose."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
 
 @contextmanager
 def suppress_below_error() -> Iterator[None]:
-    """For a process that has not configured its logs: nothing below an error is written meanwhile."""
+    """Log only errors inside the block, unless the process has configured structlog."""
     if structlog.is_configured():
         yield
         return
@@ -173,7 +173,7 @@ def suppress_below_error() -> Iterator[None]:
 
 
 class RawStream(Protocol):
-    """An unbuffered stream: how much it took, or None if it would have to wait."""
+    """An unbuffered stream. ``write`` returns the number of bytes written, or None if it would block."""
 
     def write(self, data: memoryview, /) -> int | None: ...
 
@@ -182,7 +182,7 @@ class _Logger:
     """The logger behind structlog. Its own ``WriteLogger`` has a lock that a forked child can inherit while held."""
 
     def __init__(self, lines: LineWriter) -> None:
-        self._file = lines  # structlog's loggers use this name, and `user_logging` reads it.
+        self._file = lines  # structlog's loggers use this name, and `log_bridge` reads it.
 
     def msg(self, message: str) -> None:
         self._file.write(f"{message}\n")
@@ -213,16 +213,16 @@ class LineWriter:
             self.lost += 1
 
     def flush(self) -> None:
-        """Nothing is held back."""
+        """Do nothing, because no data is buffered."""
 
     def _write(self, text: str) -> None:
-        rest = memoryview(mask_secrets(text).encode(errors="backslashreplace"))
+        remaining = memoryview(mask_secrets(text).encode(errors="backslashreplace"))
         with _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock()):
-            while rest:
-                taken = self._raw.write(rest)
-                if not taken:
+            while remaining:
+                written = self._raw.write(remaining)
+                if not written:
                     raise BlockingIOError("the log stream is not accepting data")
-                rest = rest[taken:]
+                remaining = remaining[written:]
 
     def _format_loss_report(self) -> str:
         event = "log lines could not be written"
@@ -232,7 +232,7 @@ class LineWriter:
 
 
 def _raw_stderr() -> RawStream:
-    """Standard error below its buffers: after a failed write they would keep the line, and fail again at the end."""
+    """Return unbuffered standard error. A buffer would keep a line after a failed write, and fail again at exit."""
     if sys.stderr is None:
         return _open_null_stream()
     buffer = sys.stderr.buffer
@@ -240,12 +240,15 @@ def _raw_stderr() -> RawStream:
 
 
 def _open_null_stream() -> RawStream:
-    """Standard error is closed. Its number, and those of the other two, must not become those of files: whatever a
-    library writes there would stand in the journal."""
-    taken = os.open(os.devnull, os.O_RDWR)
-    while taken <= 2:
-        taken = os.dup(taken)
-    return os.fdopen(taken, "wb", buffering=0)
+    """Open /dev/null as the log of a process whose standard error is closed.
+
+    This also occupies any free descriptors from 0 to 2. If a data file got one of them, a library that writes to
+    standard error could corrupt the journal.
+    """
+    descriptor = os.open(os.devnull, os.O_RDWR)
+    while descriptor <= 2:
+        descriptor = os.dup(descriptor)
+    return os.fdopen(descriptor, "wb", buffering=0)
 
 
 def forward_child_line(process: str, line: str) -> None:
@@ -257,7 +260,7 @@ def forward_child_line(process: str, line: str) -> None:
         sys.stderr.write(_JSON(with_fields(values, {"process": process})) + "\n")
 
 
-# ---- what others say -------------------------------------------------------------------------------------
+# ---- Warnings, printed text and uncaught exceptions -------------------------------------------------
 
 
 def _show_warning(
@@ -268,7 +271,7 @@ def _show_warning(
     file: Any = None,
     line: str | None = None,
 ) -> None:
-    """As ``warnings`` calls it."""
+    """Log a warning. This replaces ``warnings.showwarning``."""
     if file is not None:
         file.write(warnings.formatwarning(message, category, filename, lineno, line))
         return
@@ -276,8 +279,10 @@ def _show_warning(
 
 
 def redirect_output_to_json() -> None:
-    """From now on what is printed is JSON, too, and errors that nobody caught are. For who may fail before
-    ``configure``."""
+    """Convert printed text and uncaught exceptions to JSON log lines from now on.
+
+    Call this early in a process that may fail before it reaches ``configure``.
+    """
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is not None and not isinstance(stream, JsonStream):
@@ -289,8 +294,8 @@ def redirect_output_to_json() -> None:
             log.error("uncaught exception", exc_info=(kind, error, trace))
 
     sys.excepthook = uncaught
-    threading.excepthook = lambda found: uncaught(found.exc_type, found.exc_value, found.exc_traceback)
-    sys.unraisablehook = lambda found: uncaught(found.exc_type, found.exc_value, found.exc_traceback)
+    threading.excepthook = lambda args: uncaught(args.exc_type, args.exc_value, args.exc_traceback)
+    sys.unraisablehook = lambda args: uncaught(args.exc_type, args.exc_value, args.exc_traceback)
 
 
 def flush_printed() -> None:
@@ -309,7 +314,7 @@ class _PartialLine(threading.local):
 
 
 class JsonStream(io.TextIOBase):
-    """A standard stream of a process whose log is JSON: what is written there and is none becomes a line of it."""
+    """A replacement for standard output or error that converts text to JSON log lines, unless it is JSON already."""
 
     encoding = "utf-8"
     errors = "backslashreplace"
@@ -334,15 +339,15 @@ class JsonStream(io.TextIOBase):
         return True
 
     def close(self) -> None:
-        """A handler may; others go on."""
+        """Do nothing, so that a task that closes the stream does not affect other tasks."""
 
     def write(self, text: str, /) -> int:
-        begun, facts = self._partial, _Settings.fields()
-        if begun.text and begun.fields != facts:  # Another task on this thread left its line unfinished.
+        partial, fields = self._partial, _Settings.fields()
+        if partial.text and partial.fields != fields:  # Another task on this thread left its line unfinished.
             self.flush()
-        if not begun.text:
-            begun.fields, begun.context = facts, contextvars.copy_context()
-        begun.text += text
+        if not partial.text:
+            partial.fields, partial.context = fields, contextvars.copy_context()
+        partial.text += text
         if len(self._partial.text) > PRINTED_CHARS_MAX or (
             text.endswith("\n") and not _is_inside_traceback(self._partial.text)
         ):
@@ -364,5 +369,7 @@ class JsonStream(io.TextIOBase):
 
 
 def _is_inside_traceback(text: str) -> bool:
-    """Which is printed line by line, and ends with one that stands at the left."""
+    """Return whether the text is an incomplete traceback, which is printed line by line and ends with an unindented
+    line.
+    """
     return text.startswith(TRACE) and text.rstrip("\n").rpartition("\n")[2].startswith((" ", TRACE))

@@ -1,9 +1,10 @@
-"""Prometheus metrics, made when they are asked for out of what the parts already count (``statistics()``).
+"""Prometheus metrics, rendered on demand from the statistics that the broker's components already collect.
 
-Names are part of the public surface. Never a label by task id; queues, events and problems are labels, all bounded.
+Metric names are public. Labels are queues, events and problems, which are all bounded, and never task IDs.
 
-The text is made on the loop that does all else, and there may be many queues: so it is made in pieces, a page of queues
-each, and written here. Rejected: the registries of prometheus_client, which took ten times as long.
+The text is rendered on the broker's event loop, and there may be many queues. It is therefore rendered one page of
+queues at a time, by the classes below. The registries of prometheus_client were rejected because they took ten times as
+long.
 """
 
 from __future__ import annotations
@@ -14,26 +15,26 @@ from typing import Any, Final
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Rows = Iterable[Sequence[Any]]
-"""In pages: what one of them holds takes about a millisecond."""
+"""Pages of rows. Rendering one page takes about a millisecond."""
 _ESCAPED: Final = str.maketrans({"\\": "\\\\", "\n": "\\n", '"': '\\"'})
 
 
 class Gauge:
-    """One metric, with a line for each combination of its labels."""
+    """A metric family, with one line for each combination of label values."""
 
     KIND = "gauge"
 
     def __init__(self, name: str, text: str, value: float | None = None, *, labels: Sequence[str] = ()) -> None:
-        """value: of one without labels."""
+        """``text`` is the help text. ``value`` is the only sample of a metric that has no labels."""
         self.name = name
         self.lines = [f"# HELP {name} {text}\n# TYPE {name} {self.KIND}\n"]
-        marks = ",".join([f'{label}="%s"' for label in labels])
-        self._line = f"{name}{{{marks}}} %s\n"
+        placeholders = ",".join([f'{label}="%s"' for label in labels])
+        self._line = f"{name}{{{placeholders}}} %s\n"
         if value is not None:
             self.lines.append(f"{name} {float(value)}\n")
 
     def add(self, values: Sequence[str], number: float) -> None:
-        """values: of the labels."""
+        """Add a sample with these label ``values``."""
         self.lines.append(self._line % (*[value.translate(_ESCAPED) for value in values], float(number)))
 
 
@@ -47,33 +48,36 @@ class Counter(Gauge):
 class Histogram(Gauge):
     KIND = "histogram"
 
-    def __init__(self, name: str, text: str, told: dict[str, Any]) -> None:
-        """told: as ``tq/broker/core/histogram.py`` has it."""
+    def __init__(self, name: str, text: str, histogram: dict[str, Any]) -> None:
+        """``histogram`` has the form that ``tq/broker/core/histogram.py`` produces."""
         super().__init__(name, text)
-        self.lines += [f'{name}_bucket{{le="{bound or "+Inf"}"}} {float(count)}\n' for bound, count in told["buckets"]]
-        self.lines.append(f"{name}_count {float(told['count'])}\n{name}_sum {told['sum']}\n")
+        self.lines += [
+            f'{name}_bucket{{le="{bound or "+Inf"}"}} {float(count)}\n' for bound, count in histogram["buckets"]
+        ]
+        self.lines.append(f"{name}_count {float(histogram['count'])}\n{name}_sum {histogram['sum']}\n")
 
 
 def render(
     stats: dict[str, Any] | None, events: Rows, queues: Rows, problems: Mapping[str, int], may_fail: int | None
 ) -> Generator[None, None, bytes]:
-    """The text that Prometheus scrapes. Yields after each piece.
+    """Return the text that Prometheus scrapes. This generator yields after each page, so that the event loop can run.
 
     Args:
-        stats: as of STATS; None: nothing is said of the node.
-        events: [queue, event, count] each.
-        queues: as of QUEUES.
-        problems: how many there are, by code.
-        may_fail: how many nodes may fail now; None: not all have been heard yet.
+        stats: The node's statistics, as in a STATS response. If None, the node's metrics are omitted.
+        events: Pages of ``[queue, event, count]``.
+        queues: Pages of queues, as in a QUEUES response.
+        problems: The number of problems by code.
+        may_fail: How many more node failures the cluster tolerates, or None until all nodes have reported.
     """
     parts: list[str] = []
     for pages, families_of in ((events, _event_metrics), (queues, _queue_metrics)):
-        known = {family.name: family.lines for family in families_of(())}  # all are there, also without queues
+        # Every family is listed, even if there are no queues.
+        lines_by_name = {family.name: family.lines for family in families_of(())}
         for page in pages:
             for family in families_of(page):
-                known[family.name] += family.lines[1:]
+                lines_by_name[family.name] += family.lines[1:]
             yield
-        parts += [line for lines in known.values() for line in lines]
+        parts += [line for lines in lines_by_name.values() for line in lines]
     if stats is not None:
         for families in (_lease_metrics, _latency_metrics, _node_metrics, _listener_metrics, _peer_metrics):
             parts += [line for family in families(stats) for line in family.lines]
@@ -87,14 +91,14 @@ def render(
 
 
 def _problem_metrics(counts: Mapping[str, int]) -> Gauge:
-    found = Gauge(
+    gauge = Gauge(
         "tq_problems",
         "Problems that tq doctor reports. Only the leader reports problems with workers",
         labels=["code"],
     )
     for code, count in counts.items():
-        found.add([code], count)
-    return found
+        gauge.add([code], count)
+    return gauge
 
 
 def _event_metrics(rows: Sequence[Any]) -> Iterable[Gauge]:
@@ -165,9 +169,9 @@ def _node_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
 
 
 def _listener_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
-    told = stats["doors"]
+    listeners = stats["doors"]
     yield Gauge(
-        "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(told.get("is_overheard", 0))
+        "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(listeners.get("is_overheard", 0))
     )  # fmt: skip
     keys = stats["keys"]
     yield Gauge("tq_keys_required", "1 if clients and workers need an API key", keys["required"])
@@ -178,7 +182,7 @@ def _listener_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
         "Certificate expiry as a Unix timestamp, by setting in [tls]",
         labels=["key"],
     )
-    for key, ends_s in told.get("certificate_ends_s", {}).items():
+    for key, ends_s in listeners.get("certificate_ends_s", {}).items():
         ends.add([key], ends_s)
     yield ends
 
@@ -213,10 +217,10 @@ def _peer_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
         "tq_raft_peer_dropped", "Messages to the peer dropped because the send queue was full", labels=["peer"]
     )
     refused = Gauge("tq_raft_peer_refused", "1 if this node is rejecting the peer's connections", labels=["peer"])
-    for peer, told in stats["peers"].items():
-        refused.add([peer], int(told["refused"] is not None))
-        if "reachable" in told:  # else it is no member
-            reachable.add([peer], int(told["reachable"]))
-            waiting.add([peer], told["waiting_bytes"])
-            dropped.add([peer], told["dropped"])
+    for peer, peer_stats in stats["peers"].items():
+        refused.add([peer], int(peer_stats["refused"] is not None))
+        if "reachable" in peer_stats:  # Otherwise the peer is not a member.
+            reachable.add([peer], int(peer_stats["reachable"]))
+            waiting.add([peer], peer_stats["waiting_bytes"])
+            dropped.add([peer], peer_stats["dropped"])
     yield from (reachable, waiting, dropped, refused)

@@ -1,4 +1,4 @@
-"""Files that tq writes, and writes anew: keys, certificates, backups. Here is how the new one gets to its place."""
+"""Atomic replacement of the files that tq writes, such as keys, certificates and backups."""
 
 from __future__ import annotations
 
@@ -14,70 +14,76 @@ from contextlib import contextmanager, suppress
 from typing import IO, Final
 
 READ_ONLY_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
-"""A folder takes no new file."""
+"""The errors that mean that no file can be created in a directory."""
 
 
 @contextmanager
 def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[bytes]]:
-    """What is written within takes the place of a file, all of it or nothing. Who could read the old one can read the
-    new one: owner, group, mode and access list stay, and so does a link that leads there.
+    """Open a stream whose content atomically replaces the file at ``path`` when the block ends without an error.
+
+    The owner, group, mode and access control list are preserved, and so is a symlink to the file.
 
     Args:
-        mode: of a file that was not there.
+        mode: The mode to use if the file does not exist yet.
 
     Raises:
-        OSError: the file is as it was. Only where nothing new can stand beside it, or be given its owner, the file
-            itself is written, and a full disk may leave it incomplete.
+        OSError: The file is unchanged, with one exception. If no draft can be created next to the file or be given its
+            owner, the file is overwritten in place, and a full disk may leave it incomplete.
     """
-    old = os.stat(path) if os.path.exists(path) else None
-    if old is not None and not stat.S_ISREG(old.st_mode):  # a pipe, a terminal
+    old_stat = os.stat(path) if os.path.exists(path) else None
+    if old_stat is not None and not stat.S_ISREG(old_stat.st_mode):  # A pipe or a terminal.
         with open(path, "wb") as out:
             yield out
         return
-    place = os.path.realpath(path)
-    name = f"{place}.new"
+    target = os.path.realpath(path)
+    draft_path = f"{target}.new"
     try:
-        draft = _open_draft(name)
+        draft = _open_draft(draft_path)
     except OSError as error:
-        if old is None or error.errno not in READ_ONLY_ERRNOS:
+        if old_stat is None or error.errno not in READ_ONLY_ERRNOS:
             raise
         with tempfile.TemporaryFile() as draft:
             yield draft
-            _overwrite(draft, place)
+            _overwrite(draft, target)
         return
     with draft:
         try:
             yield draft
             draft.flush()
-            if old is None:
+            if old_stat is None:
                 os.fchmod(draft.fileno(), mode)
-            if (old is None or _try_copy_permissions(draft.fileno(), place, old)) and _try_rename(draft, name, place):
+            if (old_stat is None or _try_copy_permissions(draft.fileno(), target, old_stat)) and _try_rename(
+                draft, draft_path, target
+            ):
                 return
-            _overwrite(draft, place)
-            os.unlink(name)
+            _overwrite(draft, target)
+            os.unlink(draft_path)
         except BaseException:
             with suppress(FileNotFoundError):
-                os.unlink(name)
+                os.unlink(draft_path)
             raise
 
 
 def replace(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> None:
-    """See ``replacing``."""
+    """Atomically replace the file's content with ``data``. See ``open_replacement``."""
     with open_replacement(path, mode) as out:
         out.write(data)
 
 
-def _open_draft(name: str) -> IO[bytes]:
-    """An empty file of this name, for its owner only. One that is left of somebody who was killed is taken, so that
-    they do not gather. Raises OSError: somebody is writing it."""
+def _open_draft(path: str) -> IO[bytes]:
+    """Open and lock an empty file that only its owner can read. Raises OSError if another process is writing it.
+
+    A draft that a killed process left behind is reused, so that drafts do not accumulate.
+    """
     while True:
-        file = os.fdopen(os.open(name, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), "w+b")
+        file = os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), "w+b")
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            found = os.fstat(file.fileno())
-            if found.st_uid != os.geteuid():  # who could read what is written there
-                os.unlink(name)
-            elif os.path.exists(name) and os.path.samestat(os.stat(name), found):  # else it was moved to its place
+            file_stat = os.fstat(file.fileno())
+            if file_stat.st_uid != os.geteuid():  # Its owner could read what we write.
+                os.unlink(path)
+            # Otherwise its writer has just renamed it.
+            elif os.path.exists(path) and os.path.samestat(os.stat(path), file_stat):
                 os.fchmod(file.fileno(), 0o600)
                 file.truncate(0)
                 return file
@@ -87,41 +93,40 @@ def _open_draft(name: str) -> IO[bytes]:
         file.close()
 
 
-def _try_copy_permissions(draft: int, place: str, old: os.stat_result) -> bool:
-    """Whether a new file could be given those of the old one."""
+def _try_copy_permissions(draft: int, target: str, old_stat: os.stat_result) -> bool:
+    """Give the draft the target's owner, mode and extended attributes. Return whether that succeeded."""
     try:
-        os.fchown(draft, old.st_uid, old.st_gid)
-        os.fchmod(draft, stat.S_IMODE(old.st_mode))
+        os.fchown(draft, old_stat.st_uid, old_stat.st_gid)
+        os.fchmod(draft, stat.S_IMODE(old_stat.st_mode))
         if sys.platform == "linux":
-            for name in os.listxattr(place):
-                os.setxattr(draft, name, os.getxattr(place, name))
+            for name in os.listxattr(target):
+                os.setxattr(draft, name, os.getxattr(target, name))
     except OSError:
         return False
     return True
 
 
-def _try_rename(draft: IO[bytes], name: str, place: str) -> bool:
-    """Whether it is in its place, and stays there when the power fails. A file that is mounted by itself, as Docker
-    does, cannot be moved away."""
+def _try_rename(draft: IO[bytes], draft_path: str, target: str) -> bool:
+    """Durably rename the draft to the target. Return False if the target is a mount point, as in Docker."""
     os.fsync(draft.fileno())
     try:
-        os.replace(name, place)
+        os.replace(draft_path, target)
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise
         return False
-    folder = os.open(os.path.dirname(place), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory = os.open(os.path.dirname(target), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(folder)
+        os.fsync(directory)
     finally:
-        os.close(folder)
+        os.close(directory)
     return True
 
 
-def _overwrite(draft: IO[bytes], place: str) -> None:
-    """Into the file that is there, which is at no moment empty."""
+def _overwrite(draft: IO[bytes], target: str) -> None:
+    """Copy the draft into the existing target, which is never empty in the meantime."""
     draft.seek(0)
-    with open(place, "r+b") as out:
+    with open(target, "r+b") as out:
         shutil.copyfileobj(draft, out)
         out.truncate()
         out.flush()

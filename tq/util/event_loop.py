@@ -1,4 +1,4 @@
-"""Which event loop runs in this thread, and which of its tasks."""
+"""Detection of the event loop and the async task that are running in the current thread."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any, Literal
 
 
 def current_loop_library() -> Literal["trio", "asyncio"] | None:
-    """One whose library nobody has imported does not run."""
+    """Return the library whose event loop runs in this thread, or None. Neither library is imported for the check."""
     trio: Any = sys.modules.get("trio")
     if trio is not None:
         try:
-            trio.lowlevel.current_trio_token()  # ``in_trio_run`` is younger than what others may have installed
+            trio.lowlevel.current_trio_token()  # Older versions of trio have no `in_trio_run`.
             return "trio"
         except RuntimeError:
             pass
@@ -23,7 +23,7 @@ def current_loop_library() -> Literal["trio", "asyncio"] | None:
 
 
 def current_loop_task() -> Any:
-    """The task of an event loop that runs here. None: none does."""
+    """Return the current trio or asyncio task, or None."""
     trio: Any = sys.modules.get("trio")
     if trio is not None:
         try:

@@ -1,16 +1,17 @@
-"""Messages that are on their way in: so many bytes of them are held, for all who send together.
+"""A shared memory budget for messages that are only partly received.
 
-Theory. A message is answered when it is whole, so one that has begun takes memory until its last byte is there, and
-over a slow link that takes minutes. Where there is no room for more, a connection is not read: its client waits, as it
-would for a slower link, and nothing is lost. Three rules keep everybody moving:
+A message is handled only when it is complete, so it occupies memory until its last byte arrives. On a slow link, that
+takes minutes. When the budget is exhausted, connections are not read. Their clients wait, as they would on a slower
+link, and nothing is lost. Three rules guarantee progress:
 
-- The message that began first may always go on, whatever the others hold: so there is always one that ends.
-- Small ones are always read, and large ones leave room for those of middling size: nobody waits for what somebody else
-  uploads.
-- While others wait, who brings next to nothing has to go, and may send it again.
+- The oldest message may always continue, so at least one message always finishes.
+- Small messages are always read, and large ones leave a reserve for medium-sized ones. An ordinary request therefore
+  never waits for another client's upload.
+- While other connections wait, a connection that sends almost nothing is aborted. Its client may send the message
+  again.
 
-Rejected: room for the whole of a message before it is read (most of it would stand empty for minutes); to refuse what
-finds no room (a client would send the same megabytes again and again).
+Rejected alternatives: reserving a message's full size before reading it, because most of that space would be empty for
+minutes; and rejecting messages that do not fit, because a client would send the same megabytes repeatedly.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from tq import limits
 SMALL_BYTES: Final = 16 * limits.KIB
 LARGE_BYTES: Final = limits.MIB
 RESERVED_BYTES: Final = limits.UPLOADS_BYTES_MAX // 4
-"""For those that are not large."""
+"""The part of the budget that large messages cannot use."""
 PEEK_BYTES: Final = 4 * limits.KIB
-"""Are read to see what comes, where there is no room."""
+"""How much of a new message is read when the budget is exhausted, to learn its size."""
 STALLED_S: Final = 5.0
 STALLED_BYTES: Final = 16 * limits.KIB
-"""Less than that in STALLED_S is next to nothing."""
+"""An upload that receives less than this within ``STALLED_S`` is stalled."""
 POLL_S: Final = 1.0
 
 
 class Event(Protocol):
-    """Of trio, or of anyio."""
+    """An event of trio or anyio."""
 
     def set(self) -> object: ...
     async def wait(self) -> object: ...
@@ -44,12 +45,15 @@ class Event(Protocol):
 
 @attrs.define(eq=False)
 class Upload:
-    """
+    """A partly received message.
+
     Attributes:
-        came: of its bytes. size: what is counted: those, and the next ones if it is read.
-        seen: how much had come at ``seen_s``.
-        give_up: parts with who sends it.
-        turn: set when it may be read again; None: it is read.
+        progress_s: When the upload last made progress.
+        abort: Disconnects the sender.
+        received_bytes: How much of the message has arrived.
+        charged_bytes: Its share of the budget: the received bytes, plus the next read unless the upload is paused.
+        progress_bytes: How much had arrived at ``progress_s``.
+        resume_event: Set when a paused upload may be read again. None if the upload is not paused.
     """
 
     is_large: bool
@@ -62,7 +66,10 @@ class Upload:
 
 
 class ReceiveBudget:
-    """``who`` is the connection or request that brings a message, one at a time."""
+    """Tracks partly received messages, and pauses their senders when the budget is exhausted.
+
+    A ``sender`` is a connection or a request, and sends one message at a time.
+    """
 
     def __init__(
         self,
@@ -75,54 +82,61 @@ class ReceiveBudget:
         self._now_s = now_s
         self._limit = limit
         self._reserved = reserved
-        self._sizes = [0, 0]  # of all that are not large, and of large ones
-        self._uploads: OrderedDict[Hashable, Upload] = OrderedDict()  # the oldest first
-        self._waiting: tuple[OrderedDict[Hashable, Upload], ...] = (OrderedDict(), OrderedDict())  # large ones last
-        self._has_waiters = new_event()  # somebody waits
+        self._sizes = [0, 0]  # Charged bytes, indexed by `is_large`.
+        self._uploads: OrderedDict[Hashable, Upload] = OrderedDict()  # Oldest first.
+        # Paused uploads, indexed by `is_large`.
+        self._waiting: tuple[OrderedDict[Hashable, Upload], ...] = (OrderedDict(), OrderedDict())
+        self._has_waiters = new_event()
 
-    def __contains__(self, who: Hashable) -> bool:
-        return who in self._uploads
+    def __contains__(self, sender: Hashable) -> bool:
+        return sender in self._uploads
 
     @property
     def size(self) -> int:
         return sum(self._sizes)
 
-    def next_read_size(self, who: Hashable) -> int:
-        """How much to read of it next."""
-        is_full = self.size >= self._limit and who not in self._uploads
+    def next_read_size(self, sender: Hashable) -> int:
+        """Return how many bytes to read from the sender next."""
+        is_full = self.size >= self._limit and sender not in self._uploads
         return PEEK_BYTES if is_full else limits.SOCKET_READ_BYTES
 
-    def record_progress(self, who: Hashable, came: int, whole: int, give_up: Callable[[], object]) -> Event | None:
-        """So much of a message of ``whole`` bytes. Returns what to wait for before more of it is read."""
+    def record_progress(
+        self, sender: Hashable, received_bytes: int, total_bytes: int, abort: Callable[[], object]
+    ) -> Event | None:
+        """Record that ``received_bytes`` of a message of ``total_bytes`` have arrived.
+
+        Returns an event to wait for before reading more, or None if reading may continue.
+        """
         now_s = self._now_s()
-        upload = self._uploads.get(who)
-        if upload is not None and came < upload.received_bytes:  # it has ended, and this is the next one
-            self.release(who)
+        upload = self._uploads.get(sender)
+        # The previous message is complete, and this is the next one.
+        if upload is not None and received_bytes < upload.received_bytes:
+            self.release(sender)
             upload = None
         if upload is None:
-            upload = self._uploads[who] = Upload(whole > LARGE_BYTES, now_s, give_up)
-        upload.received_bytes = came
-        if came - upload.progress_bytes >= STALLED_BYTES:
-            upload.progress_bytes, upload.progress_s = came, now_s
-        self._charge(upload, came)
-        if self._can_continue(who, upload):
-            self._charge(upload, came + limits.SOCKET_READ_BYTES)
+            upload = self._uploads[sender] = Upload(total_bytes > LARGE_BYTES, now_s, abort)
+        upload.received_bytes = received_bytes
+        if received_bytes - upload.progress_bytes >= STALLED_BYTES:
+            upload.progress_bytes, upload.progress_s = received_bytes, now_s
+        self._charge(upload, received_bytes)
+        if self._can_continue(sender, upload):
+            self._charge(upload, received_bytes + limits.SOCKET_READ_BYTES)
             return None
         upload.resume_event = self._new_event()
-        self._waiting[upload.is_large][who] = upload
+        self._waiting[upload.is_large][sender] = upload
         self._has_waiters.set()
         return upload.resume_event
 
-    def release(self, who: Hashable) -> None:
-        """All of it is there, or no more will come. Idempotent."""
-        upload = self._uploads.pop(who, None)
+    def release(self, sender: Hashable) -> None:
+        """Free the sender's share, because its message is complete or abandoned. This is idempotent."""
+        upload = self._uploads.pop(sender, None)
         if upload is not None:
-            self._waiting[upload.is_large].pop(who, None)
+            self._waiting[upload.is_large].pop(sender, None)
             self._charge(upload, 0)
             self._resume_waiters()
 
     async def watch(self, sleep: Callable[[float], Awaitable[object]]) -> None:
-        """Until cancelled: part with who holds room that others wait for, and sends nothing."""
+        """Run until cancelled, aborting stalled uploads while other uploads are waiting for the budget."""
         while True:
             await self._has_waiters.wait()
             await sleep(POLL_S)
@@ -132,31 +146,36 @@ class ReceiveBudget:
                 self._has_waiters = self._new_event()
 
     def abort_stalled(self) -> None:
-        late_s = self._now_s() - STALLED_S
-        for upload in [one for one in self._uploads.values() if one.resume_event is None and one.progress_s <= late_s]:
+        cutoff_s = self._now_s() - STALLED_S
+        for upload in [
+            candidate
+            for candidate in self._uploads.values()
+            if candidate.resume_event is None and candidate.progress_s <= cutoff_s
+        ]:
             upload.abort()
 
     def _charge(self, upload: Upload, size: int) -> None:
         self._sizes[upload.is_large] += size - upload.charged_bytes
         upload.charged_bytes = size
 
-    def _can_continue(self, who: Hashable, upload: Upload) -> bool:
+    def _can_continue(self, sender: Hashable, upload: Upload) -> bool:
         size, next_bytes = self.size, limits.SOCKET_READ_BYTES
         if upload.is_large:
-            has_room = size + next_bytes <= self._limit - self._reserved
+            fits = size + next_bytes <= self._limit - self._reserved
         else:
-            has_room = size + next_bytes <= self._limit or self._sizes[0] + next_bytes <= self._reserved
-        return has_room or next(iter(self._uploads)) is who
+            fits = size + next_bytes <= self._limit or self._sizes[0] + next_bytes <= self._reserved
+        return fits or next(iter(self._uploads)) is sender
 
     def _resume_waiters(self) -> None:
+        """Resume paused uploads while the budget allows, starting with those that are not large."""
         for waiting in self._waiting:
             while waiting:
                 oldest = next(iter(self._uploads))
-                who = oldest if oldest in waiting else next(iter(waiting))
-                upload = waiting[who]
-                if not self._can_continue(who, upload):
+                sender = oldest if oldest in waiting else next(iter(waiting))
+                upload = waiting[sender]
+                if not self._can_continue(sender, upload):
                     break
-                del waiting[who]
+                del waiting[sender]
                 self._charge(upload, upload.received_bytes + limits.SOCKET_READ_BYTES)
                 upload.progress_bytes, upload.progress_s = upload.received_bytes, self._now_s()
                 assert upload.resume_event is not None

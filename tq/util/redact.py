@@ -1,8 +1,8 @@
-"""Secrets of tq in a place where none belongs: a name, an address, an error, a line of a log.
+"""Detection and masking of tq's secrets in names, addresses, errors and log lines.
 
-A key says whose it is (``tq/auth/api_keys.py``), and so does a login (``tq/auth/logins.py``). That part may stay: it is
-what a leaked one is revoked by. The rest is masked wherever text of users is written down. A beginning of a secret
-counts as one; what is left of it is more than anybody can guess.
+An API key (``tq/auth/api_keys.py``) and a login (``tq/auth/logins.py``) both start with the key's ID. The ID stays
+visible, because it is needed to revoke a leaked key. The rest is masked wherever user-supplied text is recorded. A long
+prefix of a secret is masked too.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from typing import Final
 
 MASK: Final = "…"
 SECRET_PREFIX_CHARS_MIN: Final = 24
-"""Of a secret: with fewer it may be a name, and too much is missing to be of use."""
+"""The shortest prefix of a secret that is masked. A shorter one may be an ordinary name, and is useless to an attacker.
+"""
 
 _KEY: Final = re.compile(rf"(tq_([0-9A-Za-z]{{12}})_)[0-9A-Za-z]{{{SECRET_PREFIX_CHARS_MIN},}}")
 _LOGIN: Final = re.compile(
@@ -23,7 +24,7 @@ _MASKED: Final = re.compile(rf"tq_([0-9A-Za-z]{{12}})_(?:{MASK}|\.\.\.)?")
 
 
 def mask_secrets(text: str) -> str:
-    """Without the secrets in it."""
+    """Return the text with API keys, logins and the credentials in broker URLs masked."""
     if "tq" not in text:
         return text
     text = _LOGIN.sub(rf"\1{MASK}", _KEY.sub(rf"\1{MASK}", text))
@@ -31,13 +32,15 @@ def mask_secrets(text: str) -> str:
 
 
 def find_key_id(text: str) -> str | None:
-    """The id of a key whose secret, or a login of it, stands in the text."""
-    found = _KEY.search(text) or _LOGIN.search(text) if "tq" in text else None
-    return None if found is None else found[2]
+    """Return the ID of an API key whose secret or login appears in the text, or None."""
+    match = _KEY.search(text) or _LOGIN.search(text) if "tq" in text else None
+    return None if match is None else match[2]
 
 
 def parse_key_reference(text: str) -> str:
-    """Which key somebody means: whoever has found a leaked one has its text, whole or masked. Else what he has written:
-    a name or an id."""
-    whole = _MASKED.fullmatch(text.strip())
-    return find_key_id(text) or (text if whole is None else whole[1])
+    """Return the key ID if the text is a complete or masked API key, and otherwise the text itself (a name or an ID).
+
+    This lets a user revoke a leaked key by pasting the text that they found.
+    """
+    masked_match = _MASKED.fullmatch(text.strip())
+    return find_key_id(text) or (text if masked_match is None else masked_match[1])

@@ -7,26 +7,29 @@ import shlex
 from typing import Final
 
 INVISIBLE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
-"""What a terminal obeys, or does not show: it would be lost on the way from there into the shell."""
+"""Characters that a terminal interprets or hides. They would be lost when a command is copied into a shell."""
 COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 OPTION: Final = re.compile(r"--?[\w-]+[ =]$")
 
 
 def command(template: str, *values: object) -> str:
-    """``command("tq queues resume {}", name)``: each value is one word behind it, and no option."""
-    first, *others = template.split("{}")
-    text, last = first, ""
-    for value, following in zip(map(str, values), others, strict=True):
+    """Fill each ``{}`` of a suggested command with a shell-quoted value: ``command("tq queues resume {}", name)``.
+
+    A positional value that starts with a dash is moved to the end, after ``--``, so that it is not parsed as an option.
+    """
+    first, *rest = template.split("{}")
+    text, operands = first, ""
+    for value, following in zip(map(str, values), rest, strict=True):
         if value.startswith("-") and not OPTION.search(text):
-            text, last = text.rstrip(), f"{last} {quote(value)}"  # behind all options
+            text, operands = text.rstrip(), f"{operands} {quote(value)}"
         else:
             text += quote(value)
         text += following
-    return f"{text.rstrip()} --{last}" if last else text
+    return f"{text.rstrip()} --{operands}" if operands else text
 
 
 def quote(text: str) -> str:
-    """As one word of a shell."""
+    """Quote the text as one shell word, using ``$'...'`` if it contains invisible characters."""
     if not INVISIBLE.search(text):
         return shlex.quote(text)
     escaped = INVISIBLE.sub(_shell_escape, text.replace("\\", "\\\\").replace("'", "\\'"))
@@ -36,17 +39,17 @@ def quote(text: str) -> str:
 def escape_controls(text: str, *, keep_colours: bool = False) -> str:
     """Replace control characters and invisible characters with their codes. Line feeds and tabs stay."""
     if keep_colours:
-        return "".join(part if at % 2 else escape_controls(part) for at, part in enumerate(COLOUR.split(text)))
-    return INVISIBLE.sub(lambda found: found[0] if found[0] in "\n\t" else repr(found[0])[1:-1], text)
+        return "".join(part if index % 2 else escape_controls(part) for index, part in enumerate(COLOUR.split(text)))
+    return INVISIBLE.sub(lambda match: match[0] if match[0] in "\n\t" else repr(match[0])[1:-1], text)
 
 
 def escape_json_controls(text: str) -> str:
     """Escape the same characters in a JSON document. Apart from whitespace, they can only appear inside strings."""
     return INVISIBLE.sub(
-        lambda found: found[0] if found[0] in "\n\t" else f"\\u{ord(found[0]):04x}", text.replace("\r", " ")
+        lambda match: match[0] if match[0] in "\n\t" else f"\\u{ord(match[0]):04x}", text.replace("\r", " ")
     )
 
 
-def _shell_escape(found: re.Match[str]) -> str:
-    code = ord(found[0])
+def _shell_escape(match: re.Match[str]) -> str:
+    code = ord(match[0])
     return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}"

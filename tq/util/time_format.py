@@ -1,4 +1,4 @@
-"""Times as people read them: ``7m2s`` and a moment in ISO 8601. The command line takes what is written here."""
+"""Human-readable durations and timestamps. The command line accepts the compact forms as input."""
 
 from __future__ import annotations
 
@@ -6,30 +6,29 @@ import datetime
 
 
 def format_timestamp(epoch: float) -> str:
-    """``2026-11-26T10:00:00.250Z``"""
-    when = datetime.datetime.fromtimestamp(epoch, datetime.UTC)
-    return when.strftime("%Y-%m-%dT%H:%M:%S.") + f"{when.microsecond // 1000:03d}Z"
+    """Format Unix time in ISO 8601 and UTC: ``2026-11-26T10:00:00.250Z``."""
+    moment = datetime.datetime.fromtimestamp(epoch, datetime.UTC)
+    return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
 
 
 def format_duration(length_s: float) -> str:
-    """The two largest units: 3d4h, 5h10m, 7m2s, 9.5s, 20ms."""
-    whole = int(length_s)
+    """Format a duration in its two largest units: 3d4h, 5h10m, 7m2s, 9.5s, 20ms."""
+    seconds = int(length_s)
     if 0 < length_s < 0.9995:
         return f"{max(1, round(length_s * 1000))}ms"
-    if whole < 10:
+    if seconds < 10:
         return f"{max(0.0, length_s):.1f}".removesuffix(".0") + "s"
     sizes = [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)]
     parts: list[str] = []
     for unit, size in sizes:
-        count, whole = divmod(whole, size)
+        count, seconds = divmod(seconds, size)
         if count or parts:
             parts.append(f"{count}{unit}")
     return parts[0] + (parts[1] if len(parts) > 1 and parts[1][0] != "0" else "")
 
 
 def format_rough_duration(length_s: float) -> str:
-    """For who reads and does not calculate: 40 ms, 2.5 s, 42 s, 9 min, 1 h 5 min,
-    14 h, 3 days. The spaces do not break."""
+    """Format a rounded duration with non-breaking spaces: 40 ms, 2.5 s, 42 s, 9 min, 1 h 5 min, 14 h, 3 days."""
     if length_s < 0.9995:
         return f"{round(length_s * 1000)}\xa0ms" if length_s >= 0.0005 else "0\xa0s"
     if length_s < 9.95:
@@ -50,7 +49,10 @@ DAYS_MIN = 2
 
 
 def format_age(epoch: float, now: float) -> str:
-    """``7m2s``: how long ago; ``in 5s`` for what is to come; what clocks make of now is 0s."""
+    """Format how long ago ``epoch`` was (``7m2s``), or how far ahead it is (``in 5s``).
+
+    A difference below one second may be clock skew, and is shown as ``0s``.
+    """
     if epoch > now + 1:
         return f"in {format_duration(epoch - now)}"
     return format_duration(float(max(0, round(now - epoch)))) if now - epoch >= 1 else "0s"

@@ -1,4 +1,4 @@
-"""Files that people and programs have saved for tq: keys, certificates, configurations. Here is how they are read."""
+"""Reading of keys, certificates and configuration files in the encodings that editors and other tools produce."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from typing import Final
 from tq import limits
 
 BYTES_MAX: Final = 16 * limits.MIB
-"""More than the certificates of all the signers of the world."""
+"""The maximum file size, which is larger than a bundle of all public CA certificates."""
 UTF_16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
-"""How such files begin."""
+"""The byte order marks of UTF-16."""
 BOMS: Final = (*UTF_16_BOMS, b"\xef\xbb\xbf")
-"""The same, and how Windows begins UTF-8."""
+"""All byte order marks, including the one that Windows writes in UTF-8 files."""
 
 
 def read(path: str | os.PathLike[str]) -> bytes:
-    """All of a file. Raises OSError."""
+    """Read a whole file. Raises OSError, also if the file is larger than ``BYTES_MAX``."""
     with open(path, "rb") as file:
         data = file.read(BYTES_MAX + 1)
     if len(data) > BYTES_MAX:
@@ -28,13 +28,12 @@ def read(path: str | os.PathLike[str]) -> bytes:
 
 
 def read_text(path: str | os.PathLike[str]) -> str:
-    """See ``text_of``. Raises OSError, ValueError."""
+    """Read a file and decode it with ``decode_text``. Raises OSError or ValueError."""
     return decode_text(read(path))
 
 
 def decode_text(data: bytes) -> str:
-    """Of a file that somebody has saved: UTF-8, or what else says of itself what it
-    is. Raises ValueError: save it as UTF-8."""
+    """Decode UTF-8, or UTF-16 with a byte order mark. Raises ValueError, which gives the invalid line."""
     try:
         text = data.decode("utf-16" if data.startswith(UTF_16_BOMS) else "utf-8-sig")
     except UnicodeDecodeError as error:
@@ -47,27 +46,29 @@ def decode_text(data: bytes) -> str:
 
 
 def to_cadata(data: bytes) -> str | bytes:
-    """As ``ssl`` takes them by ``cadata``: PEM, or one as Windows exports it (DER)."""
+    """Convert CA certificates for the ``cadata`` argument of ``ssl``: PEM text, or one DER certificate as Windows
+    exports it.
+    """
     if data.startswith(b"\x30") and b"-----BEGIN" not in data:
         return data
     return normalize_pem(data).decode()
 
 
 def normalize_pem(data: bytes) -> bytes:
-    """As all libraries read it."""
+    """Convert PEM to plain ASCII, which all libraries can read."""
     return data.decode("utf-16" if data.startswith(UTF_16_BOMS) else "utf-8", "ignore").encode("ascii", "ignore")
 
 
 @contextmanager
 def open_pem_path(path: str) -> Iterator[str]:
-    """A name by which OpenSSL can read a file of PEM that Windows has saved. Raises OSError."""
+    """Yield a path from which OpenSSL can read the PEM file, even if it has a byte order mark. Raises OSError."""
     data = read(path)
     if not data.startswith(BOMS):
         yield path
         return
-    memory = os.memfd_create("pem", os.MFD_CLOEXEC)  # a private key is written to no disk
+    descriptor = os.memfd_create("pem", os.MFD_CLOEXEC)  # The converted private key must not be written to disk.
     try:
-        os.write(memory, normalize_pem(data))
-        yield f"/proc/self/fd/{memory}"
+        os.write(descriptor, normalize_pem(data))
+        yield f"/proc/self/fd/{descriptor}"
     finally:
-        os.close(memory)
+        os.close(descriptor)

@@ -19,12 +19,12 @@ from tq.observability.log_bridge.hook_base import Keep, Listener
 
 
 def install(level: str, admit: log_setup.LineFilter, keep: Keep = lambda _values: None) -> None:
-    """Start observing. Call it after ``logs.configure`` and before the application is imported.
+    """Start observing. Call it after ``log_setup.configure`` and before the application is imported.
 
     Args:
-        level: the root logger's level, until the application sets its own.
-        admit: called before a line is written to the worker's log. Returning False drops the line.
-        keep: called with each line that may be stored with an error, also if ``admit`` dropped it.
+        level: The root logger's level, until the application sets its own.
+        admit: Called before a line is written to the worker's log. Returning False drops the line.
+        keep: Called with each line that may be stored with an error, even if ``admit`` dropped it.
     """
     root = logging.getLogger()
     if not root.handlers and root.level == logging.WARNING:

@@ -13,7 +13,7 @@ Keep = Callable[[Mapping[str, Any]], None]
 
 
 class Listener:
-    """The callbacks that were passed to ``hear``."""
+    """The callbacks that were passed to ``log_bridge.install``."""
 
     admit: log_setup.LineFilter
     keep: Keep
@@ -25,5 +25,5 @@ def is_standard_stream(stream: object) -> bool:
         return False
     standard = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
     if isinstance(stream, (io.RawIOBase, io.BufferedIOBase)):
-        return any(stream is getattr(each, "buffer", None) for each in standard)
+        return any(stream is getattr(candidate, "buffer", None) for candidate in standard)
     return stream in standard

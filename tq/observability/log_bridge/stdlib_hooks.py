@@ -117,9 +117,9 @@ def _wrap_make_record(make_record: Callable[..., logging.LogRecord]) -> Callable
     """Rename keys of ``extra`` such as ``name`` and ``message``, for which ``logging`` raises KeyError."""
 
     def make(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        at = 9  # The position of `extra`, counting `self`.
-        if len(args) > at and isinstance(args[at], Mapping):
-            args = (*args[:at], rename_clashing_keys(args[at], RECORD_ATTRIBUTES), *args[at + 1 :])
+        position = 9  # The position of `extra`, counting `self`.
+        if len(args) > position and isinstance(args[position], Mapping):
+            args = (*args[:position], rename_clashing_keys(args[position], RECORD_ATTRIBUTES), *args[position + 1 :])
         return make_record(*args, **kwargs)
 
     return make
@@ -131,7 +131,7 @@ def _wrap_make_record(make_record: Callable[..., logging.LogRecord]) -> Callable
 def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any]:
     def call(logger: logging.Logger, record: logging.LogRecord) -> None:
         chain = list(_chain(logger))
-        attached = [handler for each in chain for handler in each.handlers]
+        attached = [handler for ancestor in chain for handler in ancestor.handlers]
         handlers = [handler for handler in attached if not isinstance(handler, logging.NullHandler)]
         is_cut_off = not handlers and chain[-1].parent is not None  # It does not propagate to the root logger.
         for handler in handlers:
@@ -153,10 +153,11 @@ def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any
 
 
 def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
-    at: logging.Logger | None = logger
-    while at is not None:
-        yield at
-        at = at.parent if at.propagate else None
+    """Yield the logger and the ancestors to which its records propagate."""
+    current: logging.Logger | None = logger
+    while current is not None:
+        yield current
+        current = current.parent if current.propagate else None
 
 
 def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
@@ -164,7 +165,7 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
     redacted = None
     if delivery.others and (logged := _try_values(original)) is not None:
         versions = [_as_written(accepted) for accepted in delivery.others]
-        redacted = next((each for each in reversed(versions) if each is not None and _differs(each, logged)), None)
+        redacted = next((item for item in reversed(versions) if item is not None and _differs(item, logged)), None)
 
     console = delivery.console
     if console is not None:
@@ -177,8 +178,8 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
     if any(map(_is_console, delivery.handlers)):
         return None
 
-    is_keepable = not delivery.handlers or any(_is_observable(each.handler, each.record) for each in delivery.others)
-    if any(_may_redact_later(each.handler) for each in delivery.others):
+    is_keepable = not delivery.handlers or any(_is_observable(item.handler, item.record) for item in delivery.others)
+    if any(_may_redact_later(item.handler) for item in delivery.others):
         is_keepable = False
     values = redacted or _try_values(record)
     if values is not None:  # Attributes that a handler's filter added are meant for that handler's format.
@@ -361,11 +362,13 @@ def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
     """Keep existing loggers enabled across ``dictConfig`` or ``fileConfig``."""
 
     def run(*args: Any, **kwargs: Any) -> None:
-        loggers = [one for one in logging.root.manager.loggerDict.values() if isinstance(one, logging.Logger)]
+        loggers = [
+            candidate for candidate in logging.root.manager.loggerDict.values() if isinstance(candidate, logging.Logger)
+        ]
         enabled = [logger for logger in loggers if not logger.disabled]
         configure(*args, **kwargs)
-        given = inspect.signature(configure).bind(*args, **kwargs).arguments
-        is_deliberate = given.get("config", given).get("disable_existing_loggers", False)
+        arguments = inspect.signature(configure).bind(*args, **kwargs).arguments
+        is_deliberate = arguments.get("config", arguments).get("disable_existing_loggers", False)
         for logger in enabled:
             if logger.disabled and is_deliberate:
                 _silenced.add(logger)
