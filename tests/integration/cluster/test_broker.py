@@ -190,7 +190,7 @@ def test_the_folder_of_another_node_is_refused(ground: Sandbox) -> None:
     assert broker.stop() == 0
     code, text = refused(ground, {"node": {"data_dir": str(broker.data)}})
     assert code == 1
-    assert 'belongs to "broker"' in text
+    assert 'belongs to node "broker"' in text
     assert "Traceback" not in text
 
 
