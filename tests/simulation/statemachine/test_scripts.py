@@ -45,15 +45,15 @@ def block(asked: str, pair: Harness, reader: ScriptParser, printer: Printer) -> 
         lines.pop(0)
         pair.time_ms += duration_ms(step[2]) * (1 if step[1] == "+" else -1)
     if lines and lines[0].split()[0] in QUESTIONS:
-        return [answer for line in lines for answer in printer.question(line)]
+        return [answer for line in lines for answer in printer.query(line)]
     if lines == ["restart"]:
         pair.restart()
         return ["ok"]
     if not lines:
         return [printer.clock()]
-    commands = [reader.command(line) for line in lines]
+    commands = [reader.parse_command(line) for line in lines]
     applied = pair.apply(commands)
-    reader.remember(applied.granted)
+    reader.record_grants(applied.granted)
     pair.check()
     return printer.entry(commands, applied)
 

@@ -1,5 +1,4 @@
-"""The order in which the tasks of a batch can be judged, if each comes behind those
-that it depends on. In linear time."""
+"""Order the items of a batch so that each is validated after its dependencies. This takes linear time."""
 
 from __future__ import annotations
 
@@ -7,55 +6,55 @@ from collections.abc import Mapping, Sequence
 
 
 def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[bytes], dict[bytes, list[bytes]]]:
-    """The keys of ``parents``, each behind those that it names, otherwise as they stand; and for each key on a cycle,
-    one: that one, or another one that is tied up with it.
+    """Return the keys of ``parents`` in dependency order, and a cycle for each key that is part of one.
 
-    What is named and is no key itself is left aside. Gabow's algorithm.
+    Independent keys keep their order, and parents that are not keys are ignored. The cycle reported for a key may be
+    another one in the same strongly connected component. This is Gabow's path-based algorithm.
     """
     order: list[bytes] = []
     cycles: dict[bytes, list[bytes]] = {}
-    met: dict[bytes, int] = {}
-    knot: list[bytes] = []  # who was met, and may be tied up with who comes yet
-    ends: list[bytes] = []  # of each knot in it, who was met first
+    preorder: dict[bytes, int] = {}
+    stack: list[bytes] = []  # Visited nodes whose component is still open.
+    roots: list[bytes] = []  # The root of each open component.
     done: set[bytes] = set()
     for first in parents:
         if first in done:
             continue
-        way = {first: iter(parents[first])}  # in order: each names the next one
-        while way:
-            here, rest = next(reversed(way.items()))
-            if here not in met:
-                met[here] = len(met)
-                knot.append(here)
-                ends.append(here)
-            there = next(rest, None)
-            if there is None:
-                del way[here]
-                order.append(here)
-                if ends[-1] == here:
-                    ends.pop()
-                    _pop_component(knot, here, cycles, done)
-            elif there in met and there not in done:
-                while met[ends[-1]] > met[there]:
-                    ends.pop()
-                if there in way and here not in cycles:
-                    names = list(way)
-                    cycle = names[names.index(there) :]
+        path = {first: iter(parents[first])}  # The search path. Each node depends on the next.
+        while path:
+            node, remaining = next(reversed(path.items()))
+            if node not in preorder:
+                preorder[node] = len(preorder)
+                stack.append(node)
+                roots.append(node)
+            parent = next(remaining, None)
+            if parent is None:
+                del path[node]
+                order.append(node)
+                if roots[-1] == node:
+                    roots.pop()
+                    _pop_component(stack, node, cycles, done)
+            elif parent in preorder and parent not in done:
+                while preorder[roots[-1]] > preorder[parent]:
+                    roots.pop()
+                if parent in path and node not in cycles:
+                    names = list(path)
+                    cycle = names[names.index(parent) :]
                     cycles |= {name: cycle for name in cycle if name not in cycles}
-            elif there in parents and there not in done:
-                way[there] = iter(parents[there])
+            elif parent in parents and parent not in done:
+                path[parent] = iter(parents[parent])
     return order, cycles
 
 
-def _pop_component(knot: list[bytes], first: bytes, cycles: dict[bytes, list[bytes]], done: set[bytes]) -> None:
-    """All from ``first`` on depend on each other, or it stands alone."""
-    at = len(knot) - 1
-    while knot[at] != first:
-        at -= 1
-    tied = knot[at:]
-    del knot[at:]
-    done.update(tied)
-    if len(tied) > 1:
-        one = next(cycles[name] for name in tied if name in cycles)
-        for name in tied:
-            cycles.setdefault(name, one)
+def _pop_component(stack: list[bytes], first: bytes, cycles: dict[bytes, list[bytes]], done: set[bytes]) -> None:
+    """Pop the strongly connected component whose root is ``first``."""
+    start = len(stack) - 1
+    while stack[start] != first:
+        start -= 1
+    component = stack[start:]
+    del stack[start:]
+    done.update(component)
+    if len(component) > 1:
+        cycle = next(cycles[name] for name in component if name in cycles)
+        for name in component:
+            cycles.setdefault(name, cycle)

@@ -1,16 +1,15 @@
-"""Bulk retry, purge and cancel by filter: the intent is logged by JOB_BEGIN and worked off by JOB_STEP, a bounded slice
-an entry, until all is looked at, its limit is reached, or JOB_STOP ends it.
+"""Bulk retry, purge and cancel by filter.
 
-A job means the tasks that were there when it began, or at an earlier time that it names. A retry or purge walks the
-table ENDED, one state after the other, oldest end first: what ends later is left alone, so a task that the job retries
-and that dies again is not retried by it twice. A cancel walks TASKS, the newest id first, and leaves alone what was
-submitted later. Each remembers the last key it saw.
+JOB_BEGIN records the job, and each JOB_STEP processes a bounded slice of it. The job ends when it has scanned
+everything, reaches its limit, or is stopped by JOB_STOP. It covers only the tasks that existed when it began, or at an
+earlier time that it specifies. A retry or purge scans ENDED state by state, oldest first, and ignores tasks that end
+later, so it never retries a task twice. A cancel scans TASKS from the newest ID and ignores tasks submitted later.
 
-A job under way is in JOBS, the fields of ``Job`` as CBOR; when it is over its status moves to OPERATIONS, with a row in
-KEYS by the time of its end, and is kept there for the memory window.
+A running job is stored in JOBS as a CBOR array of the ``BulkJob`` fields. When it ends, its status moves to OPERATIONS
+for the deduplication window, and a row in KEYS indexes it by end time.
 
-JOB_START is what JOB_BEGIN was in older formats: such a job knows less of itself, and its rows and status stay as they
-were.
+Older state formats used JOB_START instead of JOB_BEGIN. Such jobs have fewer fields, and their rows and status must
+keep their original form.
 """
 
 from __future__ import annotations
@@ -43,21 +42,28 @@ from tq.store.txn import ReadTxn
 FINISHED: Final = "finished"
 LIMIT: Final = "limit"
 STOPPED: Final = "stopped"
-"""Why a job is over."""
+"""The reasons for which a job ends."""
 UNFINISHED_STATES: Final = tuple(state for state in State if state not in FINAL_STATES)
 CANCEL_SCAN_FACTOR: Final = 8
-"""At headers that a cancel passes over, for the price of a task that it cancels."""
-LEGACY_FIELD_COUNT: Final = 10  # of a job, in the rows of JOB_START
+"""How many headers a cancel job may scan for the cost of cancelling one task."""
+LEGACY_FIELD_COUNT: Final = 10  # The number of fields stored for a JOB_START job.
 
 Status = list[Any] | dict[str, Any]
-"""``[operation, verb, done, matched, finished]`` of a job of JOB_START, else a map (``Job.status``)."""
+"""``[operation, verb, done, matched, finished]`` for a JOB_START job, otherwise the map from ``BulkJob.status``."""
 
 
 @attrs.define
 class BulkJob:
-    """index: of the entry that started it. states_left: those not walked yet; a cancel walks all at once. last: key of
-    the last task that was looked at, b"": of a state none yet. delay_ms: of a cancel, the grace. by: who began it;
-    None: JOB_START did. asked: running tasks that it has told to stop."""
+    """A running bulk job.
+
+    Attributes:
+        delay_ms: The retry delay, or the grace period of a cancel.
+        index: The index of the entry that started the job.
+        states_left: The states still to scan. A cancel scans all of them at once.
+        last_key: The last key scanned, or empty at the start of a state.
+        by: Who started the job. None for a JOB_START job.
+        cancels_requested: The number of running tasks that the job asked to stop.
+    """
 
     verb: int
     filter: list[Any]
@@ -84,7 +90,7 @@ class BulkJob:
 
     @property
     def until_ms(self) -> int:
-        """What came later is left alone."""
+        """The cutoff time. The job ignores anything later."""
         return self.started_ms if self.by is None else self.as_of_ms
 
     @property
@@ -94,7 +100,7 @@ class BulkJob:
         return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
 
     def status(self, operation: bytes, end: str | None = None, ended_ms: int = 0, stopped_by: str = "") -> Status:
-        """end: why it is over; None: it is under way."""
+        """Return the job's status. ``end`` is the reason it ended, or None while it is running."""
         if self.by is None:
             return [operation, self.verb, self.done, self.matched, end is not None]
         return {
@@ -116,82 +122,82 @@ class BulkJob:
         }
 
 
-def start_job(entry: ApplyContext, command: JobStart) -> object:
-    """Answer the job's status; the same operation again starts nothing."""
-    known = find_response(entry, command.operation, Op.JOB_START)
-    if known is not None:
-        return known
-    raw = entry.txn.get(Table.JOBS, command.operation)
+def start_job(ctx: ApplyContext, command: JobStart) -> object:
+    """Start a job and return its status. Repeating the operation ID does not start another job."""
+    previous = find_response(ctx, command.operation, Op.JOB_START)
+    if previous is not None:
+        return previous
+    raw = ctx.txn.get(Table.JOBS, command.operation)
     if raw is not None:
         return BulkJob.decode(raw).status(command.operation)
     try:
-        wanted = Filter.from_command(command.filter)
+        task_filter = Filter.from_command(command.filter)
     except InvalidRequest as error:
         return error
-    states = target_states(command.verb, wanted.states)
+    states = target_states(command.verb, task_filter.states)
     if isinstance(states, TqError):
         return states
-    if entry.txn.count(Table.JOBS) >= limits.JOBS_MAX:
+    if ctx.txn.count(Table.JOBS) >= limits.JOBS_MAX:
         return Backpressure(
             f"the limit of {limits.JOBS_MAX} concurrent bulk operations has been reached. Try again when one has "
             "finished. `tq jobs` lists them",
             retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
         )
     job = BulkJob(
-        command.verb, command.filter, command.limit, command.delay_ms, entry.time_ms, entry.index, list(map(int, states))
+        command.verb, command.filter, command.limit, command.delay_ms, ctx.time_ms, ctx.index, list(map(int, states))
     )  # fmt: skip
     if isinstance(command, JobBegin):
         job.by = command.by
-        job.as_of_ms = entry.time_ms if command.as_of_ms is None else min(command.as_of_ms, entry.time_ms)
-    entry.txn.put(Table.JOBS, command.operation, job.encode())
+        job.as_of_ms = ctx.time_ms if command.as_of_ms is None else min(command.as_of_ms, ctx.time_ms)
+    ctx.txn.put(Table.JOBS, command.operation, job.encode())
     return job.status(command.operation)
 
 
-def step_job(entry: ApplyContext, command: JobStep) -> object:
-    """Look at a bounded number of tasks, and do the verb on up to ``limit`` that match."""
+def step_job(ctx: ApplyContext, command: JobStep) -> object:
+    """Scan a bounded number of tasks and apply the job's operation to at most ``limit`` matches."""
     operation = command.operation
-    job = _load(entry, operation)
+    job = _load(ctx, operation)
     if not isinstance(job, BulkJob):
         return job
-    matcher = Matcher(entry.txn, Filter.from_command(job.filter))
+    matcher = Matcher(ctx.txn, Filter.from_command(job.filter))
     if matcher.is_empty:
         end: str | None = FINISHED
     elif job.verb == JOB_CANCEL:
-        end = _cancel_slice(entry, job, matcher, command.limit)
+        end = _cancel_slice(ctx, job, matcher, command.limit)
     else:
-        end = _retry_or_purge_slice(entry, job, matcher, command.limit)
+        end = _retry_or_purge_slice(ctx, job, matcher, command.limit)
     if end is not None:
-        return _finish(entry, operation, job, end)
-    entry.txn.put(Table.JOBS, operation, job.encode())
+        return _finish(ctx, operation, job, end)
+    ctx.txn.put(Table.JOBS, operation, job.encode())
     return job.status(operation)
 
 
-def stop_job(entry: ApplyContext, command: JobStop) -> object:
-    """What it has done stays. Answer its status; one that is over has that of its end."""
-    job = _load(entry, command.operation)
-    return _finish(entry, command.operation, job, STOPPED, command.by) if isinstance(job, BulkJob) else job
+def stop_job(ctx: ApplyContext, command: JobStop) -> object:
+    """Stop a job without undoing its work, and return its final status."""
+    job = _load(ctx, command.operation)
+    return _finish(ctx, command.operation, job, STOPPED, command.by) if isinstance(job, BulkJob) else job
 
 
-def expire_operation(entry: ApplyContext, operation: bytes) -> None:
-    """The memory window of an operation, of a job or not, has passed."""
-    raw = entry.txn.get(Table.OPERATIONS, operation)
+def expire_operation(ctx: ApplyContext, operation: bytes) -> None:
+    """Delete a stored response or job status whose deduplication window has passed."""
+    raw = ctx.txn.get(Table.OPERATIONS, operation)
     assert raw is not None, f"operation {operation.hex()} has a timer but is missing from the store"
-    entry.txn.delete(Table.OPERATIONS, operation)
+    ctx.txn.delete(Table.OPERATIONS, operation)
     kind, status = cbor.loads(raw)
     if kind == Op.JOB_START and isinstance(status, dict):
-        entry.txn.delete(Table.KEYS, keys.job_ended(status["ended_ms"], operation))
+        ctx.txn.delete(Table.KEYS, keys.job_ended(status["ended_ms"], operation))
 
 
-# ---- looking ------------------------------------------------------------------------------------------
+# ---- Queries ----
 
 
 def list_unfinished(txn: ReadTxn) -> list[bytes]:
-    """Operation ids of the jobs under way, in the order in which they were started."""
+    """Return the operation IDs of the running jobs in the order in which they started."""
     return [id for _, id in sorted((BulkJob.decode(raw).index, id) for id, raw in scan(txn, Table.JOBS))]
 
 
 def find(txn: ReadTxn, operation: bytes) -> Status:
-    """Raises NotFound."""
+    """Return the status of a job, or raise NotFound."""
     raw = txn.get(Table.JOBS, operation)
     if raw is not None:
         return BulkJob.decode(raw).status(operation)
@@ -205,56 +211,59 @@ def find(txn: ReadTxn, operation: bytes) -> Status:
 
 
 def list_page(txn: ReadTxn, limit: int, cursor: bytes | None) -> tuple[list[Status], bytes | None]:
-    """First those under way, then those that are over, the latest first; and where the next page begins."""
-    found = [] if cursor else [find(txn, operation) for operation in reversed(list_unfinished(txn))]
+    """Return running jobs, then finished jobs, newest first, and the cursor for the next page."""
+    statuses = [] if cursor else [find(txn, operation) for operation in reversed(list_unfinished(txn))]
     rows = txn.scan_back(Table.KEYS, keys.JOB_ENDS, cursor or keys.prefix_end(keys.JOB_ENDS), limit)
-    found += [find(txn, key[-limits.ID_BYTES :]) for key, _ in rows]
-    return found, rows[-1][0] if len(rows) == limit else None
+    statuses += [find(txn, key[-limits.ID_BYTES :]) for key, _ in rows]
+    return statuses, rows[-1][0] if len(rows) == limit else None
 
 
 def cursor_after(status: dict[str, Any]) -> bytes:
-    """Of a job that is over, in the list: the cursor behind it."""
+    """Return the cursor that continues the listing after this finished job."""
     return keys.job_ended(status["ended_ms"], status["operation"])
 
 
-# ---- what a job may touch ------------------------------------------------------------------------------
+# ---- Task selection ----
 
 
 def target_states(verb: int, wanted: tuple[State, ...] | None) -> list[State] | TqError:
     possible = {JOB_RETRY: RETRYABLE, JOB_CANCEL: UNFINISHED_STATES}.get(verb, tuple(sorted(FINAL_STATES)))
     for state in wanted or ():
         if state not in possible:
-            what = {JOB_RETRY: "retried", JOB_CANCEL: "cancelled"}.get(verb, "purged")
-            allowed = ", ".join([one.name.lower() for one in possible])
+            action = {JOB_RETRY: "retried", JOB_CANCEL: "cancelled"}.get(verb, "purged")
+            allowed = ", ".join([candidate.name.lower() for candidate in possible])
             return InvalidState(
-                f"{state.name.lower()} tasks cannot be {what}. Filter by one of these states: {allowed}"
+                f"{state.name.lower()} tasks cannot be {action}. Filter by one of these states: {allowed}"
             )
     return list(possible if wanted is None else wanted)
 
 
 def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> bool:
-    """Of a cancel: a live task that was there then, by its header."""
+    """Return whether this header is of an unfinished task that existed at ``until_ms``."""
     return raw[t.STATE_OFFSET] in states and keys.unpack_u64(raw[t.CREATED_OFFSET : t.CREATED_OFFSET + 8]) <= until_ms
 
 
 def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
-    """Whether a retry or purge passes over this ended task: its result is needed, what it did is undone, or it comes
-    back with the task because of which it was skipped."""
+    """Return whether a retry or purge must skip this finished task.
+
+    That is the case if its result is still needed, if it is being compensated, or if it will be retried along with the
+    task that caused it to be skipped.
+    """
     if verb != JOB_RETRY:
         return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None
     return task.reason in NO_FAILURE or dependency_edges.validate_retry(txn, task) is not None
 
 
-# ---- inside -------------------------------------------------------------------------------------------
+# ---- Internals ----
 
 
-def _load(entry: ApplyContext, operation: bytes) -> object:
-    """The job; if it is over, the status of its end."""
-    raw = entry.txn.get(Table.JOBS, operation)
+def _load(ctx: ApplyContext, operation: bytes) -> object:
+    """Return the running job, the final status of a finished job, or an error."""
+    raw = ctx.txn.get(Table.JOBS, operation)
     return (
         BulkJob.decode(raw)
         if raw is not None
-        else find_response(entry, operation, Op.JOB_START) or _job_not_found(operation)
+        else find_response(ctx, operation, Op.JOB_START) or _job_not_found(operation)
     )
 
 
@@ -262,83 +271,83 @@ def _job_not_found(operation: bytes) -> NotFound:
     return NotFound(f"there is no job {operation.hex()}")
 
 
-def _finish(entry: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped_by: str = "") -> Status:
-    status = job.status(operation, end, entry.time_ms, stopped_by)
-    entry.txn.delete(Table.JOBS, operation)
-    save_response(entry, operation, Op.JOB_START, status)
+def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped_by: str = "") -> Status:
+    status = job.status(operation, end, ctx.time_ms, stopped_by)
+    ctx.txn.delete(Table.JOBS, operation)
+    save_response(ctx, operation, Op.JOB_START, status)
     if job.by is not None:
-        entry.txn.put(Table.KEYS, keys.job_ended(entry.time_ms, operation), b"")
+        ctx.txn.put(Table.KEYS, keys.job_ended(ctx.time_ms, operation), b"")
     return status
 
 
-def _retry_or_purge_slice(entry: ApplyContext, job: BulkJob, matcher: Matcher, room: int) -> str | None:
-    """Go on for ``room`` ended tasks. Returns why it is over, if it is."""
-    while job.states_left and room:
+def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
+    """Process up to ``budget`` finished tasks. Return the reason the job ended, or None."""
+    while job.states_left and budget:
         state = job.states_left[0]
-        rows = entry.txn.scan(Table.ENDED, *job.ended_range, room)
+        rows = ctx.txn.scan(Table.ENDED, *job.ended_range, budget)
         for key, _ in rows:
-            if entry.is_read_budget_spent:
+            if ctx.is_read_budget_spent:
                 return None
             job.last_key = key
             job.scanned += 1
             id = key[9:]
-            raw = entry.txn.get(Table.TASKS, id)
+            raw = ctx.txn.get(Table.TASKS, id)
             assert raw is not None, f"finished task {id.hex()} is missing from the store"
             task = unpack(id, raw)
             if task.state != state:
-                continue  # one before it has taken it along
+                continue  # It was retried along with an earlier task.
             if matcher.reads_specs:
-                entry.read_bytes += task.spec_bytes
-            if task.fence // limits.FENCE_ORDINALS > job.index or not _matches(entry, matcher, id, raw):
+                ctx.read_bytes += task.spec_bytes
+            if task.fence // limits.FENCE_ORDINALS > job.index or not _matches(ctx, matcher, id, raw):
                 continue
             job.matched += 1
-            if is_protected(entry.txn, job.verb, task):
+            if is_protected(ctx.txn, job.verb, task):
                 continue
             if job.verb == JOB_RETRY:
-                retry_task(entry, task, job.delay_ms)
+                retry_task(ctx, task, job.delay_ms)
             else:
-                purge_task(entry, task)
+                purge_task(ctx, task)
             job.done += 1
             if job.done == job.limit:
                 return LIMIT
-        if len(rows) < room:
+        if len(rows) < budget:
             del job.states_left[0]
             job.last_key = b""
-        room -= len(rows)
+        budget -= len(rows)
     return None if job.states_left else FINISHED
 
 
-def _cancel_slice(entry: ApplyContext, job: BulkJob, matcher: Matcher, room: int) -> str | None:
-    """Go on until ``room`` tasks are cancelled, or many more were passed over."""
-    looks = room * CANCEL_SCAN_FACTOR
-    rows = entry.txn.scan_back(Table.TASKS, b"", job.last_key or None, looks)
+def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
+    """Cancel up to ``budget`` tasks within a bounded scan. Return the reason the job ended, or None."""
+    scan_limit = budget * CANCEL_SCAN_FACTOR
+    rows = ctx.txn.scan_back(Table.TASKS, b"", job.last_key or None, scan_limit)
     for id, raw in rows:
-        if not room or entry.is_read_budget_spent:
+        if not budget or ctx.is_read_budget_spent:
             return None
         job.last_key = id
         job.scanned += 1
         if not is_cancel_candidate(raw, job.states_left, job.until_ms):
             continue
         before = matcher.spec_bytes
-        is_match = _matches(entry, matcher, id, raw)
-        entry.read_bytes += matcher.spec_bytes - before
+        is_match = _matches(ctx, matcher, id, raw)
+        ctx.read_bytes += matcher.spec_bytes - before
         if not is_match:
             continue
-        task = load(entry, id)
+        task = load(ctx, id)
         if task is None or task.state in FINAL_STATES:
-            continue  # it ended with another one, just now
+            continue  # It just ended along with another task.
         job.matched += 1
         job.cancels_requested += task.state is State.RUNNING
-        cancel_task(entry, task, job.delay_ms)
+        cancel_task(ctx, task, job.delay_ms)
         job.done += 1
-        room -= 1
+        budget -= 1
         if job.done == job.limit:
             return LIMIT
-    return None if len(rows) == looks else FINISHED
+    return None if len(rows) == scan_limit else FINISHED
 
 
-def _matches(entry: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool:
+def _matches(ctx: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool:
     before = matcher.history_bytes
     is_match = matcher.matches(id, raw)
-    entry.read_bytes += matcher.history_bytes - before
+    ctx.read_bytes += matcher.history_bytes - before
     return is_match

@@ -1,9 +1,12 @@
-"""CANCEL: at once where the task does not run; otherwise its worker is told, and has until the grace is over.
+"""The CANCEL command.
 
-A task that its handler has left to others (``statemachine/workflows/delegation.py``) takes these along, and what they
-wait for: whatever was submitted since that attempt began, and nobody else waits for. So does one whose function waits
-(``awaiting.py``) with what that has submitted. One after the other, as work that is done in slices:
-``[ABANDON, ids, nothing, since when, grace]``. Members of a group go with that.
+A task that is not running is cancelled immediately. For a running task, the worker is notified and has until the end of
+the grace period to stop.
+
+Cancelling a task that has delegated also cancels its delegates and their dependencies, provided that they were
+submitted since the attempt began and nothing else waits for them. The same applies to the children of a suspended
+durable task. This work is queued as ``[ABANDON, ids, b"", since_ms, grace_ms]`` and done in slices. Group members are
+cancelled with their group.
 """
 
 from __future__ import annotations
@@ -26,92 +29,92 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 
-def cancel(entry: ApplyContext, command: Cancel) -> list[Any]:
-    """A CancelItem each, also of a group: RUNNING means cancelling; an end is the one that came first."""
-    return [cancel_one(entry, id, command.grace_ms) for id in command.ids]
+def cancel(ctx: ApplyContext, command: Cancel) -> list[Any]:
+    """Return a CancelItem for each task or group. RUNNING means that cancellation was requested."""
+    return [cancel_one(ctx, id, command.grace_ms) for id in command.ids]
 
 
-def cancel_one(entry: ApplyContext, id: bytes, grace_ms: int) -> list[Any]:
-    task = load(entry, id)
+def cancel_one(ctx: ApplyContext, id: bytes, grace_ms: int) -> list[Any]:
+    task = load(ctx, id)
     if task is None:
-        found = group.load(entry, id)
-        if found is not None:
-            group.cancel(entry, found, grace_ms)
-            return [int(found.state), None]
-        return [None, to_wire(task_not_found(entry.txn, id))]
-    cancel_task(entry, task, grace_ms)
+        found_group = group.load(ctx, id)
+        if found_group is not None:
+            group.cancel(ctx, found_group, grace_ms)
+            return [int(found_group.state), None]
+        return [None, to_wire(task_not_found(ctx.txn, id))]
+    cancel_task(ctx, task, grace_ms)
     return [int(task.state), None]
 
 
-def cancel_task(entry: ApplyContext, task: Task, grace_ms: int) -> None:
-    """Of an ended one nothing changes, but that it need not wait for being undone."""
+def cancel_task(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
+    """Cancel a task. For a finished task, this only starts any delayed compensation early."""
     if task.state in QUEUED_STATES:
-        cancel_children(entry, task, grace_ms)
-        to_final(entry, task, Event.CANCEL, State.CANCELLED)
+        cancel_children(ctx, task, grace_ms)
+        to_final(ctx, task, Event.CANCEL, State.CANCELLED)
     elif task.state is State.RUNNING:
-        _request_cancellation(entry, task, grace_ms)
+        _request_cancellation(ctx, task, grace_ms)
     elif task.flags & t.HAS_CHECKPOINT:
-        undo.start_early(entry, task)
+        undo.start_early(ctx, task)
 
 
-def cancel_children(entry: ApplyContext, task: Task, grace_ms: int) -> None:
-    """A task is about to end, maybe before those that it was left to, or waits for, or did until it was woken."""
-    last = suspension_record.read(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    if last is not None and last.fence == task.fence:  # it has not run since
-        queue_child_cancellations(entry, task, last.children, grace_ms)
+def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
+    """Queue the cancellation of the delegates or awaited children of a task that is about to end."""
+    last = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
+    if last is not None and last.fence == task.fence:  # The task has not run since it was suspended.
+        queue_child_cancellations(ctx, task, last.children, grace_ms)
         return
-    followed = inputs.read_delegate(entry.txn, task.id) if task.state is State.WAITING else None
-    if followed is not None:
-        group.queue_work(entry, [group.ABANDON, followed[0], b"", task.started_ms, grace_ms])
+    delegate = inputs.read_delegate(ctx.txn, task.id) if task.state is State.WAITING else None
+    if delegate is not None:
+        group.queue_work(ctx, [group.ABANDON, delegate[0], b"", task.started_ms, grace_ms])
 
 
-def queue_child_cancellations(entry: ApplyContext, task: Task, ids: list[bytes], grace_ms: int) -> None:
-    """What a function has submitted, in whichever of its runs, and waits for."""
-    for at in range(0, len(ids), limits.AWAITED_MAX):
-        some = b"".join(ids[at : at + limits.AWAITED_MAX])
-        group.queue_work(entry, [group.ABANDON, some, b"", task.created_ms, grace_ms])
+def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], grace_ms: int) -> None:
+    """Queue the cancellation of the children that a durable task awaits, from any of its runs."""
+    for start in range(0, len(ids), limits.AWAITED_MAX):
+        chunk = b"".join(ids[start : start + limits.AWAITED_MAX])
+        group.queue_work(ctx, [group.ABANDON, chunk, b"", task.created_ms, grace_ms])
 
 
-def cancel_if_orphaned(entry: ApplyContext, id: bytes, since_ms: int, grace_ms: int) -> None:
-    """Nobody waits any more for what an attempt has submitted, unless somebody else does."""
-    txn = entry.txn
-    task = load(entry, id)
-    item = group.load(entry, id) if task is None else task
+def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: int) -> None:
+    """Cancel a task or group submitted since ``since_ms``, unless something else still waits for it."""
+    txn = ctx.txn
+    task = load(ctx, id)
+    item = group.load(ctx, id) if task is None else task
     if item is None or item.state in FINAL_STATES or item.created_ms < since_ms or item.member is not None:
         return
     if dependency_edges.is_awaited(txn, id):
         return
     if task is None:
-        group.cancel(entry, item, grace_ms)  # type: ignore[arg-type]  # it is one
+        group.cancel(ctx, item, grace_ms)  # type: ignore[arg-type]  # type: ignore[arg-type] # The item is a group.
         return
     if (
         task.state is State.WAITING
         and not suspension_record.is_suspended(task)
         and inputs.read_delegate(txn, id) is None
     ):
-        for parent, _on in dependency_edges.unresolved_edges(txn, task):
-            group.queue_work(entry, [group.ABANDON, parent, b"", since_ms, grace_ms])
-    cancel_task(entry, task, grace_ms)
+        for parent, _condition in dependency_edges.unresolved_edges(txn, task):
+            group.queue_work(ctx, [group.ABANDON, parent, b"", since_ms, grace_ms])
+    cancel_task(ctx, task, grace_ms)
 
 
-def _request_cancellation(entry: ApplyContext, task: Task, grace_ms: int) -> None:
-    """A second cancel can only shorten the grace."""
+def _request_cancellation(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
+    """Ask the worker to stop the task. A repeated request can only shorten the grace period."""
     t.check_transition(task.state, Event.CANCEL, State.RUNNING)
-    until = entry.time_ms + grace_ms
+    until = ctx.time_ms + grace_ms
     if task.is_cancelling:
         if until >= task.state_value:
             return
-        entry.txn.delete(Table.TIMERS, keys.timer(Timer.GRACE, task.state_value, task.id))
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.GRACE, task.state_value, task.id))
     task.flags |= t.CANCELLING
     task.state_value = until
-    entry.txn.put(Table.TIMERS, keys.timer(Timer.GRACE, until, task.id), b"")
-    save(entry, task)
-    emit(entry, EventKind.CANCELLING, task, grace_ms)
-    entry.cancels.append((task.id, task.fence, task.session, grace_ms))
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.GRACE, until, task.id), b"")
+    save(ctx, task)
+    emit(ctx, EventKind.CANCELLING, task, grace_ms)
+    ctx.cancels.append((task.id, task.fence, task.session, grace_ms))
 
 
 def task_not_found(txn: ReadTxn, id: bytes) -> NotFound:
-    """The error for a task that is not there: never was, or is purged."""
+    """Return the error for a task that never existed or was purged."""
     raw = txn.get(Table.TOMBSTONES, id)
     if raw is None:
         return NotFound(stored_text.TASK_UNKNOWN.format(id=id.hex()), detail={"purged": False})

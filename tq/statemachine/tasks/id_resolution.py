@@ -1,5 +1,7 @@
-"""Which task or group is meant by an id that a submission names: that of its own item, the first one if this was a
-duplicate, and the last one if others have taken its place since (``debounce.py``)."""
+"""Resolve the IDs that a submission refers to.
+
+An ID resolves to the original task if its item was a duplicate, and to the latest replacement if it was debounced.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from tq.statemachine.tasks import debounce
 from tq.store.txn import ReadTxn
 
 RootCause = tuple[bytes, str]
-"""Why something was refused: id of what is to blame, which may be another one that it needs, and what is wrong."""
+"""The ID of the item that caused a rejection, which may be a dependency, and the error message."""
 
 
 def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
@@ -18,46 +20,46 @@ def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
     if not targets:
         return spec
     return spec._replace(
-        depends_on=tuple(sorted({(targets.get(parent, parent), on) for parent, on in spec.depends_on})),
-        inputs=tuple([(targets.get(parent, parent), to) for parent, to in spec.inputs]),
+        depends_on=tuple(sorted({(targets.get(parent, parent), condition) for parent, condition in spec.depends_on})),
+        inputs=tuple([(targets.get(parent, parent), parameter) for parent, parameter in spec.inputs]),
     )
 
 
 class IdResolver:
-    """Of one submission. Filled while its items are judged, each behind those that it names."""
+    """The outcome of each item in one submission. It is filled in as items are validated in dependency order."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self._targets: dict[bytes, bytes | None] = {}  # None: it was refused
+        self._targets: dict[bytes, bytes | None] = {}  # None marks a rejected item.
         self._root_causes: dict[bytes, RootCause] = {}
 
-    def accept(self, id: bytes, found: bytes) -> None:
-        self._targets[id] = found
+    def accept(self, id: bytes, target: bytes) -> None:
+        self._targets[id] = target
 
-    def reject(self, id: bytes, why: str) -> None:
-        """Nothing is meant by it. The first reason stands."""
+    def reject(self, id: bytes, message: str) -> None:
+        """Mark an ID as rejected. The first message for an ID is kept."""
         self._targets[id] = None
-        self._root_causes.setdefault(id, (id, why))
+        self._root_causes.setdefault(id, (id, message))
 
-    def reject_because_of(self, id: bytes, blame: RootCause) -> None:
-        """It is refused for this, unless another item with the id was taken."""
+    def reject_because_of(self, id: bytes, cause: RootCause) -> None:
+        """Mark an ID as rejected for ``cause``, unless another item with that ID was accepted."""
         self._targets.setdefault(id, None)
-        self._root_causes[id] = blame
+        self._root_causes[id] = cause
 
     def find_rejection(self, ids: Iterable[bytes]) -> RootCause | None:
-        """Of the first of these that was refused."""
+        """Return the root cause for the first of these IDs that was rejected."""
         return next((self._root_causes[id] for id in ids if self._targets.get(id, id) is None), None)
 
     def get(self, id: bytes) -> bytes | None:
-        """What became of an item; None: it was refused, or there is none."""
+        """Return the ID under which an item was accepted, or None if it was rejected or is unknown."""
         return self._targets.get(id)
 
     def resolve(self, id: bytes) -> bytes:
-        """Whom it means now."""
+        """Return the ID of the task or group that ``id`` now refers to."""
         return debounce.find_replacement(self._txn, self._targets.get(id) or id)
 
     def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Map those of ``ids`` that now refer to another task to that task. This is ``resolve`` for many IDs."""
         items = {id: item for id in ids if (item := self._targets.get(id)) and item != id}
-        heirs = debounce.find_replacements(self._txn, [items.get(id, id) for id in ids])
-        return heirs | {id: heirs.get(item, item) for id, item in items.items()}
+        replacements = debounce.find_replacements(self._txn, [items.get(id, id) for id in ids])
+        return replacements | {id: replacements.get(item, item) for id, item in items.items()}

@@ -1,8 +1,7 @@
-"""RETRY and PURGE by id, of tasks and groups, and the memory of operations: the
-same operation id again answers the same.
+"""RETRY and PURGE of tasks and groups by ID, and the stored responses that make operations idempotent.
 
-The answer is kept for the memory window, with the kind of command it belongs to; the id in a command of another kind
-is a Conflict. So the texts in it are part of the state, and stay as they are (``version.py``).
+A response is stored with its command type for the deduplication window. Reusing the operation ID for another type of
+command is a Conflict. Messages in stored responses are part of the state and must not change (see ``stored_text``).
 """
 
 from __future__ import annotations
@@ -30,65 +29,67 @@ from tq.store.tables import Table
 RETRYABLE: Final = (State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
 
 
-def retry(entry: ApplyContext, command: Retry) -> object:
+def retry(ctx: ApplyContext, command: Retry) -> object:
     return _run_once(
-        entry, command.operation, Op.RETRY, lambda: [_retry_one(entry, id, command.delay_ms) for id in command.ids]
+        ctx, command.operation, Op.RETRY, lambda: [_retry_one(ctx, id, command.delay_ms) for id in command.ids]
     )  # fmt: skip
 
 
-def retry_alone(entry: ApplyContext, command: RetryAlone) -> object:
+def retry_alone(ctx: ApplyContext, command: RetryAlone) -> object:
     return _run_once(
-        entry,
+        ctx,
         command.operation,
         Op.RETRY_ALONE,
-        lambda: [_retry_one(entry, id, command.delay_ms, is_alone=True) for id in command.ids],
+        lambda: [_retry_one(ctx, id, command.delay_ms, is_alone=True) for id in command.ids],
     )
 
 
-def purge(entry: ApplyContext, command: Purge) -> object:
-    return _run_once(entry, command.operation, Op.PURGE, lambda: [_purge_one(entry, id) for id in command.ids])
+def purge(ctx: ApplyContext, command: Purge) -> object:
+    return _run_once(ctx, command.operation, Op.PURGE, lambda: [_purge_one(ctx, id) for id in command.ids])
 
 
-def retry_task(entry: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool = False) -> None:
-    """An ended task that did not complete begins anew; its history and its last fence stay. Unless alone, it takes
-    along what was skipped because of it."""
-    emit(entry, EventKind.RETRIED, task)
+def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool = False) -> None:
+    """Restart a task that ended without completing. It keeps its history and its last fencing token.
+
+    Unless ``is_alone`` is set, the tasks that were skipped because of it are retried too.
+    """
+    emit(ctx, EventKind.RETRIED, task)
     if task.reason == Reason.REPLACED:
-        debounce.leave_chain(entry.txn, task.id)
+        debounce.leave_chain(ctx.txn, task.id)
     task.attempt = task.crashes = task.snoozes = 0
     task.reason = Reason.NONE
-    if not delegation.retry_delegates(entry, task, delay_ms, retry_task):
-        delegation.clear(entry, task)
-        if not dependencies.retry(entry, task, delay_ms):
-            spec = read_spec(entry, task.id)
+    if not delegation.retry_delegates(ctx, task, delay_ms, retry_task):
+        delegation.clear(ctx, task)
+        if not dependencies.retry(ctx, task, delay_ms):
+            spec = read_spec(ctx, task.id)
             expires_in_ms = (
                 spec.expires_in_ms if task.effective_options is None else task.effective_options.expires_in_ms or None
             )
-            due = entry.time_ms + delay_ms
-            enqueue(entry, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
+            due = ctx.time_ms + delay_ms
+            enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
     if not is_alone:
         if task.flags & t.HAS_CHILDREN:
-            notify_children(entry, task, RETRIED)
+            notify_children(ctx, task, RETRIED)
     elif task.member is not None:
-        group.mark_retried_alone(entry, task.member)
+        group.mark_retried_alone(ctx, task.member)
 
 
-# ---- operations ---------------------------------------------------------------------------------------
+# ---- Idempotent operations ----
 
 
-def save_response(entry: ApplyContext, operation: bytes, op: Op, answer: object) -> None:
-    entry.txn.put(Table.OPERATIONS, operation, cbor.dumps([int(op), answer]))
-    until_ms = entry.time_ms + entry.settings.tombstone_keep_ms
-    entry.txn.put(Table.TIMERS, keys.timer(Timer.OPERATION, until_ms, operation), b"")
+def save_response(ctx: ApplyContext, operation: bytes, op: Op, response: object) -> None:
+    ctx.txn.put(Table.OPERATIONS, operation, cbor.dumps([int(op), response]))
+    until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.OPERATION, until_ms, operation), b"")
 
 
-def find_response(entry: ApplyContext, operation: bytes, op: Op) -> object | None:
-    """The answer that was given, a Conflict if another kind of command has this id, None if it is new."""
-    raw = entry.txn.get(Table.OPERATIONS, operation)
+def find_response(ctx: ApplyContext, operation: bytes, op: Op) -> object | None:
+    """Return the stored response, a Conflict if another type of command used the ID, or None."""
+    raw = ctx.txn.get(Table.OPERATIONS, operation)
     if raw is not None:
-        kind, answer = cbor.loads(raw)
-        return answer if kind == op else _operation_conflict(operation)
-    if op is not Op.JOB_START and entry.txn.get(Table.JOBS, operation) is not None:
+        kind, response = cbor.loads(raw)
+        return response if kind == op else _operation_conflict(operation)
+    if op is not Op.JOB_START and ctx.txn.get(Table.JOBS, operation) is not None:
         return _operation_conflict(operation)
     return None
 
@@ -97,17 +98,17 @@ def _operation_conflict(operation: bytes) -> TqError:
     return Conflict(f"operation ID {operation.hex()} was already used for a different kind of request. Use a new ID")
 
 
-def _run_once(entry: ApplyContext, operation: bytes, op: Op, do: Callable[[], list[Any]]) -> object:
-    items: Any = find_response(entry, operation, op)
+def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[], list[Any]]) -> object:
+    items: Any = find_response(ctx, operation, op)
     if isinstance(items, TqError):
         return items
     if items is None:
-        items = do()
-        save_response(entry, operation, op, items)
+        items = execute()
+        save_response(ctx, operation, op, items)
     return [[state, error and [error[0], stored_text.reword(error[1]), *error[2:]]] for state, error in items]
 
 
-# ---- one task -----------------------------------------------------------------------------------------
+# ---- Single tasks ----
 
 
 def _read_limit_item(task: Task) -> list[Any]:
@@ -115,44 +116,44 @@ def _read_limit_item(task: Task) -> list[Any]:
     return [int(task.state), to_wire(error)]
 
 
-def _retry_one(entry: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> list[Any]:
-    task = load(entry, id)
+def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> list[Any]:
+    task = load(ctx, id)
     if task is None:
-        found = group.load(entry, id)
-        if found is None:
-            return [None, to_wire(task_not_found(entry.txn, id))]
-        refused = group.retry(entry, found, delay_ms, is_alone=is_alone)
-        return [int(found.state), to_wire(refused)] if refused else [int(State.RUNNING), None]
+        found_group = group.load(ctx, id)
+        if found_group is None:
+            return [None, to_wire(task_not_found(ctx.txn, id))]
+        rejection = group.retry(ctx, found_group, delay_ms, is_alone=is_alone)
+        return [int(found_group.state), to_wire(rejection)] if rejection else [int(State.RUNNING), None]
     if task.state not in RETRYABLE:
         return [int(task.state), to_wire(InvalidState(stored_text.NOT_RETRYABLE.format(state=task.state.name.lower())))]
-    blocked = dependency_edges.validate_retry(entry.txn, task)
+    blocked = dependency_edges.validate_retry(ctx.txn, task)
     if blocked is not None:
         return [int(task.state), to_wire(blocked)]
-    if entry.is_read_budget_spent:
+    if ctx.is_read_budget_spent:
         return _read_limit_item(task)
-    retry_task(entry, task, delay_ms, is_alone=is_alone)
+    retry_task(ctx, task, delay_ms, is_alone=is_alone)
     return [int(task.state), None]
 
 
-def _purge_one(entry: ApplyContext, id: bytes) -> list[Any]:
-    task = load(entry, id)
+def _purge_one(ctx: ApplyContext, id: bytes) -> list[Any]:
+    task = load(ctx, id)
     if task is None:
-        found = group.load(entry, id)
-        if found is None:
-            return [None, to_wire(task_not_found(entry.txn, id))]
-        refused = inputs.purge_error(inputs.find_direct_blocker(entry.txn, id, found.state)) or group.purge(
-            entry, found
+        found_group = group.load(ctx, id)
+        if found_group is None:
+            return [None, to_wire(task_not_found(ctx.txn, id))]
+        rejection = inputs.purge_error(inputs.find_direct_blocker(ctx.txn, id, found_group.state)) or group.purge(
+            ctx, found_group
         )
-        return [int(found.state), to_wire(refused) if refused else None]
+        return [int(found_group.state), to_wire(rejection) if rejection else None]
     if task.state not in FINAL_STATES:
         return [
             int(task.state),
             to_wire(InvalidState(stored_text.NOT_PURGEABLE.format(state=task.state.name.lower()))),
         ]
-    needed = undo.validate_purge(entry.txn, task) or inputs.purge_error(inputs.find_purge_blocker(entry.txn, task))
+    needed = undo.validate_purge(ctx.txn, task) or inputs.purge_error(inputs.find_purge_blocker(ctx.txn, task))
     if needed is not None:
         return [int(task.state), to_wire(needed)]
-    if entry.is_read_budget_spent:
+    if ctx.is_read_budget_spent:
         return _read_limit_item(task)
-    purge_task(entry, task, is_explicit=True)
+    purge_task(ctx, task, is_explicit=True)
     return [int(task.state), None]

@@ -1,15 +1,16 @@
-"""SUBMIT: judge a whole batch first, then write. Nothing of a refused item, or of a refused atomic batch, is kept.
+"""The SUBMIT command. A batch is validated before anything is written, so a rejected item or atomic batch leaves no
+trace.
 
-Two paths. **Plain**: every item is new, and has no key, delay, time limit or retry rules of its own: headers are made
-from one template per (type, queue, priority) and written in bulk. **General**: everything else, an item at a time,
-with what the batch itself is about to create laid over the store (twins in one batch).
+The *fast path* handles batches in which every task is new and has no key, delay, time limit or retry policy of its own.
+It builds headers from templates and writes them in bulk. The *general path* validates each item against the store plus
+an overlay of what the batch has accepted so far, which catches duplicates within the batch.
 
-An item is judged in this order: its id (tasks, then tombstones), its idempotency key, its unique key, the length of its
-queue, room for names. So what is a duplicate is told so by a full queue, too.
+The checks run in this order: ID (tasks, then tombstones), idempotency key, unique key, queue length, and capacity for
+new names. A duplicate is therefore reported as a duplicate even when its queue is full.
 
-Tasks that depend on others are judged behind the rest, each behind those of the batch that it depends on. An edge means
-the task that became of what it names: if that was a duplicate, the first one. So what is compared, and kept, is not
-what the task's bytes say; the option is taken out of them, and workers that do not know it can run such a task.
+Tasks with dependencies are validated last, in dependency order. Each dependency is resolved first, for example to the
+original of a duplicate. The resolved edges are compared and stored separately, and the option is removed from the spec,
+so workers that do not support it can still run the task.
 """
 
 from __future__ import annotations
@@ -69,147 +70,153 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-SubmitItem = Any  # SubmitItem, see answers.py
+SubmitItem = Any
 
 _OPTIONS_WITHOUT_FLAG: Final = frozenset(OPAQUE_OPTIONS) | {
     Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY, Option.RATE_KEY, Option.UNIQUE_MS, Option.KEPT_FOR,
     Option.UNDO_AFTER_MS,
 }  # fmt: skip
-"""Those that mean nothing once a task is there, or have a flag of their own."""
+"""Options that have no effect after submission or that have their own flag."""
 _significant_options: Final = operator.itemgetter(
     *[at for option, at in FIELD_OF.items() if option not in OPAQUE_OPTIONS]
 )
-"""What needs the general path. A carried option lies in the task's bytes, and means nothing here."""
+"""Extract the options that require the general path. Opaque options are only passed on to the worker."""
 _DEFAULT_OPTIONS: Final = _significant_options(Spec(b"", "", b""))
 _TTL_DEFAULT: Final = limits.RESULT_TTL_MS_DEFAULT
 _RETRY_DEFAULT: Final = Retry()
 _HEADER_PARTS: Final = struct.Struct(f">{FRONT_BYTES - 4}sI{HEADER_BYTES - FRONT_BYTES - 4}sI")
 _POSITION: Final = struct.Struct(">QI")
-CYCLE_IDS_SHOWN: Final = 10  # ids
+CYCLE_IDS_SHOWN: Final = 10  # The number of IDs shown in the error for a cycle.
 _CREATED: Final = int(EventKind.CREATED)
 _REJECTIONS: Final = frozenset(
     {SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID}
 )  # fmt: skip
 
 
-def submit(entry: ApplyContext, command: Submit) -> list[SubmitItem]:
+def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
     raws = command.specs
     plain = parse_plain(raws) if raws else None
     if plain is None:
-        read = [_parse_or_reject(entry, raw) for raw in raws]
+        parsed = [_parse_or_reject(ctx, raw) for raw in raws]
         if not raws or not all(
-            isinstance(spec, Spec) and _significant_options(spec) == _DEFAULT_OPTIONS for spec in read
+            isinstance(spec, Spec) and _significant_options(spec) == _DEFAULT_OPTIONS for spec in parsed
         ):
-            return _submit_general(entry, _Overlay(entry.txn), command, read)
-        plain = [spec[0] for spec in read], [(spec[1], spec[3], spec[4]) for spec in read]
+            return _submit_general(ctx, _Overlay(ctx.txn), command, parsed)
+        plain = [spec[0] for spec in parsed], [(spec[1], spec[3], spec[4]) for spec in parsed]
     ids, kinds = plain
-    txn = entry.txn
+    txn = ctx.txn
     if (
         len(set(ids)) < len(ids)
         or txn.get_many(Table.TASKS, ids)
         or (txn.count(Table.TOMBSTONES) and txn.get_many(Table.TOMBSTONES, ids))
-        or (entry.counts.value(keys.COUNT_GROUPS) and txn.get_many(Table.KEYS, list(map(keys.group, ids))))
-        or not has_name_capacity(entry, kinds)
-        or not _is_unaffected_by_settings(entry, kinds)
+        or (ctx.counts.value(keys.COUNT_GROUPS) and txn.get_many(Table.KEYS, list(map(keys.group, ids))))
+        or not has_name_capacity(ctx, kinds)
+        or not _is_unaffected_by_settings(ctx, kinds)
     ):
-        return _submit_general(entry, _Overlay(txn), command, [_parse_or_reject(entry, raw) for raw in raws])
-    _create_plain(entry, ids, kinds, raws)
+        return _submit_general(ctx, _Overlay(txn), command, [_parse_or_reject(ctx, raw) for raw in raws])
+    _create_plain(ctx, ids, kinds, raws)
     return [0] * len(ids)
 
 
-# ---- the plain path ---------------------------------------------------------------------------------
+# ---- Fast path ----
 
 
-def has_name_capacity(entry: ApplyContext, kinds: list[Kind]) -> bool:
-    """For their names."""
-    queues, types = entry.queues.numbers, entry.types.numbers
+def has_name_capacity(ctx: ApplyContext, kinds: list[Kind]) -> bool:
+    """Return whether the name tables can hold the new queue and type names."""
+    queues, types = ctx.queues.numbers, ctx.types.numbers
     distinct = set(kinds)
     new_queues = {queue for _, queue, _ in distinct if queue not in queues}
     new_types = {type_ for type_, _, _ in distinct if type_ not in types}
-    return entry.queues.has_capacity(len(new_queues)) and entry.types.has_capacity(len(new_types))
+    return ctx.queues.has_capacity(len(new_queues)) and ctx.types.has_capacity(len(new_types))
 
 
-def _is_unaffected_by_settings(entry: ApplyContext, kinds: list[Kind]) -> bool:
-    """Whether no settings of a queue bear on these tasks: it gives them nothing, and is not full with all of them."""
-    rules = entry.queue_settings
-    if not rules.with_defaults and not rules.length_limits and not rules.fair_ordinals:
+def _is_unaffected_by_settings(ctx: ApplyContext, kinds: list[Kind]) -> bool:
+    """Return whether no queue default, fairness rule or length limit affects these tasks."""
+    settings = ctx.queue_settings
+    if not settings.with_defaults and not settings.length_limits and not settings.fair_ordinals:
         return True
-    wanted: dict[str, int] = {}
+    counts: dict[str, int] = {}
     for _, queue, _ in kinds:
-        wanted[queue] = wanted.get(queue, 0) + 1
-    for queue, n in wanted.items():
-        number = entry.queues.numbers.get(queue)
-        if number in rules.with_defaults or number in rules.fair_ordinals:
+        counts[queue] = counts.get(queue, 0) + 1
+    for queue, count in counts.items():
+        number = ctx.queues.numbers.get(queue)
+        if number in settings.with_defaults or number in settings.fair_ordinals:
             return False
-        bound = rules.length_limits.get(number)  # type: ignore[arg-type]
-        if bound is not None and _queue_length(entry, bound[1]) + n > bound[0]:
+        bound = settings.length_limits.get(number)  # type: ignore[arg-type]
+        if bound is not None and _queue_length(ctx, bound[1]) + count > bound[0]:
             return False
     return True
 
 
-def _queue_length(entry: ApplyContext, counted: tuple[bytes, ...]) -> int:
-    return sum(map(entry.counts.value, counted))
+def _queue_length(ctx: ApplyContext, counted: tuple[bytes, ...]) -> int:
+    return sum(map(ctx.counts.value, counted))
 
 
-def _create_plain(entry: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: list[bytes]) -> None:
-    """Tasks of one kind mostly stand side by side: what they have in common is made once."""
+def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: list[bytes]) -> None:
+    """Create tasks in bulk. Tasks of one kind are usually adjacent, so each run shares a template."""
     templates: dict[Kind, list[Any]] = {}
     headers: list[bytes] = []
-    lines: list[bytes] = []
-    index, ordinal = entry.index, entry.ordinal
-    join, place = _HEADER_PARTS.pack, _POSITION.pack
+    ready_keys: list[bytes] = []
+    index, ordinal = ctx.index, ctx.ordinal
+    join, pack_position = _HEADER_PARTS.pack, _POSITION.pack
     start = 0
-    for kind, alike in groupby(kinds):
-        n = len(list(alike))
+    for kind, run in groupby(kinds):
+        count = len(list(run))
         template = templates.get(kind)
         if template is None:
-            template = templates[kind] = _build_template(entry, *kind, ordinal)
-        front, back, line, queue, type_, _, _ = template
-        template[6] += n
-        stop, ordinals = start + n, range(ordinal, ordinal + n)
-        headers += [join(front, len(raw), back, at) for raw, at in zip(raws[start:stop], ordinals, strict=True)]
-        lines += [line + place(index, at) for at in ordinals]
-        entry.events.add_many(_CREATED, ids[start:stop], queue, type_)
+            template = templates[kind] = _build_template(ctx, *kind, ordinal)
+        front, back, ready_prefix, queue, type_, _, _ = template
+        template[6] += count
+        stop, ordinals = start + count, range(ordinal, ordinal + count)
+        headers += [
+            join(front, len(raw), back, task_ordinal)
+            for raw, task_ordinal in zip(raws[start:stop], ordinals, strict=True)
+        ]
+        ready_keys += [ready_prefix + pack_position(index, task_ordinal) for task_ordinal in ordinals]
+        ctx.events.add_many(_CREATED, ids[start:stop], queue, type_)
         start = stop
-        ordinal += n
-    entry.ordinal = ordinal
-    txn = entry.txn
+        ordinal += count
+    ctx.ordinal = ordinal
+    txn = ctx.txn
     txn.put_many(Table.TASKS, zip(ids, headers, strict=True))
     txn.put_many(Table.SPECS, zip(ids, raws, strict=True))
-    txn.put_many(Table.READY, zip(lines, ids, strict=True))
-    entered = entry.newly_ready
-    for (_, _, priority), (_, _, line, queue, type_, first, n) in templates.items():
+    txn.put_many(Table.READY, zip(ready_keys, ids, strict=True))
+    newly_ready = ctx.newly_ready
+    for (_, _, priority), (_, _, ready_prefix, queue, type_, first, count) in templates.items():
         pair = (queue, type_)
-        entry.ready_index.add(pair, n, line[keys.READY_PAIR.size :] + place(index, first))
-        entry.counts.add(keys.count_state(queue, State.PENDING, BAND_BY_PRIORITY[priority]), n)
-        entered[pair] = entered.get(pair, 0) + n
+        ctx.ready_index.add(pair, count, ready_prefix[keys.READY_PAIR.size :] + pack_position(index, first))
+        ctx.counts.add(keys.count_state(queue, State.PENDING, BAND_BY_PRIORITY[priority]), count)
+        newly_ready[pair] = newly_ready.get(pair, 0) + count
 
 
-def _build_template(entry: ApplyContext, type_name: str, queue_name: str, priority: int, ordinal: int) -> list[Any]:
-    """A header's front and back less their last field, key in READY less its place, queue, type, first ordinal, n."""
-    task = _new_task(entry, Spec(bytes(16), type_name, b"", queue_name, priority), 0)
+def _build_template(ctx: ApplyContext, type_name: str, queue_name: str, priority: int, ordinal: int) -> list[Any]:
+    """Return ``[front, back, ready key prefix, queue, type, first ordinal, count]`` for one kind of task.
+
+    The front and back of the header each lack their last field.
+    """
+    task = _new_task(ctx, Spec(bytes(16), type_name, b"", queue_name, priority), 0)
     t.check_transition(None, Event.SUBMIT, State.PENDING)
     task.state = State.PENDING
-    task.due_ms = entry.time_ms
-    task.ready_index = entry.index
+    task.due_ms = ctx.time_ms
+    task.ready_index = ctx.index
     raw = task.pack()
-    line = keys.READY_PAIR.pack(task.queue, task.type) + bytes((255 - priority,))
-    return [raw[: FRONT.size - 4], raw[FRONT.size : -4], line, task.queue, task.type, ordinal, 0]
+    ready_prefix = keys.READY_PAIR.pack(task.queue, task.type) + bytes((255 - priority,))
+    return [raw[: FRONT.size - 4], raw[FRONT.size : -4], ready_prefix, task.queue, task.type, ordinal, 0]
 
 
-def _new_task(entry: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
+def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
     task = Task()
     task.id = spec.id
     task.flags = 0
     task.reason = 0
     task.priority = spec.priority
-    task.queue = entry.queues.intern(entry.txn, spec.queue)
-    task.type = entry.types.intern(entry.txn, spec.type)
+    task.queue = ctx.queues.intern(ctx.txn, spec.queue)
+    task.type = ctx.types.intern(ctx.txn, spec.type)
     task.attempt = task.crashes = task.snoozes = task.history_count = task.stale_count = 0
     task.fence = task.started_ms = task.ended_ms = 0
     task.spec_bytes = spec_bytes
     task.attempts_max = spec.retry.attempts_max
-    task.created_ms = entry.time_ms
+    task.created_ms = ctx.time_ms
     task.due_ms = task.expires_ms = task.deadline_ms = task.state_value = 0
     task.timeout_ms = spec.timeout_ms or 0
     task.ready_index = task.ready_ordinal = 0
@@ -221,39 +228,39 @@ def _new_task(entry: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
     return task
 
 
-# ---- the general path -------------------------------------------------------------------------------
+# ---- General path ----
 
 
 class _Overlay:
-    """What the batch will have created so far. ``made``: (spec, raw, state) by id."""
+    """What the batch has accepted so far. ``created`` maps each ID to ``(spec, raw, state)``."""
 
     def __init__(self, txn: ReadTxn, reword: Callable[[str], str] = stored_text.reword) -> None:
-        self.reword = reword  # applied to each rejection that comes from ``stored_text``
+        self.reword = reword  # Applied to each rejection that comes from ``stored_text``.
         self.created: dict[bytes, tuple[Spec, bytes, State]] = {}
         self.by_key: dict[str, bytes] = {}
         self.by_unique: dict[str, bytes] = {}
         self.queues: set[str] = set()
         self.types: set[str] = set()
-        self.lengths: dict[str, int] = {}  # by queue, of what was made
-        self.full_queue_items: dict[str, SubmitItem] = {}  # by queue, what is answered
-        self.resolver = IdResolver(txn)  # where tasks depend on others
-        self.parent_rejection: RootCause | None = None  # of what the task that is judged depends on, if that was
-        self.indirect_rejections: set[int] = set()  # places of what was refused only because of that
-        self.position = 0  # of the task that is judged
+        self.lengths: dict[str, int] = {}  # The number of accepted tasks per queue.
+        self.full_queue_items: dict[str, SubmitItem] = {}  # The cached rejection for each full queue.
+        self.resolver = IdResolver(txn)  # Used only if the batch has dependencies.
+        self.parent_rejection: RootCause | None = None  # Set if a parent of the current item was rejected.
+        self.indirect_rejections: set[int] = set()  # Positions of items rejected only because of a parent.
+        self.position = 0  # The position of the current item.
         self.edge_count = 0
         self.has_debounced = False
         self.grouping: GroupSubmission | None = None
 
 
-def submit_groups(entry: ApplyContext, command: SubmitGroups) -> list[list[SubmitItem]]:
-    """All or none."""
-    overlay = _Overlay(entry.txn)
-    read = [_parse_or_reject(entry, raw) for raw in command.specs]
-    specs = {spec.id: spec for spec in read if isinstance(spec, Spec)}
+def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitItem]]:
+    """Submit tasks and groups atomically."""
+    overlay = _Overlay(ctx.txn)
+    parsed = [_parse_or_reject(ctx, raw) for raw in command.specs]
+    specs = {spec.id: spec for spec in parsed if isinstance(spec, Spec)}
     grouping = overlay.grouping = GroupSubmission(
-        entry, command.groups, command.by, specs, overlay.created, overlay.resolver
+        ctx, command.groups, command.by, specs, overlay.created, overlay.resolver
     )
-    items = _validate_graph(entry, overlay, command.specs, read)
+    items = _validate_graph(ctx, overlay, command.specs, parsed)
     if grouping.is_rejected or any(item and item[0] in _REJECTIONS for item in items):
         return [
             _reject_batch(items, overlay.indirect_rejections),
@@ -261,52 +268,53 @@ def submit_groups(entry: ApplyContext, command: SubmitGroups) -> list[list[Submi
         ]
     members = grouping.create()
     for id, (spec, raw, _state) in overlay.created.items():
-        _create(entry, spec, raw, members.get(id))
-    _refresh_states(entry, overlay, items)
+        _create(ctx, spec, raw, members.get(id))
+    _refresh_states(ctx, overlay, items)
     return [items, grouping.items]
 
 
-def submit_undo(entry: ApplyContext, raw: bytes) -> SubmitItem:
+def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
     """Submit a compensation task. A rejection keeps its stored wording, because the caller may store it."""
-    return _submit_general(entry, _Overlay(entry.txn, reword=str), Submit([raw]), [_parse_or_reject(entry, raw)])[0]
+    return _submit_general(ctx, _Overlay(ctx.txn, reword=str), Submit([raw]), [_parse_or_reject(ctx, raw)])[0]
 
 
 def _submit_general(
-    entry: ApplyContext, overlay: _Overlay, command: Submit, read: list[Spec | SubmitItem]
+    ctx: ApplyContext, overlay: _Overlay, command: Submit, parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
-    if any(isinstance(spec, Spec) and spec.depends_on for spec in read):
-        items = _validate_graph(entry, overlay, command.specs, read)
+    if any(isinstance(spec, Spec) and spec.depends_on for spec in parsed):
+        items = _validate_graph(ctx, overlay, command.specs, parsed)
     else:
-        items = [_validate(entry, overlay, spec, raw) for spec, raw in zip(read, command.specs, strict=True)]
+        items = [_validate(ctx, overlay, spec, raw) for spec, raw in zip(parsed, command.specs, strict=True)]
     if command.atomic and any(item and item[0] in _REJECTIONS for item in items):
         return _reject_batch(items, overlay.indirect_rejections)
     for spec, raw, _state in overlay.created.values():
-        _create(entry, spec, raw)
-    _refresh_states(entry, overlay, items)
+        _create(ctx, spec, raw)
+    _refresh_states(ctx, overlay, items)
     return items
 
 
-def _reject_batch(items: list[SubmitItem], led: set[int]) -> list[SubmitItem]:
-    """Who was refused says why. led: places of those that only need one of these."""
+def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitItem]:
+    """Return the items of a rejected atomic batch. Accepted items and those at ``indirect`` become NOT_DONE."""
     error = to_wire(NotDone("this item was not submitted because another item in the same atomic batch was rejected"))
-    innocent = [int(SubmitOutcome.NOT_DONE), None, None, error]
+    not_done = [int(SubmitOutcome.NOT_DONE), None, None, error]
     return [
-        item if item and item[0] in _REJECTIONS and place not in led else innocent for place, item in enumerate(items)
+        item if item and item[0] in _REJECTIONS and position not in indirect else not_done
+        for position, item in enumerate(items)
     ]
 
 
-def _refresh_states(entry: ApplyContext, overlay: _Overlay, items: list[SubmitItem]) -> None:
-    """Whether a task has to wait is seen when those that it depends on are there."""
+def _refresh_states(ctx: ApplyContext, overlay: _Overlay, items: list[SubmitItem]) -> None:
+    """Update the states in the response, which are final only once the whole batch has been created."""
     if overlay.edge_count or overlay.has_debounced:
         for item in items:
             if item and item[2] in overlay.created:
-                item[1] = int(t.state_of(entry.txn.get(Table.TASKS, item[2]) or b""))
+                item[1] = int(t.state_of(ctx.txn.get(Table.TASKS, item[2]) or b""))
 
 
-def _parse_or_reject(entry: ApplyContext, raw: bytes) -> Spec | SubmitItem:
-    """Or what is answered."""
+def _parse_or_reject(ctx: ApplyContext, raw: bytes) -> Spec | SubmitItem:
+    """Return the parsed spec, or the response item that rejects it."""
     try:
-        return parse(raw, entry.format)
+        return parse(raw, ctx.format)
     except PayloadTooLarge as error:
         return [int(SubmitOutcome.TOO_LARGE), None, None, to_wire(error)]
     except (InvalidRequest, Unsupported) as error:
@@ -314,33 +322,33 @@ def _parse_or_reject(entry: ApplyContext, raw: bytes) -> Spec | SubmitItem:
 
 
 def _validate_graph(
-    entry: ApplyContext, overlay: _Overlay, raws: list[bytes], read: list[Spec | SubmitItem]
+    ctx: ApplyContext, overlay: _Overlay, raws: list[bytes], parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
     items: list[SubmitItem] = [None] * len(raws)
-    places: dict[bytes, list[int]] = {}  # by id, of tasks that depend on others
+    positions: dict[bytes, list[int]] = {}  # The positions of tasks with dependencies, by ID.
     parents: dict[bytes, list[bytes]] = {}
-    references = overlay.resolver
+    resolver = overlay.resolver
 
-    def judge(place: int, spec: Spec | SubmitItem) -> None:
-        overlay.position = place
-        item = items[place] = _validate(entry, overlay, spec, raws[place])
-        if isinstance(spec, Spec) and references.get(spec.id) is None:
+    def judge(position: int, spec: Spec | SubmitItem) -> None:
+        overlay.position = position
+        item = items[position] = _validate(ctx, overlay, spec, raws[position])
+        if isinstance(spec, Spec) and resolver.get(spec.id) is None:
             if item and item[0] in _REJECTIONS:
-                references.reject(spec.id, item[3][1])
+                resolver.reject(spec.id, item[3][1])
             else:
-                references.accept(spec.id, item[2] if item else spec.id)
+                resolver.accept(spec.id, item[2] if item else spec.id)
 
-    for place, spec in enumerate(read):
+    for position, spec in enumerate(parsed):
         if isinstance(spec, Spec) and spec.depends_on:
-            places.setdefault(spec.id, []).append(place)
-            parents.setdefault(spec.id, []).extend([parent for parent, _on in spec.depends_on])
+            positions.setdefault(spec.id, []).append(position)
+            parents.setdefault(spec.id, []).extend([parent for parent, _condition in spec.depends_on])
         else:
-            judge(place, spec)
-    wanted = overlay.grouping.requests if overlay.grouping is not None else {}
-    parents |= {id: one.all_ids for id, one in wanted.items()}
+            judge(position, spec)
+    group_requests = overlay.grouping.requests if overlay.grouping is not None else {}
+    parents |= {id: request.all_ids for id, request in group_requests.items()}
     order, cycles = sort_topologically(parents)
     for id in order:
-        if overlay.grouping is not None and id in wanted:
+        if overlay.grouping is not None and id in group_requests:
             if id in cycles:
                 overlay.grouping.reject(id, _cycle_error(overlay, cycles[id]))
             else:
@@ -348,15 +356,15 @@ def _validate_graph(
             continue
         if id in cycles:
             error = _cycle_error(overlay, cycles[id])
-            references.reject_because_of(id, (id, error.message))
-            for place in places[id]:
-                items[place] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
+            resolver.reject_because_of(id, (id, error.message))
+            for position in positions[id]:
+                items[position] = [int(SubmitOutcome.INVALID), None, None, to_wire(error)]
             continue
-        for place in places[id]:
-            spec = read[place]
-            parent_ids = [parent for parent, _on in spec.depends_on]
-            overlay.parent_rejection = references.find_rejection(parent_ids)
-            judge(place, with_resolved_parents(spec, references.resolve_many(parent_ids)))
+        for position in positions[id]:
+            spec = parsed[position]
+            parent_ids = [parent for parent, _condition in spec.depends_on]
+            overlay.parent_rejection = resolver.find_rejection(parent_ids)
+            judge(position, with_resolved_parents(spec, resolver.resolve_many(parent_ids)))
     return items
 
 
@@ -374,43 +382,43 @@ def _invalid_dependency_item(message: str) -> SubmitItem:
     return [int(SubmitOutcome.INVALID), None, None, to_wire(InvalidRequest(message, detail={"field": "depends_on"}))]
 
 
-def _validate(entry: ApplyContext, overlay: _Overlay, spec: Spec | SubmitItem, raw: bytes) -> SubmitItem:
+def _validate(ctx: ApplyContext, overlay: _Overlay, spec: Spec | SubmitItem, raw: bytes) -> SubmitItem:
     if not isinstance(spec, Spec):
         return spec
-    by_key = _find_by_idempotency_key(entry.txn, overlay, spec.idempotency_key)
-    state = _find_state(entry.txn, overlay, spec.id)
+    by_key = _find_by_idempotency_key(ctx.txn, overlay, spec.idempotency_key)
+    state = _find_state(ctx.txn, overlay, spec.id)
     if state is not None:
         if by_key is not None and by_key != spec.id:
             return _conflict_item(state, spec.id, overlay.reword(stored_text.ID_AND_KEY_DIFFER))
-        if _has_same_content(entry.txn, overlay, spec.id, spec, raw):
+        if _has_same_content(ctx.txn, overlay, spec.id, spec, raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
         return _conflict_item(state, spec.id, overlay.reword(stored_text.ID_TAKEN))
     if by_key is not None:
-        state = _find_state(entry.txn, overlay, by_key)
+        state = _find_state(ctx.txn, overlay, by_key)
         assert state is not None, f"an idempotency key refers to task {by_key.hex()}, which does not exist"
-        if _has_same_content(entry.txn, overlay, by_key, spec, b""):
+        if _has_same_content(ctx.txn, overlay, by_key, spec, b""):
             return [int(SubmitOutcome.DUPLICATE), int(state), by_key, None]
         return _conflict_item(state, by_key, overlay.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
     if spec.unique is not None:
-        first = unique_ttl.find_holder(entry.txn, spec.unique[0], entry.time_ms)
-        if first is not None and (state := _find_state(entry.txn, overlay, first)) is not None:
+        first = unique_ttl.find_holder(ctx.txn, spec.unique[0], ctx.time_ms)
+        if first is not None and (state := _find_state(ctx.txn, overlay, first)) is not None:
             return [int(SubmitOutcome.DUPLICATE), int(state), first, None]
-        holder = _find_unique_holder(entry.txn, overlay, spec.unique[0])
+        holder = _find_unique_holder(ctx.txn, overlay, spec.unique[0])
         if holder is not None:
-            state = _find_state(entry.txn, overlay, holder)
+            state = _find_state(ctx.txn, overlay, holder)
             assert state is not None, f"a unique key is held by task {holder.hex()}, which does not exist"
             return [int(SubmitOutcome.DUPLICATE), int(state), holder, None]
     if spec.depends_on:
-        wrong = _check_dependencies(entry.txn, overlay, spec)
-        if wrong is not None:
-            return _invalid_dependency_item(overlay.reword(wrong))
-    full = _check_queue_length(entry, overlay, spec.queue)
+        problem = _check_dependencies(ctx.txn, overlay, spec)
+        if problem is not None:
+            return _invalid_dependency_item(overlay.reword(problem))
+    full = _check_queue_length(ctx, overlay, spec.queue)
     if full is not None:
         return full
-    refused = _reserve_names(entry, overlay, spec)
-    if refused is not None:
-        return [int(SubmitOutcome.INVALID), None, None, to_wire(refused)]
-    return _accept(entry, overlay, spec, raw)
+    rejection = _reserve_names(ctx, overlay, spec)
+    if rejection is not None:
+        return [int(SubmitOutcome.INVALID), None, None, to_wire(rejection)]
+    return _accept(ctx, overlay, spec, raw)
 
 
 def _check_dependencies(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | None:
@@ -419,25 +427,25 @@ def _check_dependencies(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | No
     if overlay.parent_rejection is not None:
         overlay.indirect_rejections.add(overlay.position)
         overlay.resolver.reject_because_of(spec.id, overlay.parent_rejection)
-        id, why = overlay.parent_rejection
-        return f"the task depends on {id.hex()}, which was rejected in the same request: {why}"
-    headers = txn.get_many(Table.TASKS, [parent for parent, _on in spec.depends_on])
-    for parent, _on in spec.depends_on:
+        id, message = overlay.parent_rejection
+        return f"the task depends on {id.hex()}, which was rejected in the same request: {message}"
+    headers = txn.get_many(Table.TASKS, [parent for parent, _condition in spec.depends_on])
+    for parent, _condition in spec.depends_on:
         if parent not in headers and _find_state(txn, overlay, parent) is None:
             return stored_text.DEPENDENCY_UNKNOWN.format(id=parent.hex())
-    for parent, _to in spec.inputs:
+    for parent, _parameter in spec.inputs:
         is_new = parent in overlay.created or (overlay.grouping is not None and overlay.grouping.is_new(parent))
         if not is_new and is_result_gone(txn, parent):
             return stored_text.INPUT_GONE.format(id=parent.hex())
     return None
 
 
-def _accept(entry: ApplyContext, overlay: _Overlay, spec: Spec, raw: bytes) -> SubmitItem:
+def _accept(ctx: ApplyContext, overlay: _Overlay, spec: Spec, raw: bytes) -> SubmitItem:
     if spec.depends_on or spec.promise:
         state = State.WAITING
         overlay.edge_count += len(spec.depends_on)
     else:
-        state = State.SCHEDULED if _due_ms(entry, spec) > entry.time_ms else State.PENDING
+        state = State.SCHEDULED if _due_ms(ctx, spec) > ctx.time_ms else State.PENDING
     overlay.created[spec.id] = (spec, raw, state)
     overlay.has_debounced = overlay.has_debounced or spec.debounce is not None
     overlay.lengths[spec.queue] = overlay.lengths.get(spec.queue, 0) + 1
@@ -448,10 +456,10 @@ def _accept(entry: ApplyContext, overlay: _Overlay, spec: Spec, raw: bytes) -> S
     return 0 if state is State.PENDING else [int(SubmitOutcome.CREATED), int(state), spec.id, None]
 
 
-def _due_ms(entry: ApplyContext, spec: Spec) -> int:
+def _due_ms(ctx: ApplyContext, spec: Spec) -> int:
     if spec.debounce is not None:
-        return debounce.due_ms(entry.txn, spec, entry.time_ms)
-    return entry.time_ms + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
+        return debounce.due_ms(ctx.txn, spec, ctx.time_ms)
+    return ctx.time_ms + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
 
 
 def _conflict_item(state: State, id: bytes, message: str) -> SubmitItem:
@@ -459,10 +467,10 @@ def _conflict_item(state: State, id: bytes, message: str) -> SubmitItem:
 
 
 def _find_state(txn: ReadTxn, overlay: _Overlay, id: bytes) -> State | None:
-    """Of a task or group, or of what its tombstone says."""
-    made = overlay.created.get(id)
-    if made is not None:
-        return made[2]
+    """Return the state of a task, group or tombstone, or None if the ID is unknown."""
+    created = overlay.created.get(id)
+    if created is not None:
+        return created[2]
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         return t.state_of(raw)
@@ -487,33 +495,33 @@ def _find_unique_holder(txn: ReadTxn, overlay: _Overlay, key: str) -> bytes | No
 
 
 def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, raw: bytes) -> bool:
-    """Whether the known task ``id`` has the content of ``spec``, the id left aside."""
-    made = overlay.created.get(id)
-    if made is not None:
-        return made[0][1:] == spec[1:] or (spec.promise and content_hash(made[0]) == content_hash(spec))
-    known = txn.get(Table.SPECS, id)
-    if known is not None and spec.promise:
-        return content_hash(parse(known)) == content_hash(spec)
-    if known is not None:
+    """Return whether the existing task ``id`` has the same content as ``spec``, ignoring the ID."""
+    created = overlay.created.get(id)
+    if created is not None:
+        return created[0][1:] == spec[1:] or (spec.promise and content_hash(created[0]) == content_hash(spec))
+    stored = txn.get(Table.SPECS, id)
+    if stored is not None and spec.promise:
+        return content_hash(parse(stored)) == content_hash(spec)
+    if stored is not None:
         if (read_edges(txn, id), read_inputs(txn, id)) != (spec.depends_on, spec.inputs):
             return False
-        return known == raw or parse(known)[1:] == _without_dependencies(spec)[1:]
+        return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]
     tombstone = txn.get(Table.TOMBSTONES, id)
     if tombstone is None:
         assert group.state_of(txn, id) is not None, f"task {id.hex()} has neither spec nor tombstone"
-        return False  # the id of a group
+        return False  # The ID belongs to a group.
     return bool(cbor.loads(tombstone)[0] == content_hash(spec))
 
 
-def _reserve_names(entry: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError | None:
-    if spec.queue not in entry.queues.numbers:
-        if not entry.queues.has_capacity(len(overlay.queues - {spec.queue}) + 1):
+def _reserve_names(ctx: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError | None:
+    if spec.queue not in ctx.queues.numbers:
+        if not ctx.queues.has_capacity(len(overlay.queues - {spec.queue}) + 1):
             return name_limit_error("queue", spec.queue)
         new_queue = True
     else:
         new_queue = False
-    if spec.type not in entry.types.numbers:
-        if not entry.types.has_capacity(len(overlay.types - {spec.type}) + 1):
+    if spec.type not in ctx.types.numbers:
+        if not ctx.types.has_capacity(len(overlay.types - {spec.type}) + 1):
             return name_limit_error("type", spec.type)
         overlay.types.add(spec.type)
     if new_queue:
@@ -521,15 +529,15 @@ def _reserve_names(entry: ApplyContext, overlay: _Overlay, spec: Spec) -> TqErro
     return None
 
 
-def _check_queue_length(entry: ApplyContext, overlay: _Overlay, queue: str) -> SubmitItem | None:
-    """The refusal, if the queue takes no more."""
-    known = overlay.full_queue_items.get(queue)
-    if known is not None or not entry.queue_settings.length_limits:
-        return known
-    bound = entry.queue_settings.length_limits.get(entry.queues.numbers.get(queue))  # type: ignore[arg-type]
+def _check_queue_length(ctx: ApplyContext, overlay: _Overlay, queue: str) -> SubmitItem | None:
+    """Return the rejection if the queue is full, otherwise None."""
+    cached = overlay.full_queue_items.get(queue)
+    if cached is not None or not ctx.queue_settings.length_limits:
+        return cached
+    bound = ctx.queue_settings.length_limits.get(ctx.queues.numbers.get(queue))  # type: ignore[arg-type]
     if bound is None:
         return None
-    length = _queue_length(entry, bound[1]) + overlay.lengths.get(queue, 0)
+    length = _queue_length(ctx, bound[1]) + overlay.lengths.get(queue, 0)
     if length < bound[0]:
         return None
     error = QueueFull(
@@ -542,17 +550,17 @@ def _check_queue_length(entry: ApplyContext, overlay: _Overlay, queue: str) -> S
     return full
 
 
-def _create(entry: ApplyContext, spec: Spec, raw: bytes, member: Membership | None = None) -> None:
-    queue = entry.queues.numbers.get(spec.queue)
-    settings = entry.queue_settings.with_defaults.get(queue)  # type: ignore[arg-type]
-    kept = encode(_without_dependencies(spec)) if spec.depends_on else raw
+def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None = None) -> None:
+    queue = ctx.queues.numbers.get(spec.queue)
+    settings = ctx.queue_settings.with_defaults.get(queue)  # type: ignore[arg-type]
+    stored = encode(_without_dependencies(spec)) if spec.depends_on else raw
     if settings is not None:
         spec = _with_queue_defaults(spec, raw, settings)
-    task = _new_task(entry, spec, len(kept))
+    task = _new_task(ctx, spec, len(stored))
     if settings is not None:
         task.flags |= t.HAS_QUEUE_DEFAULTS
         task.effective_options = EffectiveOptions(spec.expires_in_ms or 0, spec.result_ttl_ms, spec.retry)
-    txn = entry.txn
+    txn = ctx.txn
     if spec.expires_in_ms is not None or spec.timeout_ms is not None or spec.deadline_ms is not None:
         task.flags |= t.HAS_TIMERS
     if spec.retry != _RETRY_DEFAULT:
@@ -562,55 +570,55 @@ def _create(entry: ApplyContext, spec: Spec, raw: bytes, member: Membership | No
     if spec.kept_for is not None:
         task.flags |= t.HAS_CHILDREN
         txn.put(Table.KEYS, keys.dependent(spec.id, spec.kept_for), keys.KEPT_FOR)
-    later = later_options(_without_dependencies(spec))
+    extended = later_options(_without_dependencies(spec))
     if spec.fair_key is not None:
-        fairness.enable(entry, task.queue)
-    if later and later.keys() - _OPTIONS_WITHOUT_FLAG:
+        fairness.enable(ctx, task.queue)
+    if extended and extended.keys() - _OPTIONS_WITHOUT_FLAG:
         task.flags |= t.HAS_EXTENDED_OPTIONS
     if spec.unique is not None and spec.unique_ms is not None:
-        unique_ttl.hold(entry, spec.unique[0], spec.id, spec.unique_ms)
+        unique_ttl.hold(ctx, spec.unique[0], spec.id, spec.unique_ms)
     elif spec.unique is not None:
         task.flags |= t.HAS_UNIQUE | (0 if spec.unique[1] == UNIQUE_PENDING else t.UNIQUE_RUNNING)
         task.unique_hash = keys.hash_key(spec.unique[0])
     if spec.order_key is not None or spec.concurrency_key is not None or spec.rate_key is not None:
         task.flags |= t.LIMITED
         task.limits = key_limits.limit_ids_for(task.queue, spec)
-        key_limits.set_limits(entry, task.queue, spec)
+        key_limits.set_limits(ctx, task.queue, spec)
     if spec.idempotency_key is not None:
         task.flags |= t.HAS_IDEMPOTENCY
         txn.put(Table.KEYS, keys.idempotency(spec.idempotency_key), spec.id)
-    txn.put(Table.SPECS, spec.id, kept)
-    entry.submitted_spec = spec
-    former = None if spec.debounce is None else debounce.replace_previous(entry, spec)
-    if former is not None and member is None:
-        member = inherit_membership(entry, former, spec)
+    txn.put(Table.SPECS, spec.id, stored)
+    ctx.submitted_spec = spec
+    previous = None if spec.debounce is None else debounce.replace_previous(ctx, spec)
+    if previous is not None and member is None:
+        member = inherit_membership(ctx, previous, spec)
     if member is not None:
-        group.join(entry, task, member)
-    emit(entry, EventKind.CREATED, task)
+        group.join(ctx, task, member)
+    emit(ctx, EventKind.CREATED, task)
     if spec.depends_on:
-        begin_waiting(entry, task, spec)
+        begin_waiting(ctx, task, spec)
     else:
-        due = _due_ms(entry, spec)
-        enqueue(entry, task, spec.expires_in_ms, spec.deadline_ms, Event.SUBMIT, due, is_promise=spec.promise)
-        if former is not None:
-            replaced = load(entry, former)  # not before: the new one may have moved it in line
-            assert replaced is not None, f"debounced task {former.hex()} is missing from the store"
-            transfer_children(entry, spec.id, replaced)
-            to_final(entry, replaced, Event.CANCEL, State.CANCELLED, Reason.REPLACED)
+        due = _due_ms(ctx, spec)
+        enqueue(ctx, task, spec.expires_in_ms, spec.deadline_ms, Event.SUBMIT, due, is_promise=spec.promise)
+        if previous is not None:
+            replaced = load(ctx, previous)  # Load it only now: enqueueing the new task may have moved it.
+            assert replaced is not None, f"debounced task {previous.hex()} is missing from the store"
+            transfer_children(ctx, spec.id, replaced)
+            to_final(ctx, replaced, Event.CANCEL, State.CANCELLED, Reason.REPLACED)
 
 
 def _without_dependencies(spec: Spec) -> Spec:
-    """Without what is kept beside it, as the ids that it means."""
+    """Remove the dependencies and inputs, which are stored separately with resolved IDs."""
     return spec._replace(depends_on=(), inputs=()) if spec.depends_on else spec
 
 
 def _with_queue_defaults(spec: Spec, raw: bytes, settings: QueueSettings) -> Spec:
-    """The task with what its queue gives to those that do not say it."""
-    said = options_of(raw)
+    """Apply the queue's defaults to the options that the task does not set."""
+    explicit = options_of(raw)
     fields = {
         name: value
         for option, name in _QUEUE_DEFAULT_OPTIONS
-        if option not in said and (value := getattr(settings, name)) is not None
+        if option not in explicit and (value := getattr(settings, name)) is not None
     }  # fmt: skip
     return spec._replace(**fields)
 

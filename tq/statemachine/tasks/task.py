@@ -1,18 +1,18 @@
-"""A task's life: the table of its transitions, and its header, the packed record that says where it is.
+"""The task state transitions and the task header.
 
-Theory. ``TRANSITIONS`` is the only list of what may happen to a task; the picture in docs/guarantees.md is drawn from
-it. Whoever changes a state names the event, and ``check`` stops the node if the table does not know the step: a
-transition that is not there is a bug, and going on would spread it.
+``TRANSITIONS`` is the only list of allowed transitions, and the diagram in the guarantees documentation is generated
+from it. Every state change names its event, and ``check_transition`` stops the node if the table lacks it. An unlisted
+transition is a bug, and continuing would spread the damage.
 
-The header is everything that changes about a task, in one row of TASKS: a struct of fixed size and a short tail.
-What never changes (payload, tags, headers, retry rules) stays in the spec and is read when it is needed; what is
-needed at each step (attempts_max, time-outs) is copied to the header.
+The header is a task's row in TASKS: a fixed-size struct and a short tail with everything that changes. Immutable data
+(payload, tags, headers, retry policy) stays in the spec and is read on demand. Values that every step needs, such as
+``attempts_max`` and the timeouts, are copied into the header.
 
-The struct's front is what claim and complete rewrite; the hot paths (claim.py, report.py) pack the
-front anew, what tasks of one kind have in common once, and keep the back's bytes. Everybody else
-unpacks all into a ``Task`` and packs it again.
+Claim and report rewrite only the front of the struct. Their fast paths repack the front, sharing the bytes that are
+common to a kind of task, and reuse the back. All other code unpacks the header into a ``Task``.
 
-Rejected: a row of CBOR (three times the time); the spec inside the row (a payload rewritten at each step).
+Rejected alternatives: a CBOR row takes three times as long, and storing the spec in the row would rewrite the payload
+on every step.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tq.store.keys import HASH_BYTES
 
 
 class Event(enum.Enum):
-    """What happens to a task; the word stands in the picture."""
+    """An event that changes a task's state. The value is its label in the diagram."""
 
     SUBMIT = "submit"
     DUE = "due"
@@ -86,7 +86,7 @@ TRANSITIONS: Final[dict[tuple[State | None, Event], frozenset[State | None]]] = 
 
 
 def check_transition(old: State | None, event: Event, new: State | None) -> None:
-    """Stop the node if the table does not have this step."""
+    """Stop the node if ``TRANSITIONS`` does not allow this transition."""
     assert new in TRANSITIONS.get((old, event), ()), f"invalid task transition from {old!r} to {new!r} on {event!r}"
 
 
@@ -94,52 +94,51 @@ REASON_NAMES: Final[dict[int, str | None]] = {
     reason: None if reason is Reason.NONE else reason.name.lower() for reason in Reason
 }
 
-# Flags of the header.
+# Header flags.
 CANCELLING: Final = 1 << 0
-HAS_UNIQUE: Final = 1 << 1  # the tail has the key's hash
-UNIQUE_RUNNING: Final = 1 << 2  # the key is held while running, too
+HAS_UNIQUE: Final = 1 << 1  # The tail contains the hash of the unique key.
+UNIQUE_RUNNING: Final = 1 << 2  # The unique key is also held while the task runs.
 HAS_IDEMPOTENCY: Final = 1 << 3
-HAS_TIMERS: Final = 1 << 4  # any of expires_in, time-out, deadline
-OWN_RETRY: Final = 1 << 5  # retry rules are in the spec, not the defaults
-OWN_RESULT_TTL: Final = 1 << 6  # the result's time to live is in the spec, not the default
-HAS_RESULT_TIMER: Final = 1 << 7  # set when it completed; settings may differ by the time it leaves
-HAS_QUEUE_DEFAULTS: Final = 1 << 8  # behind the hash stands what its queue gave it
-OWN_RETENTION: Final = 1 << 9  # ended, and its queue has a retention of its own: ``grace`` says until when it is kept
-HAS_CHECKPOINT: Final = 1 << 10  # an attempt has kept something for the next one: a checkpoint, or memories
-HAS_EXTENDED_OPTIONS: Final = 1 << 11  # it has an option that came later, and more to it than to be carried along
-HAS_CHILDREN: Final = 1 << 12  # others depend on it, or did
-HAS_PARENTS: Final = 1 << 13  # it depends on others
-IN_GROUP: Final = 1 << 14  # ``member`` says in which
-LIMITED: Final = 1 << 15  # it has a limit of its own, by a key (``statemachine/limits/key_limits.py``)
-FAST_PATH_FLAGS: Final = (
-    HAS_IDEMPOTENCY | OWN_RETRY
-)  # what the bulk paths of claim and report may pass over; any other one needs the general path
+HAS_TIMERS: Final = 1 << 4  # The task has an expiry, a timeout or a deadline.
+OWN_RETRY: Final = 1 << 5  # The spec has a non-default retry policy.
+OWN_RESULT_TTL: Final = 1 << 6  # The spec has a non-default result TTL.
+HAS_RESULT_TIMER: Final = 1 << 7  # Set on completion, because the settings may change before the purge.
+HAS_QUEUE_DEFAULTS: Final = 1 << 8  # The tail contains ``EffectiveOptions`` after the hash.
+OWN_RETENTION: Final = 1 << 9  # The task has finished and is retained until ``state_value``.
+HAS_CHECKPOINT: Final = 1 << 10  # An attempt saved a checkpoint or step records.
+HAS_EXTENDED_OPTIONS: Final = 1 << 11  # The task has a newer option that the state machine acts on.
+HAS_CHILDREN: Final = 1 << 12  # Other tasks depend or depended on it.
+HAS_PARENTS: Final = 1 << 13  # It depends on other tasks.
+IN_GROUP: Final = 1 << 14  # ``member`` identifies the group.
+LIMITED: Final = 1 << 15  # It has a per-key limit (see ``key_limits``).
+FAST_PATH_FLAGS: Final = HAS_IDEMPOTENCY | OWN_RETRY  # Any other flag needs the general path of claim and report.
 PREFETCHABLE_FLAGS: Final = (
     FAST_PATH_FLAGS | OWN_RESULT_TTL | HAS_TIMERS | HAS_QUEUE_DEFAULTS | HAS_CHILDREN | HAS_PARENTS | IN_GROUP
-)  # see ``may_be_held``
-PREFETCH_TIMEOUT_MS_MIN: Final = 10_000  # a time-out counts from the grant
+)  # See ``is_prefetchable``.
+PREFETCH_TIMEOUT_MS_MIN: Final = 10_000  # A timeout counts from the grant.
 
 RECORD_VERSION: Final = 1
 FRONT: Final = struct.Struct(">BBHBBIIHHHIQQQI")
 """version, state, flags, reason, priority, queue, type, attempt, crashes, snoozes,
 history, fence, started, ended, spec_bytes"""
 BACK: Final = struct.Struct(">HHQQQQQQQI")
-"""attempts_max, stale, created, due, expires, deadline, timeout, grace, ready_index, ready_ordinal"""
+"""attempts_max, stale_count, created, due, expires, deadline, timeout, state_value, ready_index, ready_ordinal"""
 FRONT_PARTS: Final = struct.Struct(">14sHH6sQ8s8s4s")
-"""The front for who changes many alike: its first seven fields as one, attempt, crashes, two as one, fence, started,
-ended, spec_bytes"""
+"""The front as the fast paths split it: the first seven fields together, attempt, crashes, snoozes and history
+together, fence, started, ended, spec_bytes.
+"""
 HEADER_CLASS: Final = struct.Struct(">BBHBBII")
-"""the first of PARTS"""
+"""The first part of ``FRONT_PARTS``."""
 FLAGS_CRASHES: Final = struct.Struct(">2xH12xH")
 HEADER: Final = struct.Struct(FRONT.format + BACK.format[1:])
 FRONT_BYTES: Final = FRONT.size
 assert FRONT_PARTS.size == FRONT_BYTES
 HEADER_BYTES: Final = HEADER.size
-FLAGS_OFFSET: Final = 2  # the upper byte of the flags, which holds the bits below
+FLAGS_OFFSET: Final = 2  # The upper byte of the flags, which holds the bits below.
 CHECKPOINT_BIT: Final = HAS_CHECKPOINT >> 8
 CHILDREN_BIT: Final = HAS_CHILDREN >> 8
 IN_GROUP_BIT: Final = IN_GROUP >> 8
-STATE_OFFSET: Final = 1  # where some fields stand, for who looks at many headers
+STATE_OFFSET: Final = 1  # Field offsets, for scans that do not unpack the header.
 REASON_OFFSET: Final = struct.calcsize(">BBH")
 QUEUE_OFFSET: Final = struct.calcsize(">BBHBB")
 TYPE_OFFSET: Final = QUEUE_OFFSET + 4
@@ -152,12 +151,14 @@ BAND_BY_PRIORITY: Final = bytes(
     (priority >= limits.PRIORITY_NORMAL_MIN) + (priority >= limits.PRIORITY_HIGH_MIN) for priority in range(256)
 )
 
-STALE_MAX: Final = 0xFFFF  # the count of refused outcomes stays there
+STALE_MAX: Final = 0xFFFF  # The count of stale outcomes saturates at this value.
 
 
 class EffectiveOptions(NamedTuple):
-    """What holds for a task whose queue had defaults when it was submitted: its own options, and its queue's where it
-    has none. ``expires_in_ms``: 0: none. (Time-out and number of attempts are in the header of every task.)"""
+    """A task's options merged with the defaults that its queue had at submission.
+
+    An ``expires_in_ms`` of 0 means no expiry. The timeout and the number of attempts are in every header instead.
+    """
 
     expires_in_ms: int
     result_ttl_ms: int
@@ -169,8 +170,7 @@ EFFECTIVE_OPTIONS: Final = struct.Struct(">QQHQIQH")
 
 @attrs.define
 class Membership:
-    """Of a group. ``place``: in the order of submission. ``counted``: as what its
-    group counts it now (``statemachine/workflows/group.py``)."""
+    """A task's group. ``position`` is its submission order, and ``counted_as`` is how the group now counts it."""
 
     PACKED: ClassVar = struct.Struct(">16s12s?B")
     group: bytes
@@ -187,8 +187,11 @@ NO_POSITION: Final = bytes(12)
 
 
 class KeyLimitIds(NamedTuple):
-    """The ids of the limits by keys that a task has (``statemachine/limits/key_limits.py``); NO_LIMIT: none of that
-    kind. ``place``: among those with its order key; NO_PLACE: it is not in line yet, or has ended."""
+    """The IDs of a task's per-key limits. NO_LIMIT means that it has no limit of that kind.
+
+    ``order_position`` is its position among tasks with the same order key, or NO_POSITION if it is not yet queued or
+    has ended.
+    """
 
     order: bytes
     slots: bytes
@@ -197,17 +200,17 @@ class KeyLimitIds(NamedTuple):
 
     @property
     def is_in_order_queue(self) -> bool:
-        """It is among those with its order key."""
+        """Whether the task is queued under its order key."""
         return self.order != NO_LIMIT and self.order_position != NO_POSITION
 
     @property
     def counted_ids(self) -> list[bytes]:
-        """By a concurrency key, and by a rate key."""
+        """The IDs of the task's concurrency limit and rate limit."""
         return [id for id in (self.slots, self.rate) if id != NO_LIMIT]
 
     @property
     def subqueue(self) -> bytes:
-        """Empty: none."""
+        """The ID of the subqueue for this combination of limits, or empty if there is none."""
         ids = self.counted_ids
         return ids[0] if len(ids) == 1 else blake2b(b"".join(ids), digest_size=16).digest() if ids else b""
 
@@ -216,8 +219,19 @@ LIMITS: Final = struct.Struct(">16s16s16s12s")
 
 
 class Task:
-    """A header, unpacked. Times are log time in ms; 0: none. ``session`` and
-    ``worker`` only while running or completed."""
+    """An unpacked task header.
+
+    Times are log time in milliseconds, and 0 means unset. ``session`` and ``worker`` are set only while the task is
+    running or completed. The meaning of two fields depends on the state:
+
+    - ``due_ms`` is the due time while scheduled, the wake time while suspended, and otherwise the time it became ready.
+    - ``state_value`` is the end of the grace period while cancelling, the end of retention with OWN_RETENTION, the
+      number
+      of unresolved edges while waiting, and the task's location while pending (see ``key_limits``).
+
+    ``ready_index`` and ``ready_ordinal`` are the queue position. For a waiting or skipped task, they are the position
+    of its rows under its parents.
+    """
 
     __slots__ = (
         "attempt",
@@ -263,22 +277,20 @@ class Task:
     attempt: int
     crashes: int
     snoozes: int
-    history_count: int  # number of the next row
+    history_count: int  # The number of the next history row.
     fence: int
     started_ms: int
     ended_ms: int
     spec_bytes: int
     attempts_max: int
-    stale_count: int  # outcomes refused
+    stale_count: int  # The number of outcomes rejected as stale.
     created_ms: int
-    due_ms: int  # scheduled: when; asleep: until when, 0: for no time; pending and later: since when it was ready
+    due_ms: int
     expires_ms: int
     deadline_ms: int
-    timeout_ms: int  # a duration
-    state_value: int  # while cancelling: when it is over; KEPT: until when it is kept; waiting: how many edges are undecided; pending: where it stands (``statemachine/limits/key_limits.py``)
-    ready_index: (
-        int  # and ready_ordinal: the place in line; waiting or skipped: that of its rows at those it depends on
-    )
+    timeout_ms: int  # A duration, not a time.
+    state_value: int
+    ready_index: int
     ready_ordinal: int
     unique_hash: bytes
     effective_options: EffectiveOptions | None
@@ -294,15 +306,15 @@ class Task:
             self.attempts_max, self.stale_count, self.created_ms, self.due_ms, self.expires_ms, self.deadline_ms, self.timeout_ms, self.state_value,
             self.ready_index, self.ready_ordinal,
         )  # fmt: skip
-        given = member = own = b""
+        options = member = limit_ids = b""
         if self.effective_options is not None:
             expires_in_ms, result_ttl_ms, retry = self.effective_options
-            given = EFFECTIVE_OPTIONS.pack(expires_in_ms, result_ttl_ms, *retry)
+            options = EFFECTIVE_OPTIONS.pack(expires_in_ms, result_ttl_ms, *retry)
         if self.member is not None:
             member = self.member.pack()
         if self.limits is not None:
-            own = LIMITS.pack(*self.limits)
-        return head + own + self.unique_hash + given + member + self.session + self.worker.encode()
+            limit_ids = LIMITS.pack(*self.limits)
+        return head + limit_ids + self.unique_hash + options + member + self.session + self.worker.encode()
 
     @property
     def is_cancelling(self) -> bool:
@@ -310,8 +322,11 @@ class Task:
 
 
 class HeaderClass:
-    """Tasks whose headers begin alike, for who changes many at once. ``first``: how they begin then. ``header_bytes``:
-    up to what else changes at a grant. ``n``: how many are changed."""
+    """Tasks whose headers share a prefix, for updating many at once.
+
+    ``new_prefix`` is the prefix after the update. ``header_bytes`` is the length of the header before the parts that a
+    grant changes, and ``count`` is the number of tasks updated.
+    """
 
     __slots__ = ("band", "count", "header_bytes", "is_limited", "new_prefix", "queue", "type")
 
@@ -341,37 +356,36 @@ def unpack(id: bytes, raw: bytes) -> Task:
         f"task {id.hex()} has record version {version}, but this node supports only {RECORD_VERSION}"
     )
     task.state = _STATES[state]
-    at = HEADER_BYTES
+    offset = HEADER_BYTES
     task.limits = None
     if task.flags & LIMITED:
         task.limits = unpack_limits(raw)
-        at += LIMITS.size
+        offset += LIMITS.size
     if task.flags & HAS_UNIQUE:
-        task.unique_hash = raw[at : at + HASH_BYTES]
-        at += HASH_BYTES
+        task.unique_hash = raw[offset : offset + HASH_BYTES]
+        offset += HASH_BYTES
     else:
         task.unique_hash = b""
     task.effective_options = None
     if task.flags & HAS_QUEUE_DEFAULTS:
-        expires_in_ms, result_ttl_ms, *retry = EFFECTIVE_OPTIONS.unpack_from(raw, at)
+        expires_in_ms, result_ttl_ms, *retry = EFFECTIVE_OPTIONS.unpack_from(raw, offset)
         task.effective_options = EffectiveOptions(expires_in_ms, result_ttl_ms, Retry(*retry))
-        at += EFFECTIVE_OPTIONS.size
+        offset += EFFECTIVE_OPTIONS.size
     task.member = None
     if task.flags & IN_GROUP:
-        task.member = Membership(*Membership.PACKED.unpack_from(raw, at))
-        at += Membership.PACKED.size
-    task.session = raw[at : at + 16]
-    task.worker = raw[at + 16 :].decode()
+        task.member = Membership(*Membership.PACKED.unpack_from(raw, offset))
+        offset += Membership.PACKED.size
+    task.session = raw[offset : offset + 16]
+    task.worker = raw[offset + 16 :].decode()
     return task
 
 
 def is_prefetchable(raw: bytes) -> bool:
-    """Whether it may be granted to a worker that has no free slot yet, and begins it some milliseconds later: by its
-    header.
+    """Return whether this header's task may be granted to a worker that will start it a few milliseconds later.
 
-    It must not matter when it begins: no limit or unique key says how many of its kind run, its time-out is long beside
-    the wait, and it does not expire meanwhile. One that was there when a worker crashed may have been the reason: it
-    holds up no others, and has no crash counted for what another one did twice.
+    The start time must not matter: the task has no limit or unique key, cannot expire, and has a timeout much longer
+    than the wait. A task that was on a crashed worker is excluded because it may have caused the crash. That way it
+    delays no other tasks, and is not charged twice for crashes that another task caused.
     """
     flags, crashes = FLAGS_CRASHES.unpack_from(raw)
     if crashes or flags & ~PREFETCHABLE_FLAGS:
@@ -383,17 +397,17 @@ def is_prefetchable(raw: bytes) -> bool:
 
 
 def final_state_error(task: Task) -> list[str]:
-    """Of one that ended without an attempt that failed, and did not complete."""
+    """Return the error of a task that ended without completing and without a failed attempt."""
     return final_error(task.state.name.lower(), REASON_NAMES[task.reason])
 
 
 def unpack_limits(raw: bytes) -> KeyLimitIds:
-    """Of a header with the flag LIMITED."""
+    """Unpack the limit IDs from a header that has the LIMITED flag."""
     return KeyLimitIds(*LIMITS.unpack_from(raw, HEADER_BYTES))
 
 
 def pack_finished_limits(limits: KeyLimitIds) -> bytes:
-    """What an ended task has of them."""
+    """Pack the limit IDs of a finished task, which has no order position."""
     return LIMITS.pack(limits.order, limits.slots, limits.rate, NO_POSITION)
 
 
@@ -401,8 +415,8 @@ def state_value_of(raw: bytes) -> int:
     return int.from_bytes(raw[STATE_VALUE_OFFSET : STATE_VALUE_OFFSET + 8])
 
 
-def with_state_value(raw: bytes, grace: int) -> bytes:
-    return raw[:STATE_VALUE_OFFSET] + grace.to_bytes(8) + raw[STATE_VALUE_OFFSET + 8 :]
+def with_state_value(raw: bytes, value: int) -> bytes:
+    return raw[:STATE_VALUE_OFFSET] + value.to_bytes(8) + raw[STATE_VALUE_OFFSET + 8 :]
 
 
 def state_of(raw: bytes) -> State:

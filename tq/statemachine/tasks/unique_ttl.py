@@ -1,7 +1,6 @@
-"""Unique keys that are held for a time: from the submit of the first task that has one, whatever becomes of it.
+"""Unique keys that are held for a fixed time from the first submission, whatever happens to the task.
 
-The row of a key has the task's id and the time until which it is held. It is over
-by log time; the timer only cleans up.
+A key's row contains the task ID and the expiry time. Expiry is decided by log time. The timer only deletes the row.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ def find_holder(txn: ReadTxn, key: str, now_ms: int) -> bytes | None:
     return None if row is None or keys.unpack_u64(row[16:]) <= now_ms else row[:16]
 
 
-def hold(entry: ApplyContext, key: str, task: bytes, for_ms: int) -> None:
-    until_ms = entry.time_ms + for_ms
-    entry.txn.put(Table.KEYS, keys.unique_ttl(_key_id(key)), task + keys.pack_u64(until_ms))
-    entry.txn.put(Table.TIMERS, keys.timer(Timer.UNIQUE, until_ms, _key_id(key)), b"")
+def hold(ctx: ApplyContext, key: str, task: bytes, for_ms: int) -> None:
+    until_ms = ctx.time_ms + for_ms
+    ctx.txn.put(Table.KEYS, keys.unique_ttl(_key_id(key)), task + keys.pack_u64(until_ms))
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.UNIQUE, until_ms, _key_id(key)), b"")
 
 
-def on_timer(entry: ApplyContext, id: bytes) -> None:
-    """Another task may hold the unique key by now."""
-    row = entry.txn.get(Table.KEYS, keys.unique_ttl(id))
-    if row is not None and keys.unpack_u64(row[16:]) <= entry.time_ms:
-        entry.txn.delete(Table.KEYS, keys.unique_ttl(id))
+def on_timer(ctx: ApplyContext, id: bytes) -> None:
+    """Delete an expired key, unless another task has taken it since."""
+    row = ctx.txn.get(Table.KEYS, keys.unique_ttl(id))
+    if row is not None and keys.unpack_u64(row[16:]) <= ctx.time_ms:
+        ctx.txn.delete(Table.KEYS, keys.unique_ttl(id))
 
 
 def _key_id(key: str) -> bytes:
