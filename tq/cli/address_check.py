@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import attrs
 import typer
 
 from tq.cli.base import CommonOptions, connect
 from tq.errors import PermissionDenied, TqError, Unauthenticated
+from tq.model.status import ClusterStatus
 
 TIMEOUT_S: Final = 5.0
 
 
 def check_announced_address(
-    context: typer.Context, common: CommonOptions, status: Mapping[str, Any], name: str
+    context: typer.Context, common: CommonOptions, status: ClusterStatus, name: str
 ) -> str | None:
     """Connect to the announced address of a running member as a client would, and describe what is wrong with it."""
     nodes = status["nodes"]
@@ -35,6 +35,7 @@ def check_announced_address(
             return None
         reason = "the broker at that address does not belong to this cluster"
     return (
-        f"{name} announces the address {address} to clients and workers, but {reason}. If the address is wrong, correct "
+        f"{name} announces the address {address} to clients and workers, but {reason}. If the address is wrong, "
+        "correct "
         f"`client` in the entry for {name} in its own cluster.peers, and restart its broker"
     )

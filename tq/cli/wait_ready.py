@@ -3,41 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from tq.cli.base import CliEnv
 from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import NODE_KEYS
+from tq.model.status import ClusterStatus, NodeStatus
 from tq.util.quantities import pluralize
 
 POLL_INTERVAL_S: Final = 0.2
 
-Status = dict[str, Any]
-ReadinessCheck = Callable[[Status, int], str]
+ReadinessCheck = Callable[[ClusterStatus, int], str]
 """Returns why the cluster is not ready, or an empty string. Takes the status and the entries committed since the last
 poll.
 """
 
 
-def normalize_status(response: Any) -> Status:
+def normalize_status(response: Any) -> ClusterStatus:
     """Convert a cluster status to JSON in which every node has the same keys, even if an older broker omits some."""
     status = render.to_json(response)
     nodes = status.get("nodes", [])
     keys = dict.fromkeys([*NODE_KEYS, *(key for node in nodes for key in node)])
-    return {**status, "nodes": [{**keys, **node} for node in nodes]}
+    return cast(ClusterStatus, {**status, "nodes": [{**keys, **node} for node in nodes]})
 
 
 def wait_until_ready(
     env: CliEnv, client: Any, check: ReadinessCheck, timeout_s: float, progress_delay_s: float
-) -> tuple[Status, str]:
+) -> tuple[ClusterStatus | None, str]:
     """Poll until ``check`` passes or ``timeout_s`` has elapsed, printing progress after ``progress_delay_s``.
 
-    Returns the last status, and why the cluster is not ready (an empty string if it is).
+    Returns the last status (None if no broker responded), and why the cluster is not ready (an empty string if it is).
     """
     started_at, last_reported = env.now(), ""
-    status: Status = {}
+    status: ClusterStatus | None = None
     committed: int | None = None
     while True:
         try:
@@ -55,13 +55,13 @@ def wait_until_ready(
         env.sleep(POLL_INTERVAL_S)
 
 
-def describe_unready(status: Status, required: int | None, new_entries: int) -> str:
+def describe_unready(status: ClusterStatus, required: int | None, new_entries: int) -> str:
     """Return why fewer than ``required`` nodes (all, if None) are up to date, or an empty string.
 
     Under load a follower always lags slightly, so a node counts as up to date if it lacks at most the ``new_entries``
     that were committed since the previous poll.
     """
-    nodes, cluster = status.get("nodes", []), status.get("cluster") or {}
+    nodes, cluster = status["nodes"], status["cluster"]
     if cluster.get("waits"):
         return str(cluster["waits"])
     if not cluster.get("leader"):
@@ -78,6 +78,6 @@ def describe_unready(status: Status, required: int | None, new_entries: int) -> 
     return f"{len(ready)} of {count} nodes are reachable and up to date. Waiting for {', '.join(not_ready)}"
 
 
-def _is_settled(node: dict[str, Any]) -> bool:
+def _is_settled(node: NodeStatus) -> bool:
     """Return whether a node is a voter or a standby, rather than waiting to become a voter."""
     return not node.get("joining") or node.get("standing") == "spare"

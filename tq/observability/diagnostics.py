@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from tq.model.status import ClusterStatus
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
 from tq.util.quantities import pluralize
@@ -120,7 +121,7 @@ class History(Protocol):
 
 
 def list_problems(
-    status: Mapping[str, Any],
+    status: ClusterStatus,
     queues: Iterable[Queue],
     workers: Sequence[Worker] | None,
     failures: Iterable[Failures] | None = None,
@@ -144,7 +145,7 @@ def _rank(problem: Problem) -> tuple[int, int, float]:
 
 
 def scan_problems(
-    status: Mapping[str, Any],
+    status: ClusterStatus,
     queues: Iterable[Queue],
     workers: Sequence[Worker] | None,
     failures: Iterable[Failures] | None,

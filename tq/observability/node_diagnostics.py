@@ -12,11 +12,11 @@ import attrs
 
 from tq import limits
 from tq.model.enums import RejectionKind, join_names, strip_errno
+from tq.model.status import ClusterStatus, JoiningNode, NodeStatus
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
 
-Node = Mapping[str, Any]
 Urgency = Literal["now", "today"]
 STATUS_COMMAND: Final = "tq cluster-status"
 """The command to suggest when there is no specific fix."""
@@ -73,9 +73,9 @@ class Problem:
 # ---- descriptions ------------------------------------------------------------------------------------
 
 
-def format_headline(status: Mapping[str, Any]) -> str:
+def format_headline(status: ClusterStatus) -> str:
     """Summarize the cluster's health in one line that starts with Healthy, Degraded, Unavailable or Removed."""
-    cluster = status.get("cluster") or {}
+    cluster = status["cluster"]
     id = str(cluster.get("id") or "")
     name = f"Cluster {cluster.get('name')}" + (
         f" ({id if len(id) <= ID_DIGITS else f'{id[:ID_DIGITS]}…'})" if id else ""
@@ -99,7 +99,7 @@ def format_headline(status: Mapping[str, Any]) -> str:
     )
 
 
-def lacks_redundancy(status: Mapping[str, Any]) -> bool:
+def lacks_redundancy(status: ClusterStatus) -> bool:
     """Return whether a cluster of several nodes would lose its quorum if one more node failed."""
     return len(status.get("nodes", [])) > 1 and not status["may_lose"]
 
@@ -114,28 +114,28 @@ def format_reason(reason: object) -> str:
     return strip_errno(str(reason))
 
 
-def describe_membership(node: Node) -> str:
+def describe_membership(node: NodeStatus) -> str:
     """Describe a node's membership status and copy progress. Returns an empty string for an up-to-date voter."""
     return ": ".join(filter(None, [MEMBERSHIP_LABELS.get(str(node.get("standing")), ""), describe_copy_progress(node)]))
 
 
-def list_newcomers(status: Mapping[str, Any]) -> list[Node]:
+def list_newcomers(status: ClusterStatus) -> list[JoiningNode]:
     """Return the running nodes that are waiting to be added, as reported by the leader."""
     return [newcomer for node in status.get("nodes", []) for newcomer in node.get("newcomers") or ()]
 
 
-def find_rejection(status: Mapping[str, Any], name: str) -> str | None:
+def find_rejection(status: ClusterStatus, name: str) -> str | None:
     """Return why any member rejects the broker called ``name``, or None."""
     connections = ((node.get("peers") or {}).get(name) or {} for node in status.get("nodes", []))
     return next((str(connection["refused"]) for connection in connections if connection.get("refused")), None)
 
 
-def is_down(node: Node) -> bool:
+def is_down(node: NodeStatus) -> bool:
     """Return whether a node is unavailable. A node that is receiving a copy may only be too busy to respond."""
     return not node.get("reachable") and not node.get("copy")
 
 
-def describe_copy_progress(node: Node) -> str:
+def describe_copy_progress(node: NodeStatus) -> str:
     """Describe how much data a node has copied and the time left. Returns an empty string if it is not copying."""
     copy = node.get("copy")
     if not copy:
@@ -163,9 +163,9 @@ def _format_speed(bytes_per_s: int) -> str:
     return f"{bytes_per_s / 2**20:.1f} MiB/s"
 
 
-def get_removed_responder(status: Mapping[str, Any]) -> str | None:
+def get_removed_responder(status: ClusterStatus) -> str | None:
     """Return the ID of the node that sent this status if it has been removed from the cluster, and otherwise None."""
-    responder = (status.get("cluster") or {}).get("answered_by")
+    responder = status["cluster"].get("answered_by")
     return next(
         (
             str(responder)
@@ -176,17 +176,17 @@ def get_removed_responder(status: Mapping[str, Any]) -> str | None:
     )
 
 
-def _count_voters(status: Mapping[str, Any]) -> tuple[int, int]:
+def _count_voters(status: ClusterStatus) -> tuple[int, int]:
     """Return the number of reachable voters and the total number of voters."""
     voters = [node for node in status.get("nodes", []) if not node.get("joining")]
     return sum(1 for node in voters if node.get("reachable")), len(voters)
 
 
-def _has_standing(node: Node, standing: str) -> bool:
+def _has_standing(node: NodeStatus, standing: str) -> bool:
     return bool(node.get("standing") == standing)
 
 
-def _is_learner(node: Node) -> bool:
+def _is_learner(node: NodeStatus) -> bool:
     """Return whether a node is a non-voting member."""
     return _has_standing(node, "joins") or _has_standing(node, "spare")
 
@@ -194,7 +194,7 @@ def _is_learner(node: Node) -> bool:
 # ---- problems ----------------------------------------------------------------------------------------
 
 
-def find_node_problems(status: Mapping[str, Any]) -> Iterator[Problem]:
+def find_node_problems(status: ClusterStatus) -> Iterator[Problem]:
     """Yield the problems of the cluster as a whole and of each node."""
     nodes = status.get("nodes", [])
     if (removed_id := get_removed_responder(status)) is not None:  # A removed node's view of the other nodes is stale.
@@ -225,7 +225,7 @@ class _ClusterView:
         has_quorum: Whether there is a quorum, without which no node can be added or removed.
     """
 
-    nodes: Sequence[Node]
+    nodes: Sequence[NodeStatus]
     connections: Mapping[str, Mapping[str, Any]]
     is_reachable: Mapping[str, bool]
     unreachable_voters: Sequence[str]
@@ -236,14 +236,14 @@ class _ClusterView:
     has_quorum: bool
 
     @classmethod
-    def from_status(cls, status: Mapping[str, Any]) -> _ClusterView:
+    def from_status(cls, status: ClusterStatus) -> _ClusterView:
         nodes = status.get("nodes", [])
         reachable_nodes = [node for node in nodes if node.get("reachable")]
         learners = sorted(
             (node for node in reachable_nodes if _is_learner(node)), key=lambda node: bool(node.get("copy"))
         )
         reachable, voters = _count_voters(status)
-        responder = (status.get("cluster") or {}).get("answered_by")
+        responder = status["cluster"].get("answered_by")
         return cls(
             nodes=nodes,
             connections=next((node.get("peers") or {} for node in nodes if node["id"] == responder), {}),
@@ -262,7 +262,7 @@ class _ClusterView:
         """Return the nodes that have a working connection to ``name``."""
         return [node["id"] for node in self.nodes if ((node.get("peers") or {}).get(name) or {}).get("reachable")]
 
-    def get_rejection_kind(self, node: Node) -> str | None:
+    def get_rejection_kind(self, node: NodeStatus) -> str | None:
         """Return the ``RefusalKind`` behind the ``reason`` of an unreachable node, or None."""
         connection = self.connections.get(node["id"]) or {}
         if "refused_kind" in connection:
@@ -271,9 +271,9 @@ class _ClusterView:
         return RejectionKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
 
 
-def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
+def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
     """Yield the cluster-wide problems: availability, voter count, log time and version differences."""
-    cluster, nodes = status.get("cluster") or {}, status.get("nodes", [])
+    cluster, nodes = status["cluster"], status.get("nodes", [])
     reachable, voters = _count_voters(status)
     if cluster.get("waits"):
         text = f"The cluster has not formed yet and accepts no tasks: {cluster['waits']}"
@@ -329,7 +329,7 @@ def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
         yield Problem("versions", "today", text, action="upgrade the remaining nodes", command=STATUS_COMMAND)
 
 
-def _check_peer_lists(nodes: Sequence[Node]) -> Iterator[Problem]:
+def _check_peer_lists(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
     """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
     ids = {node["id"] for node in nodes if not _has_standing(node, "removed")}
     newcomer_ids = {newcomer["id"] for node in nodes for newcomer in node.get("newcomers") or ()}
@@ -358,7 +358,7 @@ def _format_union(names: Mapping[str, set[str]]) -> str:
     return join_names(sorted({name for group in names.values() for name in group}))
 
 
-def _check_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
+def _check_newcomers(status: ClusterStatus) -> Iterator[Problem]:
     ready = [str(node["id"]) for node in list_newcomers(status) if node["reachable"]]
     if ready:
         text = f"{join_names(ready)} {'is' if len(ready) == 1 else 'are'} waiting to be added to the cluster"
@@ -381,13 +381,13 @@ def _check_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
             )
 
 
-def _format_add_command(status: Mapping[str, Any]) -> str:
+def _format_add_command(status: ClusterStatus) -> str:
     """Return the command that adds the reachable waiting nodes, or a template if there are none."""
     ready = [node["id"] for node in list_newcomers(status) if node["reachable"]]
     return quote_command("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD_COMMAND
 
 
-def _advise_on_down_node(node: Node, cluster: _ClusterView) -> tuple[str, str]:
+def _advise_on_down_node(node: NodeStatus, cluster: _ClusterView) -> tuple[str, str]:
     """Return the action and the command for an unreachable node.
 
     Removing, replacing and restoring all give up the node's data directory, so each is offered with its condition.
@@ -413,12 +413,12 @@ def _advise_on_down_node(node: Node, cluster: _ClusterView) -> tuple[str, str]:
     return "start its broker or its machine", STATUS_COMMAND
 
 
-def describe_vote_condition(status: Mapping[str, Any], node: Node) -> str:
+def describe_vote_condition(status: ClusterStatus, node: NodeStatus) -> str:
     """Return what a joining node is waiting for before it becomes a voter, as a clause that follows "when"."""
     return _describe_vote_condition(node, _ClusterView.from_status(status))
 
 
-def _describe_vote_condition(node: Node, cluster: _ClusterView) -> str:
+def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
     if cluster.unreachable_voters:
         return f"{join_names(cluster.unreachable_voters)} can be reached again or has been removed"
     if node.get("copy"):
@@ -431,7 +431,7 @@ def _describe_vote_condition(node: Node, cluster: _ClusterView) -> str:
     return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
 
 
-def _check_node(node: Node, cluster: _ClusterView) -> list[Problem]:
+def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     """Return one node's problems. For a node that is down, only that is reported."""
     problems: list[Problem] = []
 

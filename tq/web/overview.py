@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import anyio
 import attrs
 
 from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
 from tq.errors import PermissionDenied, TqError, Unauthenticated
+from tq.model.status import ClusterStatus
 from tq.observability.diagnostics import list_problems
 from tq.observability.node_diagnostics import Problem
 from tq.web.request_context import RequestContext
@@ -32,7 +33,7 @@ class Overview:
 
     @problems.default
     def _find_problems(self) -> list[Problem]:
-        return list_problems(self.status, self.queues, self.workers, self.failures, self.history)
+        return list_problems(cast(ClusterStatus, self.status), self.queues, self.workers, self.failures, self.history)
 
 
 async def fetch_overview(context: RequestContext) -> Overview:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
@@ -32,6 +32,7 @@ from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 from tq.cli.wait_ready import normalize_status
 from tq.errors import TqError
+from tq.model.status import ClusterStatus, NodeStatus
 
 if TYPE_CHECKING:
     from tq.observability.node_diagnostics import Problem
@@ -49,7 +50,7 @@ MEMBERSHIP_LABELS = {"votes": "voter", "joins": "joining", "spare": "standby", "
 """Terminal labels for the values of a node's ``standing`` field."""
 DIAGNOSTICS_TIMEOUT_S = 5.0
 
-StatusReport = tuple[dict[str, Any], list["Problem"]]
+StatusReport = tuple[ClusterStatus, list["Problem"]]
 
 
 def register(app: typer.Typer) -> None:
@@ -146,7 +147,7 @@ def wait_ready(
             timeout_s,
             0 if common.verbose else float("inf"),
         )
-    if obstacle:
+    if obstacle or status is None:
         fail(f"the cluster was not ready within {times.format_duration(timeout_s)}: {obstacle}", EXIT_FAILED)
     if common.output is Format.TABLE:
         print_message(format_headline(status))
@@ -192,13 +193,13 @@ def _report_to_json(report: StatusReport) -> dict[str, Any]:
     return {**status, "problems": render.to_json(problems)}
 
 
-def _print_status(env: CliEnv, status: dict[str, Any], problems: list[Problem], wide: bool) -> None:
+def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], wide: bool) -> None:
     """Print the headline, the node table, and the problems that the headline does not already cover."""
     from tq.observability.node_diagnostics import list_newcomers
 
     nodes = status.get("nodes", [])
     print_message(format_headline(status))
-    waiting = [{"role": "waiting", "standing": "waits", **node} for node in list_newcomers(status)]
+    waiting = [cast(NodeStatus, {"role": "waiting", "standing": "waits", **node}) for node in list_newcomers(status)]
     rows = [_build_row(node) for node in [*nodes, *waiting]]
     if env.is_terminal():
         rows = [{**row, "standing": MEMBERSHIP_LABELS.get(row["standing"], row["standing"])} for row in rows]
@@ -229,17 +230,17 @@ HEADLINE_CODES = ("not_formed", "removed", "no_majority", "no_leader")
 """Problems that the headline already reports."""
 
 
-def _build_row(node: dict[str, Any]) -> dict[str, Any]:
+def _build_row(node: NodeStatus) -> dict[str, Any]:
     """Return a node's table row, with units added to its values."""
     from tq.observability.node_diagnostics import describe_copy_progress
 
-    row = {**node, "copy": describe_copy_progress(node)}
+    row: dict[str, Any] = {**node, "copy": describe_copy_progress(node)}
     if not node.get("reachable"):
         row["role"] = node.get("role") or ("busy" if node.get("copy") else "down")
     if node.get("disk_free_bytes") is not None:
         row["disk_free"] = f"{node['disk_free_bytes'] / 2**30:.1f} GiB"
-        if node.get("disk_full_in_ms") is not None:
-            row["disk_free"] += f", full in {times.format_duration(node['disk_full_in_ms'] // 1000)}"
+        if (full_in_ms := node.get("disk_full_in_ms")) is not None:
+            row["disk_free"] += f", full in {times.format_duration(full_in_ms // 1000)}"
     if node.get("sync_p99_ms") is not None:
         row["sync_p99"] = f"{node['sync_p99_ms']:.1f} ms"
     if node.get("clock_offset_ms") is not None:
@@ -249,7 +250,7 @@ def _build_row(node: dict[str, Any]) -> dict[str, Any]:
     return row
 
 
-def fetch_problems(client: Any, status: dict[str, Any]) -> list[Problem]:
+def fetch_problems(client: Any, status: ClusterStatus) -> list[Problem]:
     """Return the problems of nodes, queues and workers. Without a leader, only the nodes are checked."""
     from tq.observability.diagnostics import list_problems
 
@@ -260,7 +261,7 @@ def fetch_problems(client: Any, status: dict[str, Any]) -> list[Problem]:
         except TqError:
             return None
 
-    if not (status.get("cluster") or {}).get("leader"):
+    if not status["cluster"].get("leader"):
         return list_problems(status, (), None)
     queues = try_fetch(client.queues) or ()
     return list_problems(
@@ -268,7 +269,7 @@ def fetch_problems(client: Any, status: dict[str, Any]) -> list[Problem]:
     )
 
 
-def format_headline(status: dict[str, Any]) -> str:
+def format_headline(status: ClusterStatus) -> str:
     from tq.observability import node_diagnostics
 
     return node_diagnostics.format_headline(status)

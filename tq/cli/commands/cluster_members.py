@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, cast
 
 import typer
 
@@ -29,9 +29,10 @@ from tq.cli.base import (
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
 from tq.cli.output import render
-from tq.cli.wait_ready import POLL_INTERVAL_S, Status, normalize_status
+from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.model.enums import NOT_TRIED, MemberState, join_names
+from tq.model.status import ClusterStatus, NodeStatus
 from tq.observability.node_diagnostics import (
     describe_copy_progress,
     describe_tolerance,
@@ -107,7 +108,7 @@ def add(
         # A removal can be withdrawn while the node is down.
         must_run = [node for node in change.nodes if node in replaced or node not in leaving]
 
-        def is_done(plan: Plan, status: Status) -> bool:
+        def is_done(plan: Plan, status: ClusterStatus) -> bool:
             is_listed = set(change.nodes) <= set(plan["members"]) and voters <= set(plan["voters"])
             return is_listed and not plan["steps"] and all(_is_usable(plan, status, node) for node in must_run)
 
@@ -177,12 +178,13 @@ class MembershipCommand:
         self._client = client
         self._common = common
 
-    def wait_for_new_nodes(self) -> Status:
+    def wait_for_new_nodes(self) -> ClusterStatus:
         """Wait briefly until the cluster can reach the nodes or has found that it cannot. Return the last status."""
         started_at = self._env.now()
         while True:
             status = self._fetch_status()
-            nodes = [node for node in [*status["nodes"], *list_newcomers(status)] if node["id"] in self.nodes]
+            newcomers = cast(list[NodeStatus], list_newcomers(status))  # Their fields are a subset.
+            nodes = [node for node in [*status["nodes"], *newcomers] if node["id"] in self.nodes]
             is_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in nodes)
             is_late = self._env.now() >= started_at + (NEW_NODE_TIMEOUT_S if is_tried else REACHABILITY_TIMEOUT_S)
             if is_late or {node["id"] for node in nodes if not is_down(node)} == set(self.nodes):
@@ -214,11 +216,12 @@ class MembershipCommand:
             except TqError:
                 if index:
                     print_message(
-                        f"the change for {join_names(nodes[:index])} was accepted. Repeat the command for the other nodes"
+                        f"the change for {join_names(nodes[:index])} was accepted. Repeat the command for the other "
+                        "nodes"
                     )
                 raise
 
-    def wait_until(self, is_done: Callable[[Plan, Status], bool]) -> tuple[Plan, Status]:
+    def wait_until(self, is_done: Callable[[Plan, ClusterStatus], bool]) -> tuple[Plan, ClusterStatus]:
         """Report what the change is waiting for until it is done, and return the final plan and status."""
         report_at = self._env.now() + 2 * POLL_INTERVAL_S
         try:
@@ -237,7 +240,7 @@ class MembershipCommand:
         except KeyboardInterrupt:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
 
-    def _fetch_status(self) -> Status:
+    def _fetch_status(self) -> ClusterStatus:
         return normalize_status(self._client.cluster_status())
 
     def _retry(self, request: Callable[[], Any]) -> Any:
@@ -252,7 +255,7 @@ class MembershipCommand:
                 self._env.sleep(error.retry_after or POLL_INTERVAL_S)
 
 
-def _check_rejected(status: Status, names: Sequence[str]) -> None:
+def _check_rejected(status: ClusterStatus, names: Sequence[str]) -> None:
     """Fail if a member rejects a new node. The leader does not know of it if the node only contacts followers."""
     present = {node["id"] for node in [*status["nodes"], *list_newcomers(status)]}
     for name in names:
@@ -260,28 +263,29 @@ def _check_rejected(status: Status, names: Sequence[str]) -> None:
             fail(f"cannot add {name}: {reason}")
 
 
-def _check_running(status: Status, members: Collection[str]) -> None:
+def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
     """Fail if one of these members is down. Adding it again would change nothing."""
     for node in status["nodes"]:
         if node["id"] in members and is_down(node):
             fail(
-                f"cannot add {node['id']}: it is already a member, but cannot be reached ({format_reason(node['reason'])}). "
+                f"cannot add {node['id']}: it is already a member, but cannot be reached "
+                f"({format_reason(node['reason'])}). "
                 "Start "
                 "its broker. If the broker is running, its log shows why it cannot connect. Nothing was changed"
             )
 
 
-def _is_usable(plan: Plan, status: Status, name: str) -> bool:
+def _is_usable(plan: Plan, status: ClusterStatus, name: str) -> bool:
     """Return whether a member is running. A voter must also be up to date before it adds any fault tolerance."""
     node = next((node for node in status["nodes"] if node["id"] == name), None)
     return node is not None and not (is_down(node) or (node["copy"] and name in plan["voters"]))
 
 
-def _list_leaving(status: Status) -> list[str]:
+def _list_leaving(status: ClusterStatus) -> list[str]:
     return [node["id"] for node in status["nodes"] if node["standing"] == MemberState.LEAVES]
 
 
-def _list_unreachable(status: Status) -> list[str]:
+def _list_unreachable(status: ClusterStatus) -> list[str]:
     """Return the unreachable members. A removed node of an older version still responds, but cannot tell."""
     return [] if get_removed_responder(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
 
@@ -291,7 +295,7 @@ def _list_future_voters(plan: Plan) -> list[str]:
     return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
 
 
-def _describe_progress(plan: Plan, status: Status) -> str:
+def _describe_progress(plan: Plan, status: ClusterStatus) -> str:
     """Describe what the change is waiting for, as in ``broker4: has 1.2 of 3.4 GiB, about 2 min left``."""
     nodes = [] if get_removed_responder(status) else status["nodes"]
     obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
@@ -304,7 +308,7 @@ def _describe_progress(plan: Plan, status: Status) -> str:
     return "waiting for the cluster to commit the change"
 
 
-def _describe_added(plan: Plan, status: Status, names: Sequence[str]) -> Iterator[str]:
+def _describe_added(plan: Plan, status: ClusterStatus, names: Sequence[str]) -> Iterator[str]:
     """Describe the outcome of ``tq cluster add``."""
     voters = [name for name in names if name in plan["voters"]]
     if voters:
@@ -319,12 +323,13 @@ def _describe_added(plan: Plan, status: Status, names: Sequence[str]) -> Iterato
         return
     command = quote_command("tq cluster remove" + " {}" * len(unreachable), *unreachable)
     yield (
-        f"{summary}. No voter is added while {join_names(unreachable)} cannot be reached. To replace {join_names(unreachable)} "
+        f"{summary}. No voter is added while {join_names(unreachable)} cannot be reached. To replace "
+        f"{join_names(unreachable)} "
         f"permanently, run `{command}`"
     )
 
 
-def _describe_tolerance(plan: Plan, status: Status) -> str:
+def _describe_tolerance(plan: Plan, status: ClusterStatus) -> str:
     """Return a sentence about the cluster's fault tolerance, or nothing if the status came from a removed node."""
     if get_removed_responder(status):
         return ""

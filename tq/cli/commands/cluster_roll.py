@@ -35,13 +35,12 @@ from tq.cli.base import (
 )
 from tq.cli.console import echo, print_message
 from tq.cli.options import completion
-from tq.cli.wait_ready import Status
 from tq.errors import TqError
 from tq.model.enums import join_names
+from tq.model.status import ClusterStatus, NodeStatus
 from tq.protocol.addresses import parse_one
 from tq.util.shell_quote import command as quote_command
 
-Node = dict[str, Any]
 PROGRESS_DELAY_S: Final = 10.0
 """How long to wait for a node before printing what is being waited for."""
 ELECTION_TIMEOUT_S: Final = 3.0
@@ -136,7 +135,7 @@ class RollingRestart:
     selected_ids: list[str]
     timeout_s: float
     progress_delay_s: float
-    status: Status
+    status: ClusterStatus
     restarted_ids: list[str] = attrs.field(factory=list)
     upgraded_ids: set[str] = attrs.field(init=False)
 
@@ -150,7 +149,8 @@ class RollingRestart:
         for name in self.selected_ids:
             if name not in ids:
                 fail(
-                    f"the cluster has no node {name}. Its nodes are {join_names(ids)}. If {name} is part of COMMAND, put "
+                    f"the cluster has no node {name}. Its nodes are {join_names(ids)}. If {name} is part of COMMAND, "
+                    "put "
                     "the whole command in quotes",
                     EXIT_USAGE,
                 )
@@ -188,19 +188,20 @@ class RollingRestart:
                 continue
             if node["reachable"]:
                 print_message(
-                    f"{node['id']} already runs {_format_build(node)}. It is restarted only if the other nodes are upgraded "
+                    f"{node['id']} already runs {_format_build(node)}. It is restarted only if the other nodes are "
+                    "upgraded "
                     "to a different version"
                 )
             else:
                 print_message(f"skipping {node['id']}, because it cannot be reached")
 
-    def list_remaining(self) -> list[Node]:
+    def list_remaining(self) -> list[NodeStatus]:
         """Return the nodes still to restart: unreachable nodes first, because that costs nothing, and the leader
         last.
         """
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
-        def is_remaining(node: Node) -> bool:
+        def is_remaining(node: NodeStatus) -> bool:
             if self.selected_ids:
                 return node["id"] in self.selected_ids
             needs_upgrade = node["id"] not in self.upgraded_ids or (
@@ -225,7 +226,7 @@ class RollingRestart:
                 self._abort(node, f"interrupted. The command may still be running on {node['id']}", EXIT_INTERRUPTED)
             self.restarted_ids.append(node["id"])
 
-    def _restart(self, node: Node) -> None:
+    def _restart(self, node: NodeStatus) -> None:
         """Restart one node and wait until it has caught up. A leader transfers leadership first."""
         id, old_build = node["id"], _format_build(node)
         others = _get_ids([other for other in self.status["nodes"] if other["reachable"] and other is not node])
@@ -245,13 +246,14 @@ class RollingRestart:
             "" if not node["reachable"] else " (unchanged)" if old_build == new_build else f" (was {old_build})"
         )
         print_message(
-            f"{id} restarted with version {new_build}{comparison} and was up to date after {times.format_duration(self.env.now() - started_at)}"
+            f"{id} restarted with version {new_build}{comparison} and was up to date after "
+            f"{times.format_duration(self.env.now() - started_at)}"
         )
 
     def _wait_up_to_date(self, ids: list[str], restarted_id: str = "", started_at: float = 0.0) -> None:
         """Wait until the nodes ``ids`` are up to date, and ``restarted_id`` has restarted since ``started_at``."""
 
-        def describe_obstacle(status: Status, new_entries: int) -> str:
+        def describe_obstacle(status: ClusterStatus, new_entries: int) -> str:
             nodes = [node for node in status["nodes"] if node["id"] in ids]
             for node in nodes:
                 if node["id"] == restarted_id and (obstacle := self._describe_restart_wait(status, node, started_at)):
@@ -267,7 +269,7 @@ class RollingRestart:
                 f"the nodes were not up to date within {times.format_duration(self.timeout_s)}: {obstacle}"
             )
 
-    def _describe_restart_wait(self, status: Status, node: Node, started_at: float) -> str:
+    def _describe_restart_wait(self, status: ClusterStatus, node: NodeStatus, started_at: float) -> str:
         """Return why a restarted node is not back yet, or an empty string if it is."""
         if not node["reachable"]:
             return f"{node['id']} cannot be reached: {node['reason']}"
@@ -277,10 +279,10 @@ class RollingRestart:
             return f"{node['id']} is not following the leader yet"
         return ""
 
-    def _is_leader(self, node: Node) -> bool:
+    def _is_leader(self, node: NodeStatus) -> bool:
         return bool(node["id"] == self.status["cluster"]["leader"])
 
-    def _can_restart(self, node: Node) -> bool:
+    def _can_restart(self, node: NodeStatus) -> bool:
         """Return whether the cluster keeps its quorum without ``node``. A sole voter may always restart."""
         is_needed = node["reachable"] and node["id"] in self._voters
         return not is_needed or len(self._voters) == 1 or self.status["may_lose"] > 0
@@ -289,7 +291,7 @@ class RollingRestart:
     def _voters(self) -> list[str]:
         return [node["id"] for node in self.status["nodes"] if not node.get("joining")]
 
-    def _abort(self, node: Node, reason: str, code: int) -> NoReturn:
+    def _abort(self, node: NodeStatus, reason: str, code: int) -> NoReturn:
         """Exit with the reason, the cluster's status and the command that resumes the restart."""
         try:
             self.status = wait_ready.normalize_status(self.client.cluster_status())
@@ -298,14 +300,17 @@ class RollingRestart:
             status_lines = [error.message]
         remaining = list(dict.fromkeys([node["id"], *_get_ids(self.list_remaining())]))
         progress = f"Restarted: {join_names(self.restarted_ids)}. " if self.restarted_ids else ""
-        advice = f"{progress}Remaining: {join_names(remaining)}. When {node['id']} is healthy, resume with: {self._format_resume_command(remaining)}"
+        advice = (
+            f"{progress}Remaining: {join_names(remaining)}. When {node['id']} is healthy, resume with: "
+            f"{self._format_resume_command(remaining)}"
+        )
         fail("\n".join([reason, *status_lines, advice]), code)
 
     def _format_resume_command(self, names: list[str]) -> str:
         return quote_command("tq cluster roll {}" + " {}" * len(names), self.command, *names)
 
 
-def expand_command(command: str, node: Node) -> str:
+def expand_command(command: str, node: NodeStatus) -> str:
     """Replace the placeholders with a node's values. Exits with an error if a value is not safe in a shell command."""
     from tq.config import WILDCARD_HOSTS
 
@@ -324,13 +329,13 @@ def expand_command(command: str, node: Node) -> str:
     return _PLACEHOLDER.sub(substitute, command)
 
 
-def _describe_non_followers(status: Status, _new_entries: int) -> str:
+def _describe_non_followers(status: ClusterStatus, _new_entries: int) -> str:
     """List the reachable nodes that are not following the current leader. Returns an empty string if there are none."""
     leader = status["cluster"]["leader"]
     return ", ".join(node["id"] for node in status["nodes"] if node["reachable"] and node["leader"] != leader)
 
 
-def _find_upgraded(nodes: list[Node]) -> set[str]:
+def _find_upgraded(nodes: list[NodeStatus]) -> set[str]:
     """Return the nodes that run a different build from the others and started after all of them."""
     newest_first = sorted((node for node in nodes if node["reachable"]), key=lambda node: int(node["uptime_ms"]))
     with_newest_build = [node for node in newest_first if _format_build(node) == _format_build(newest_first[0])]
@@ -341,12 +346,12 @@ def _find_upgraded(nodes: list[Node]) -> set[str]:
     )
 
 
-def _format_build(node: Node) -> str:
+def _format_build(node: NodeStatus) -> str:
     """Format a node's version and revision as ``tq --version`` does."""
     return f"{node['version']} ({node['revision']})" if node["revision"] else str(node["version"])
 
 
-def _describe_status(status: Status) -> list[str]:
+def _describe_status(status: ClusterStatus) -> list[str]:
     """Return the headline and the node problems, as in ``tq cluster-status``."""
     from tq.observability.diagnostics import list_problems
     from tq.observability.node_diagnostics import format_headline
@@ -354,5 +359,5 @@ def _describe_status(status: Status) -> list[str]:
     return [format_headline(status), *(str(problem) for problem in list_problems(status, (), None) if problem.about)]
 
 
-def _get_ids(nodes: list[Node]) -> list[str]:
+def _get_ids(nodes: list[NodeStatus]) -> list[str]:
     return [node["id"] for node in nodes]

@@ -19,8 +19,9 @@ from tq.cli.console import print_message, sanitize
 from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.provisioning.node_access import use_node_credentials
-from tq.cli.wait_ready import Status, normalize_status
+from tq.cli.wait_ready import normalize_status
 from tq.errors import BrokerUnavailable, ConfigError, TqError
+from tq.model.status import ClusterStatus
 from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 
@@ -129,7 +130,7 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
 
 
 def _check_cluster(
-    client: Any, node_id: str | None, check_address: Callable[[Status, str], str | None]
+    client: Any, node_id: str | None, check_address: Callable[[ClusterStatus, str], str | None]
 ) -> Iterator[Row]:
     """Check the cluster, and the membership and announced address of ``node_id``, the node on this machine."""
     from tq.observability.node_diagnostics import find_rejection, lacks_redundancy, list_newcomers

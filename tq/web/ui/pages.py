@@ -11,7 +11,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import attrs
@@ -28,6 +28,7 @@ from tq.client.operations.api_keys import Change, Visitor
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsupported, WrongHost, check_leak
 from tq.model.enums import RUN_AGAIN_HEADER
+from tq.model.status import ClusterStatus
 from tq.model.task_spec import JSON
 from tq.observability.diagnostics import build_group_filter, list_problems
 from tq.observability.node_diagnostics import Problem, list_newcomers
@@ -58,7 +59,8 @@ from tq.web.ui.truncate import LINE_END, to_editable_text
 PAGE_HEADERS: Final = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": (
-        "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
+        "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action "
+        "'self'; "
         "frame-ancestors 'none'; base-uri 'none'"
     ),
     "Referrer-Policy": "same-origin",
@@ -477,7 +479,7 @@ class Pages:
         )
 
     async def _show_cluster(self, page: PageRequest) -> Response:
-        status = await page.context.client.cluster_status()
+        status = cast(ClusterStatus, await page.context.client.cluster_status())
         problems = list_problems(status, (), ())
         return self._render(
             page.request,
@@ -707,7 +709,7 @@ def is_page_request(request: Request) -> bool:
 
 ID_DIGITS_MIN: Final = 6
 JOBS_SHOWN: Final = 100
-HEALTHY_STATUS: Final[dict[str, Any]] = {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]}
+HEALTHY_STATUS: Final = cast(ClusterStatus, {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]})
 """A cluster status without problems, for listing only the problems of a queue."""
 CLI_OPTION_NAMES: Final = {
     "id_prefix": "id",
