@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.observability.test_diagnostics import CHARGES, DEAD, MAIL, NODE, TYPO, WELL, WORKER
+from tests.unit.observability.test_diagnostics import CHARGES, DEAD, HEALTHY_STATUS, MAIL, NODE, TYPO, WORKER
 from tq.client.models import History, Mark, QueuePause, QueueSettings
 from tq.observability.node_diagnostics import Problem
 from tq.web.overview import Overview
@@ -19,7 +19,7 @@ HOUR = 360
 QUIET = (0,) * HOUR
 HISTORY = History(10.0, 0.0, QUIET, (100,) * HOUR, QUIET, QUIET, QUIET, (Mark(1_800.0, "leader", {"node": "n2"}),))
 RARELY = attrs.evolve(HISTORY, completed=(*QUIET[:-2], 1, 0))
-OVERVIEW = Overview(WELL, [], (WORKER,), HISTORY, [])
+OVERVIEW = Overview(HEALTHY_STATUS, [], (WORKER,), HISTORY, [])
 
 
 DOWN = {"id": "n3", "reachable": False, "reason": "r"}
@@ -47,8 +47,13 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
             "700 .*CardRefused.*shop/pay.py:charge",
             "18%.*1 more urgent problem",
         ),
-        ({"status": {**WELL, "may_lose": 0, "nodes": [NODE, NODE, DOWN]}}, "now", "n3 is down", "Cannot tolerate"),
-        ({"status": {**WELL, "cluster": {"leader": None}}}, "now", "no leader", "accepts no tasks"),
+        (
+            {"status": {**HEALTHY_STATUS, "may_lose": 0, "nodes": [NODE, NODE, DOWN]}},
+            "now",
+            "n3 is down",
+            "Cannot tolerate",
+        ),
+        ({"status": {**HEALTHY_STATUS, "cluster": {"leader": None}}}, "now", "no leader", "accepts no tasks"),
     ],
 )
 def test_one_sentence(change: dict[str, Any], mood: str, text: str, more: str) -> None:
