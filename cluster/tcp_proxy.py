@@ -128,7 +128,7 @@ class TcpProxy:
     ) -> None:
         self.close()
 
-    # ---- the loop ----------------------------------------------------------------------------------
+    # ---- the event loop ----------------------------------------------------------------------------
 
     def _run_in_loop(self, what: Callable[[], object]) -> None:
         trio.from_thread.run_sync(what, trio_token=self._token)

@@ -1,11 +1,10 @@
-"""Connecting to a broker: one address of its name after the other, then TLS, until HELLO
-can be said. It waits for nothing itself.
+"""Opens a TCP or TLS connection to a broker, for both threads and event loops.
 
-Theory. ``dialing`` is a generator: it yields what is to be waited for, and is sent the sockets that are ready. Threads
-wait by ``wait_here``, event loops by ``wait_for``.
+``connect_steps`` is a generator that never blocks. It yields the sockets to wait for, and is sent those that are ready.
+``run_blocking`` drives it on a thread, and ``run_async`` drives it on an event loop.
 
-The addresses of a name are tried 250 ms apart, of both families in turn, and the first that answers is taken (RFC
-8305). So one that nobody answers at costs little.
+A host's addresses are tried 250 ms apart, alternating between IPv4 and IPv6, and the first to respond is used (Happy
+Eyeballs, RFC 8305). An unresponsive address therefore causes little delay.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ ATTEMPT_DELAY_MS: Final = 250
 
 
 class Wait(NamedTuple):
-    """Until one of these can be read or written, or for so long; None: without end."""
+    """A request to wait until one of the sockets is ready, or until the timeout passes. None means no timeout."""
 
     reading: Sequence[socket.socket]
     writing: Sequence[socket.socket]
@@ -37,7 +36,7 @@ class Wait(NamedTuple):
 
 
 class ConnectedSocket(NamedTuple):
-    """A socket that does not block, and what HELLO says of us there."""
+    """A connected, non-blocking socket, and the credentials to send in its HELLO."""
 
     socket: socket.socket
     auth: list[str] | None
@@ -45,13 +44,13 @@ class ConnectedSocket(NamedTuple):
 
 ConnectSteps = Generator[Wait, list[socket.socket], ConnectedSocket]
 AddressInfo = tuple[Any, ...]
-"""As ``getaddrinfo`` has them."""
+"""One result of ``socket.getaddrinfo``."""
 
 
 def resolve(address: Address) -> list[AddressInfo]:
-    """Where its name leads to, looked up now. Raises OSError."""
-    if near := resolve_unix(address):
-        return near
+    """Resolve an address, which may block. Raises OSError."""
+    if unix_infos := resolve_unix(address):
+        return unix_infos
     try:
         return socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
     except UnicodeError as error:
@@ -59,25 +58,26 @@ def resolve(address: Address) -> list[AddressInfo]:
 
 
 def resolve_unix(address: Address) -> list[AddressInfo]:
-    """Of a socket in the file system; of others none."""
+    """Return the address info of a Unix socket, or an empty list for any other address."""
     if not address[0].startswith(UNIX):
         return []
     return [(socket.AF_UNIX, socket.SOCK_STREAM, 0, "", address[0].removeprefix(UNIX))]
 
 
-def connect_steps(access: ConnectionOptions, address: Address, found: Sequence[AddressInfo]) -> ConnectSteps:
-    """found: the ``places`` of the address.
+def connect_steps(access: ConnectionOptions, address: Address, address_infos: Sequence[AddressInfo]) -> ConnectSteps:
+    """Connect to one of the resolved addresses, and perform the TLS handshake if it is configured.
 
     Raises:
-        OSError: it may go better next time. ConfigError: not before somebody changes something.
+        OSError: the attempt failed, and a retry may succeed.
+        ConfigError: the configuration must be changed first.
     """
     try:
         auth = access.read_auth()
-    except TqError as error:  # it was good before; somebody is about to change it
+    except TqError as error:  # the key file was valid earlier, so it is probably being rewritten
         raise OSError(error.message) from error
-    sock = yield from _connect_first(found)
+    sock = yield from _connect_first(address_infos)
     if sock.family == socket.AF_UNIX:
-        return ConnectedSocket(sock, auth)  # nobody is between
+        return ConnectedSocket(sock, auth)  # a Unix socket needs no TLS
     try:
         if access.tls is not None:
             sock = access.tls.wrap(sock, address)
@@ -90,56 +90,58 @@ def connect_steps(access: ConnectionOptions, address: Address, found: Sequence[A
     return ConnectedSocket(sock, auth)
 
 
-def _connect_first(found: Sequence[AddressInfo]) -> Generator[Wait, list[socket.socket], socket.socket]:
-    left = _interleave_families(found)
-    trying: list[socket.socket] = []
-    failed = OSError("the host name resolves to no address")
+def _connect_first(address_infos: Sequence[AddressInfo]) -> Generator[Wait, list[socket.socket], socket.socket]:
+    """Start staggered connection attempts, and return the first socket that connects. All others are closed."""
+    remaining = _interleave_families(address_infos)
+    connecting: list[socket.socket] = []
+    last_error = OSError("the host name resolves to no address")
     try:
-        while left or trying:
-            if left:
+        while remaining or connecting:
+            if remaining:
                 try:
-                    trying.append(_start_connect(left.pop(0)))
+                    connecting.append(_start_connect(remaining.pop(0)))
                 except OSError as error:
-                    failed = error
+                    last_error = error
                     continue
-            for sock in (yield Wait((), tuple(trying), ATTEMPT_DELAY_MS if left else None)):
-                trying.remove(sock)
+            for sock in (yield Wait((), tuple(connecting), ATTEMPT_DELAY_MS if remaining else None)):
+                connecting.remove(sock)
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 if code == 0:
                     return sock
                 sock.close()
-                failed = OSError(code, os.strerror(code))
+                last_error = OSError(code, os.strerror(code))
     finally:
-        for sock in trying:
+        for sock in connecting:
             sock.close()
-    raise failed
+    raise last_error
 
 
-def _start_connect(place: AddressInfo) -> socket.socket:
-    """Raises OSError: it failed at once."""
-    family, kind, protocol, _name, where = place
+def _start_connect(info: AddressInfo) -> socket.socket:
+    """Start a non-blocking connection attempt. Raises OSError if it fails immediately."""
+    family, kind, protocol, _name, socket_address = info
     sock = socket.socket(family, kind, protocol)
     sock.setblocking(False)
     if family != socket.AF_UNIX:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    code = sock.connect_ex(where)
+    code = sock.connect_ex(socket_address)
     if code not in (0, errno.EINPROGRESS):
         sock.close()
         raise OSError(code, os.strerror(code))
     return sock
 
 
-def _interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:
-    """The first of each family, then the second."""
+def _interleave_families(address_infos: Sequence[AddressInfo]) -> list[AddressInfo]:
+    """Order the addresses so that the address families alternate."""
     seen: Counter[int] = Counter()
     ranked = []
-    for place in found:
-        ranked.append((seen[place[0]], place))
-        seen[place[0]] += 1
-    return [place for _rank, place in sorted(ranked, key=lambda pair: pair[0])]
+    for info in address_infos:
+        ranked.append((seen[info[0]], info))
+        seen[info[0]] += 1
+    return [info for _rank, info in sorted(ranked, key=lambda pair: pair[0])]
 
 
 def _handshake(sock: Any, address: Address) -> Generator[Wait, list[socket.socket], None]:
+    """Perform the TLS handshake, yielding whenever the socket would block."""
     import ssl
 
     from tq.net.tls import translate_handshake_error
@@ -152,30 +154,33 @@ def _handshake(sock: Any, address: Address) -> Generator[Wait, list[socket.socke
         except ssl.SSLWantWriteError:
             yield Wait((), (sock,))
         except ssl.SSLError as error:
-            rest = b""
+            next_bytes = b""
             with suppress(OSError):
-                rest = socket.socket.recv(sock, 3, socket.MSG_PEEK)
-            raise translate_handshake_error(error, address, rest) from error
+                next_bytes = socket.socket.recv(sock, 3, socket.MSG_PEEK)
+            raise translate_handshake_error(error, address, next_bytes) from error
         else:
             return
 
 
 def run_blocking(
-    steps: ConnectSteps, within_ms: int, interrupt: tuple[int, Callable[[], bool]] | None = None
+    steps: ConnectSteps, timeout_ms: int, interrupt: tuple[int, Callable[[], bool]] | None = None
 ) -> ConnectedSocket:
-    """On a thread. ear: a descriptor that may be readable meanwhile, and what to call then; True: give up.
+    """Run the connection steps on this thread. Their exceptions propagate.
+
+    ``interrupt`` is a file descriptor and a callback. The callback is called when the descriptor is readable, and
+    returns True to cancel the attempt.
 
     Raises:
-        TimeoutError: there is no connection, and the time is over. And what ``dialing`` raises.
+        TimeoutError: the timeout passed, or the attempt was cancelled.
     """
-    clock = RealClock()  # that of the kernel, which waits
-    until_ms = clock.monotonic_ms() + within_ms
+    clock = RealClock()  # poll waits in real time, even in tests with a virtual clock
+    deadline_ms = clock.monotonic_ms() + timeout_ms
     try:
         wait = next(steps)
         while True:
-            left_ms = until_ms - clock.monotonic_ms()
-            if left_ms <= 0:
-                raise TimeoutError(f"connection timed out after {within_ms} ms")
+            remaining_ms = deadline_ms - clock.monotonic_ms()
+            if remaining_ms <= 0:
+                raise TimeoutError(f"connection timed out after {timeout_ms} ms")
             poll = select.poll()
             for sock in wait.reading:
                 poll.register(sock, select.POLLIN)
@@ -185,7 +190,9 @@ def run_blocking(
                 poll.register(interrupt[0], select.POLLIN)
             descriptors = [
                 descriptor
-                for descriptor, _ in poll.poll(left_ms if wait.timeout_ms is None else min(left_ms, wait.timeout_ms))
+                for descriptor, _ in poll.poll(
+                    remaining_ms if wait.timeout_ms is None else min(remaining_ms, wait.timeout_ms)
+                )
             ]
             if interrupt is not None and interrupt[0] in descriptors:
                 if interrupt[1]():
@@ -194,14 +201,14 @@ def run_blocking(
                     continue
             wait = steps.send([sock for sock in (*wait.reading, *wait.writing) if sock.fileno() in descriptors])
     except StopIteration as done:
-        way: ConnectedSocket = done.value
-        return way
+        connected: ConnectedSocket = done.value
+        return connected
     finally:
         steps.close()
 
 
 class EventLoop(NamedTuple):
-    """What trio and anyio have both."""
+    """The functions that ``run_async`` needs, which both trio and anyio provide."""
 
     group: Callable[[], AbstractAsyncContextManager[Any]]
     move_on_after: Callable[[float], AbstractContextManager[Any]]
@@ -210,32 +217,33 @@ class EventLoop(NamedTuple):
 
 
 async def run_async(steps: ConnectSteps, loop: EventLoop) -> ConnectedSocket:
-    """Awaits it."""
+    """Run the connection steps on an event loop."""
     try:
         wait = next(steps)
         while True:
             wait = steps.send(await _wait_ready(wait, loop))
     except StopIteration as done:
-        way: ConnectedSocket = done.value
-        return way
+        connected: ConnectedSocket = done.value
+        return connected
     finally:
         steps.close()
 
 
 async def _wait_ready(wait: Wait, loop: EventLoop) -> list[socket.socket]:
+    """Wait for the first ready socket or the timeout, and return the ready sockets."""
     ready: list[socket.socket] = []
 
-    async def one(waits: Callable[[socket.socket], Awaitable[None]], sock: socket.socket) -> None:
-        await waits(sock)
+    async def watch(wait_until_ready: Callable[[socket.socket], Awaitable[None]], sock: socket.socket) -> None:
+        await wait_until_ready(sock)
         ready.append(sock)
         group.cancel_scope.cancel()
 
     with loop.move_on_after(math.inf if wait.timeout_ms is None else wait.timeout_ms / 1000):
         async with loop.group() as group:
             for sock in wait.reading:
-                group.start_soon(one, loop.wait_readable, sock)
+                group.start_soon(watch, loop.wait_readable, sock)
             for sock in wait.writing:
-                group.start_soon(one, loop.wait_writable, sock)
+                group.start_soon(watch, loop.wait_writable, sock)
     return ready
 
 

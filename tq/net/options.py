@@ -1,4 +1,4 @@
-"""How a client or worker comes to its brokers: where they are, over TLS or not, and which key it shows."""
+"""The options with which a client or worker connects to its brokers: addresses, TLS and the API key."""
 
 from __future__ import annotations
 
@@ -22,17 +22,18 @@ if TYPE_CHECKING:
     from tq.net.tls import ClientTls
 
 Key = str | os.PathLike[str]
-"""An API key, or the file that holds it, which is read again for each connection."""
+"""An API key, or the path of a key file, which is read again for each connection."""
 Pins = dict[frozenset[Address], ClusterPin]
 """The pinned cluster for each broker list. Clients that share this dictionary stay with the same cluster."""
 
 
 class ConnectionOptions:
-    """
+    """Validated connection options.
+
     Attributes:
-        addresses: the addresses that were given.
+        addresses: the configured broker addresses.
         pin: the cluster that these addresses led to first.
-        tls: None for plain text.
+        tls: the TLS settings, or None for plain text.
     """
 
     def __init__(
@@ -45,24 +46,24 @@ class ConnectionOptions:
         insecure: bool = False,
         pins: Pins | None = None,
     ) -> None:
-        """See ``ClientBase``. Raises InvalidRequest, ConfigError."""
+        """Validate the options, which ``ClientBase`` documents. Raises InvalidRequest or ConfigError."""
         self.addresses = parse(brokers)
         pin = ClusterPin(_log_replacement)
         self.pin = pin if pins is None else pins.setdefault(frozenset(self.addresses), pin)
         self.tls: ClientTls | None = None
         self._insecure = insecure
         self._key = api_key if api_key is not None else _key_from_addresses(brokers) or _key_from_environment()
-        auth = self.read_auth()  # what is wrong with it is told now
+        auth = self.read_auth()  # report an invalid key now, before connecting
         if auth is not None and isinstance(self._key, os.PathLike) and Path(self._key).is_fifo():
-            self._key = auth[1]  # of another program, which says it once
+            self._key = auth[1]  # a pipe can be read only once
         if isinstance(self._key, os.PathLike) and _is_exposed(self._key):
             warnings.warn(
                 f"the API key file {os.fspath(self._key)} is accessible to every user of this machine. Restrict it "
                 "with `chmod 600`",
                 stacklevel=3,
             )
-        by_address = is_secure(brokers)
-        if tls is not None and by_address not in (None, tls):
+        scheme_uses_tls = is_secure(brokers)
+        if tls is not None and scheme_uses_tls not in (None, tls):
             raise InvalidRequest.of(
                 "tls", tls, "it contradicts the scheme (tq:// or tqs://) of the broker addresses. Remove one of the two"
             )
@@ -71,15 +72,15 @@ class ConnectionOptions:
                 "ca_file", os.fspath(ca_file), "it requires TLS, but tls=False was given. Remove one of the two"
             )
         if tls is None:
-            tls = by_address
+            tls = scheme_uses_tls
         ca_file = ca_file if ca_file is not None else os.environ.get("TQ_CA_FILE") or None
         if tls or (tls is None and ca_file is not None):
-            from tq.net.tls import ClientTls  # and with it ssl, which most do without
+            from tq.net.tls import ClientTls  # imported lazily, because ssl is slow to import and often unused
 
             self.tls = ClientTls(None if ca_file is None else os.fspath(ca_file))
 
     def read_auth(self) -> list[str] | None:
-        """What HELLO says of us. Raises InvalidRequest, ConfigError."""
+        """Return the credentials for HELLO, or None if there is no key. Raises InvalidRequest or ConfigError."""
         key = self._key
         if key is None:
             return None
@@ -97,7 +98,7 @@ class ConnectionOptions:
             raise InvalidRequest(f"{os.fspath(key)}: {error.message}", detail=error.detail) from error
 
     def check_plaintext_allowed(self, sock: socket.socket, address: Address) -> None:
-        """Before a key is sent in plain text. Raises ConfigError: others could read it."""
+        """Raise ConfigError if an API key would be sent in plain text to another machine without ``insecure``."""
         if not self._insecure and not ipaddress.ip_address(sock.getpeername()[0].partition("%")[0]).is_loopback:
             raise ConfigError(
                 f"the API key would be sent in plain text to {format_address(address)}, which is another machine. Use "
@@ -116,30 +117,34 @@ def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
 
 
 def _is_exposed(file: os.PathLike[str]) -> bool:
-    """Everybody can read it, and that could be changed: not so on the mounts by which Kubernetes hands over secrets."""
+    """Return whether all users can access the file and its mode can be changed, which it cannot on a Kubernetes secret
+    mount.
+    """
     return bool(os.stat(file).st_mode & 0o007) and not os.statvfs(file).f_flag & os.ST_RDONLY
 
 
 def _validate_key(key: str) -> str:
+    """Return a password, login token or API key in its normal form. Raises InvalidRequest if it is none of these."""
     return key if passwords.parse(key) or logins.parse(key) else api_keys.parse(key).text
 
 
 def _key_from_addresses(brokers: str | list[str]) -> str | None:
-    """Of ``tqs://:KEY@host:port``, as in the configuration of Celery; or ``NAME:SECRET``, which somebody has chosen.
+    """Return the key in Celery-style addresses such as ``tqs://:KEY@host:port`` or ``tqs://NAME:PASSWORD@host``, or
+    None.
 
     Raises:
-        InvalidRequest: there are two.
+        InvalidRequest: the addresses contain different keys.
     """
-    found = set()
-    for who in map(unquote, parse_userinfo(brokers)):
-        secret = who.partition(":")[2]
-        found.add(secret if find_key_id(secret) else who.removeprefix(":"))
-    if len(found) > 1:
+    keys = set()
+    for userinfo in map(unquote, parse_userinfo(brokers)):
+        secret = userinfo.partition(":")[2]
+        keys.add(secret if find_key_id(secret) else userinfo.removeprefix(":"))
+    if len(keys) > 1:
         raise InvalidRequest(
             "the broker addresses contain different API keys. Use the same key in all of them",
             detail={"field": "brokers"},
         )
-    return found.pop() if found else None
+    return keys.pop() if keys else None
 
 
 def _key_from_environment() -> Key | None:

@@ -1,5 +1,4 @@
-"""TLS as a client has it: the certificate must be for the host that was dialed, and
-signed by somebody who is known here."""
+"""Client-side TLS, which requires a certificate for the requested host from a trusted CA."""
 
 from __future__ import annotations
 
@@ -28,18 +27,18 @@ CERTIFICATE_PROBLEMS: Final = {
     "signature failure": UNTRUSTED_CA,
     "purpose": "does not allow server authentication. Issue one that does",
 }
-"""What OpenSSL says of a certificate, and what to do."""
+"""Explanations for fragments of OpenSSL's certificate errors."""
 PLAINTEXT_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG")
-"""What it says of an answer that is none."""
+"""OpenSSL's error reasons for a response that is not TLS."""
 HTTP_VERSIONS: Final = (b"1.0", b"1.1")
-"""Behind HTTP/"""
+"""The bytes that follow "HTTP/" in a web server's response."""
 
 PEER_PORT_ALERT: Final = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
-"""It comes after the handshake. Brokers ask each other for certificates, and no client."""
+"""The alert that the peer port sends after the handshake, because only nodes must present a certificate."""
 
 
 class TlsSocket(ssl.SSLSocket):
-    """Says as others do that it would have to wait."""
+    """An SSL socket that raises BlockingIOError when it would block, like a plain socket."""
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
         try:
@@ -61,25 +60,27 @@ class TlsSocket(ssl.SSLSocket):
 
 
 class ClientTls:
+    """A client's TLS context, which is rebuilt when its CA file changes."""
+
     def __init__(self, ca_file: str | None) -> None:
-        """ca_file: certificates of signers; None: those that this machine knows. Raises ConfigError."""
+        """Load the trusted CAs from ``ca_file``, or use the system's CAs if it is None. Raises ConfigError."""
         self._ca_file = ca_file
         self._ca_data = None if ca_file is None else _read_ca_file(ca_file)
         self._context = _create_context(ca_file, self._ca_data)
 
     def wrap(self, sock: socket.socket, address: Address) -> ssl.SSLSocket:
-        """Before the handshake."""
+        """Wrap a connected socket. The caller performs the handshake."""
         if self._ca_file is not None:
-            with suppress(ConfigError):  # somebody is writing it
+            with suppress(ConfigError):  # keep the current CAs while the file is being rewritten
                 self._reload_ca(self._ca_file)
         return self._context.wrap_socket(sock, server_hostname=address[0], do_handshake_on_connect=False)
 
     def _reload_ca(self, ca_file: str) -> None:
-        """Signers are replaced while clients and workers run."""
-        signers = _read_ca_file(ca_file)
-        if signers != self._ca_data:
-            self._context = _create_context(ca_file, signers)
-            self._ca_data = signers
+        """Rebuild the context if the CA file has changed, so that CAs can be rotated without a restart."""
+        ca_data = _read_ca_file(ca_file)
+        if ca_data != self._ca_data:
+            self._context = _create_context(ca_file, ca_data)
+            self._ca_data = ca_data
 
 
 def _read_ca_file(ca_file: str) -> bytes:
@@ -89,26 +90,31 @@ def _read_ca_file(ca_file: str) -> bytes:
         raise ConfigError(f"cannot read the CA certificate {ca_file}: {error.strerror}") from error
 
 
-def _create_context(ca_file: str | None, signers: bytes | None) -> ssl.SSLContext:
-    known = None if signers is None else user_files.to_cadata(signers)
+def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContext:
+    certificates = None if ca_data is None else user_files.to_cadata(ca_data)
     try:
-        if known is not None and not known:
-            raise ssl.SSLError("the file is empty")  # which would stand for those that this machine knows
-        context = ssl.create_default_context(cadata=known)
+        if certificates is not None and not certificates:
+            raise ssl.SSLError("the file is empty")  # empty cadata would silently trust the system's CAs
+        context = ssl.create_default_context(cadata=certificates)
     except ssl.SSLError as error:
         raise ConfigError(f"the CA file {ca_file} contains no PEM certificate") from error
     context.sslsocket_class = TlsSocket
     return context
 
 
-def translate_handshake_error(error: ssl.SSLError, address: Address, rest: bytes) -> ConfigError | OSError:
-    """Why the handshake failed, for people. rest: what stands behind the five bytes that
-    a record begins with. OSError: it may go better next time."""
+def translate_handshake_error(error: ssl.SSLError, address: Address, next_bytes: bytes) -> ConfigError | OSError:
+    """Return a ConfigError that explains a failed handshake, or an OSError if a retry may succeed.
+
+    ``next_bytes`` are those after the five bytes that OpenSSL read as a record header.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
-        said = error.verify_message
-        what = next((text for sign, text in CERTIFICATE_PROBLEMS.items() if sign in said), f"cannot be used: {said}")
-        return ConfigError(f"the certificate of {format_address(address)} {what}")
-    if rest in HTTP_VERSIONS:
+        verify_message = error.verify_message
+        problem = next(
+            (text for fragment, text in CERTIFICATE_PROBLEMS.items() if fragment in verify_message),
+            f"cannot be used: {verify_message}",
+        )
+        return ConfigError(f"the certificate of {format_address(address)} {problem}")
+    if next_bytes in HTTP_VERSIONS:
         return ConfigError(f"{format_address(address)}: {WEB_SERVER_MESSAGE}")
     if error.reason in PLAINTEXT_REASONS:
         return ConfigError(

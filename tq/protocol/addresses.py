@@ -1,4 +1,4 @@
-"""Where the brokers are, and which to try next: shared by client and worker."""
+"""Parses broker addresses, and chooses which one a client or worker tries next."""
 
 from __future__ import annotations
 
@@ -12,41 +12,43 @@ from tq.protocol.messages import HelloReply, Nodes
 from tq.protocol.peer import REMOVED
 
 Address = tuple[str, int]
-"""Host and port; of a socket in the file system ``unix:PATH`` and 0."""
+"""A host and port. A Unix socket is ``("unix:PATH", 0)``."""
 UNIX: Final = "unix:"
 
 BACKOFF_MS_MIN: Final = 50
 BACKOFF_MS_MAX: Final = 2_000
-DISCOVERED_TIMEOUT_MS: Final = 1_000  # for an address that only a broker named
+DISCOVERED_TIMEOUT_MS: Final = 1_000  # the connection timeout for an address that only a broker has reported
 UNREACHABLE_SKIP_MS: Final = 300_000
 
 
 def parse(brokers: str | Iterable[str]) -> list[Address]:
-    """``"host:port,host:port"`` or a list of such; the port may be left off, and a scheme
-    stand before it, also with a key (``users``). Raises InvalidRequest."""
-    found = [parse_one(_split_userinfo(text)[1]) for text in _split_list(brokers)]
-    if not found:
+    """Parse a list or a comma-separated string of addresses, and remove duplicates. Raises InvalidRequest.
+
+    Each address has the form ``[scheme://][userinfo@]host[:port]``.
+    """
+    addresses = [parse_one(_split_userinfo(text)[1]) for text in _split_list(brokers)]
+    if not addresses:
         raise InvalidRequest.of(
             "brokers", brokers, f'specify at least one address, such as "127.0.0.1:{limits.PORT_CLIENT}"'
         )
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(addresses))
 
 
 def parse_userinfo(brokers: str | Iterable[str]) -> set[str]:
-    """What stands before the ``@`` of addresses, as in ``tqs://:KEY@host:port``."""
-    return {who for text in _split_list(brokers) if (who := _split_userinfo(text)[0])}
+    """Return the parts before the ``@`` of the addresses, such as ``:KEY`` in ``tqs://:KEY@host:port``."""
+    return {userinfo for text in _split_list(brokers) if (userinfo := _split_userinfo(text)[0])}
 
 
 def is_secure(brokers: str | Iterable[str]) -> bool | None:
-    """Whether they are to be reached over TLS: ``tqs://`` before one of them holds for all. None: they do not say.
+    """Return whether the addresses ask for TLS, or None if none has a scheme. One ``tqs://`` applies to all of them.
 
     Raises:
-        InvalidRequest: ``tq://`` stands there, too, which is plain text.
+        InvalidRequest: both ``tq://`` and ``tqs://`` are used.
     """
-    said = {text.partition("://")[0] == "tqs" for text in _split_list(brokers) if "://" in text}
-    if len(said) > 1:
+    uses_tls = {text.partition("://")[0] == "tqs" for text in _split_list(brokers) if "://" in text}
+    if len(uses_tls) > 1:
         raise InvalidRequest.of("brokers", brokers, "use tqs:// for all addresses or for none")
-    return said.pop() if said else None
+    return uses_tls.pop() if uses_tls else None
 
 
 def _split_list(brokers: str | Iterable[str]) -> list[str]:
@@ -55,18 +57,18 @@ def _split_list(brokers: str | Iterable[str]) -> list[str]:
 
 
 def _split_userinfo(text: str) -> tuple[str, str]:
-    """Who somebody says that he is, and where the broker is."""
-    scheme, mark, rest = text.rpartition("://")
+    """Split an address into its userinfo and its location, and validate its scheme."""
+    scheme, separator, rest = text.rpartition("://")
     if rest.startswith(UNIX):
         return "", rest
-    who, _at, where = rest.rpartition("@")
-    if mark and scheme not in ("tq", "tqs"):
-        raise InvalidRequest.of("brokers", f"{scheme}://{where}", "the scheme must be tq://, or tqs:// for TLS")
-    return who, where.rstrip("/") if mark else where
+    userinfo, _at, location = rest.rpartition("@")
+    if separator and scheme not in ("tq", "tqs"):
+        raise InvalidRequest.of("brokers", f"{scheme}://{location}", "the scheme must be tq://, or tqs:// for TLS")
+    return userinfo, location.rstrip("/") if separator else location
 
 
 def parse_one(text: str) -> Address:
-    """``host:port``, ``host``, ``[v6]:port``, ``[v6]`` or ``unix:PATH``. Raises InvalidRequest."""
+    """Parse ``host:port``, ``host``, ``[v6]:port``, ``[v6]`` or ``unix:PATH``. Raises InvalidRequest."""
     if text.startswith(UNIX):
         return text, 0
     host, colon, port = text.rpartition(":")
@@ -85,22 +87,24 @@ def format_address(address: Address) -> str:
 
 
 class AddressRotation:
-    """Round robin over the given addresses; a hint is tried once, first, even if nobody gave it. When all were tried in
-    vain, those follow at which the cluster has its nodes now: all that were given may be gone for good.
+    """Chooses broker addresses in round-robin order.
 
-    What only a broker named may be out of reach from here, behind NAT or a load balancer. It gets STRANGE_MS to answer,
-    and if it does not, it is left alone for a while.
+    A leader hint is tried first, and only once. After all configured addresses have failed, the addresses that the
+    cluster reported for its members follow, because the configured nodes may have been replaced.
+
+    A discovered address may be unreachable from here, behind NAT or a load balancer. It gets ``DISCOVERED_TIMEOUT_MS``
+    to respond, and after a failure, hints to it are ignored for a while.
     """
 
-    def __init__(self, known: list[Address], pin: ClusterPin | None = None) -> None:
-        self._configured = known
+    def __init__(self, configured: list[Address], pin: ClusterPin | None = None) -> None:
+        self._configured = configured
         self.pin = pin or ClusterPin()
         self._search: ReplacementSearch | None = None
-        self._tried_count = 0  # of the given ones, since one was good
-        self._remaining_members: list[Address] = []  # of those that were told, in this round
+        self._tried_count = 0  # configured addresses tried since the last success
+        self._remaining_members: list[Address] = []  # discovered addresses still to try in this round
         self._next = 0
         self._hint: Address | None = None
-        self._skip_until_ms: dict[Address, int] = {}  # until when
+        self._skip_until_ms: dict[Address, int] = {}  # when hints to each failed address count again
 
     def __len__(self) -> int:
         return len(self._configured)
@@ -110,7 +114,7 @@ class AddressRotation:
 
     @property
     def has_alternatives(self) -> bool:
-        """Than one."""
+        """Whether there may be another address to try."""
         return len(self._configured) > 1 or bool(self._members)
 
     def next_address(self) -> Address:
@@ -129,7 +133,7 @@ class AddressRotation:
             self._tried_count += 1
             if self._tried_count >= len(self._configured):
                 self._tried_count = 0
-                self._remaining_members = [one for one in self._members if one not in self._configured]
+                self._remaining_members = [member for member in self._members if member not in self._configured]
         return address
 
     def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
@@ -194,24 +198,22 @@ class AddressRotation:
         return [address for address in self.pin.members if not is_local or _is_local(address)]
 
     def is_discovered(self, address: Address) -> bool:
-        """Only a broker named it."""
+        """Return whether the address came from a broker and not from the configuration."""
         return address not in self._configured
 
     def on_failure(self, address: Address, now_ms: int) -> None:
-        """It did not answer."""
+        """Record that an address did not respond."""
         if self.is_discovered(address):
             self._skip_until_ms[address] = now_ms + UNREACHABLE_SKIP_MS
 
-    def prefer(self, text: str | None, now_ms: int) -> bool:
-        """A broker named its leader, or None. Whether that is tried next; a hint
-        that is no address is the broker's slip.
+    def prefer(self, leader: str | None, now_ms: int) -> bool:
+        """Try the leader's address next, and return whether the hint was accepted. Invalid hints are ignored.
 
-        Who speaks with the node of his own machine by a socket in its directory
-        stays there: it asks the leader for him.
+        A client on a Unix socket stays with its local node, which forwards requests to the leader.
         """
-        if text is not None and not self._configured[0][0].startswith(UNIX):
+        if leader is not None and not self._configured[0][0].startswith(UNIX):
             try:
-                hint = parse_one(text)
+                hint = parse_one(leader)
             except InvalidRequest:
                 return False
             if self._skip_until_ms.get(hint, now_ms) <= now_ms:
@@ -225,10 +227,10 @@ def _is_local(address: Address) -> bool:
     return host in ("localhost", "::1") or host.startswith(("127.", UNIX))
 
 
-def backoff_ms(failures: int, draw: int) -> int:
-    """Wait before the next connection after ``failures`` (at least 1) in a row: doubled each time, half of it chance.
+def backoff_ms(failures: int, jitter: int) -> int:
+    """Return the delay after ``failures`` consecutive failed connections, which must be at least 1.
 
-    draw: a whole number of chance, at least 0.
+    The delay doubles with each failure. ``jitter`` is a random non-negative integer that randomizes half of it.
     """
     full_ms = min(BACKOFF_MS_MIN << min(failures - 1, 10), BACKOFF_MS_MAX)
-    return full_ms // 2 + draw % (full_ms // 2 + 1)
+    return full_ms // 2 + jitter % (full_ms // 2 + 1)

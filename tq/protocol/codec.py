@@ -1,15 +1,16 @@
-"""Messages to frames and back.
+"""Encodes messages as frames, and decodes and validates frames.
 
-``decode`` is total. What is wrong with the bytes, or of the wrong CBOR type, is a ProtocolError: the connection is
-over. What is wrong with one request (a value out of bounds, a request or a field that this version does not know)
-is an InvalidRequest, PayloadTooLarge or Unsupported whose ``detail["rid"]`` says which one to answer. Nothing else
-comes out.
+``decode`` raises only the following errors. Malformed bytes or a wrong CBOR type raise ProtocolError, which ends the
+connection. A value out of range, or a request or field from a later version, affects only one request. It raises
+InvalidRequest, PayloadTooLarge or Unsupported, with the request id in ``detail["rid"]``.
 
-One plan a class, made at import from the annotations in ``messages``: for reading, its checks in order; for
-writing, a getter of all its fields at once. ``encode`` does not check: its callers are ours.
+The decoder and encoder of each class are built at import from the annotations in ``messages.py``. ``encode`` does not
+validate, because only tq's own code calls it.
 
-Rejected: cattrs (ten times the time a message), checks in the classes' own constructors (replies are made by the
-thousand from values that are already known to be good).
+Rejected alternatives:
+
+- cattrs, which takes ten times as long per message.
+- Validation in the constructors. Replies are created by the thousand from values that are already valid.
 """
 
 from __future__ import annotations
@@ -36,23 +37,23 @@ REPLY_BIT = 0x80
 EXACT_FLOAT_MAX = 1 << 53
 REQUEST_VALUES_MAX = 100_000
 LARGE_BYTES = 256 * limits.KIB
-"""In less than that there cannot be too many."""
+"""The body size above which a request's values are counted before parsing. Smaller bodies are cheap to parse."""
 REQUEST_TYPE_MAX = 0x3F
-"""Requests are 1 .. this; 0x40 .. 0x7E come from the broker unasked; with REPLY_BIT, replies."""
+"""The highest request type. Types 0x40 to 0x7E are pushed by the broker, and replies have ``REPLY_BIT`` set."""
 
 
 def encode(message: Message) -> bytes:
-    """The whole frame. Raises PayloadTooLarge above FRAME_BYTES_MAX."""
+    """Return the message's frame. Raises PayloadTooLarge if it exceeds ``FRAME_BYTES_MAX``."""
     type_, get_fields = _ENCODERS[message.__class__]
     return encode_frame(type_, dumps(get_fields(message)))
 
 
 def decode(type_: int, body: bytes) -> Message:
-    """The message in a frame. What it raises: see above."""
-    plan = _DECODERS.get(type_)
-    if plan is None:
+    """Parse and validate the body of a frame. See the module docstring for the errors."""
+    decoder = _DECODERS.get(type_)
+    if decoder is None:
         _reject_unknown(type_, body)
-    cls, checks, fields_min = plan
+    cls, checks, fields_min = decoder
     try:
         if len(body) > LARGE_BYTES and type_ <= REQUEST_TYPE_MAX:
             check_value_count([body], REQUEST_VALUES_MAX)
@@ -62,17 +63,17 @@ def decode(type_: int, body: bytes) -> Message:
     if fields.__class__ is not list or not fields_min <= len(fields) <= len(checks):
         _reject_shape(type_, cls, checks, fields_min, fields)
     try:
-        for check, value in zip(checks, fields):  # noqa: B905  # those left off have defaults
+        for check, value in zip(checks, fields):  # noqa: B905  # omitted fields have defaults
             check(value)
     except (InvalidRequest, PayloadTooLarge) as error:
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(error.message, detail=error.detail) from error
-        error.detail["rid"] = fields[0]  # checked first
+        error.detail["rid"] = fields[0]  # the request id was validated first
         raise
     except ProtocolError as error:
-        whole = _convert_integral_floats(fields)
-        if type_ <= REQUEST_TYPE_MAX and whole is not None:
-            return decode(type_, dumps(whole))
+        converted = _convert_integral_floats(fields)
+        if type_ <= REQUEST_TYPE_MAX and converted is not None:
+            return decode(type_, dumps(converted))
         if type(fields[0]) is int:
             error.detail["request"] = fields[0]
         raise
@@ -80,34 +81,42 @@ def decode(type_: int, body: bytes) -> Message:
 
 
 def _convert_integral_floats(value: Any) -> Any:
-    """What the peer meant, or None if there is no such float. Encoders of languages without integers write those from
-    2**32 up as floats; fences get there after weeks."""
+    """Return ``value`` with its integral floats converted to integers, or None if it contains none.
+
+    Encoders in languages without integers write numbers from 2**32 up as floats, and fencing tokens get that large
+    within weeks.
+    """
     if type(value) is float:
         return int(value) if value.is_integer() and abs(value) < EXACT_FLOAT_MAX else None
     if type(value) is list:
-        found = [_convert_integral_floats(item) for item in value]
-        if all(item is None for item in found):
+        converted = [_convert_integral_floats(item) for item in value]
+        if all(item is None for item in converted):
             return None
-        return [item if new is None else new for item, new in zip(value, found, strict=True)]
+        return [item if new is None else new for item, new in zip(value, converted, strict=True)]
     return None
 
 
-def _reject_shape(type_: int, cls: type[Message], checks: tuple[f.Check, ...], least: int, fields: Any) -> NoReturn:
-    most, name = len(checks), message_name(cls)
-    if type_ <= REQUEST_TYPE_MAX and type(fields) is list and len(fields) > most:
+def _reject_shape(
+    type_: int, cls: type[Message], checks: tuple[f.Check, ...], fields_min: int, fields: Any
+) -> NoReturn:
+    """Raise the error for a body that is not an array with a valid number of fields."""
+    fields_max, name = len(checks), message_name(cls)
+    if type_ <= REQUEST_TYPE_MAX and type(fields) is list and len(fields) > fields_max:
         checks[0](fields[0])
-        message = f"{name} has {len(fields)} fields, but this broker supports only {most}. Upgrade the broker"
+        message = f"{name} has {len(fields)} fields, but this broker supports only {fields_max}. Upgrade the broker"
         raise Unsupported(message, detail={"type": type_, "rid": fields[0]})
     names = [field.name for field in attrs.fields(cls)]
-    if type(fields) is list and len(fields) < least:
-        missing = ", ".join(names[len(fields) : least])
+    if type(fields) is list and len(fields) < fields_min:
+        missing = ", ".join(names[len(fields) : fields_min])
         raise ProtocolError(f"{name} is missing required fields: {missing}. Its fields are [{', '.join(names)}]")
     shown = f"an array of {len(fields)} items" if type(fields) is list else diagnostic(fields)
     raise ProtocolError(f"the body of {name} is {shown}: it must be the array [{', '.join(names)}]")
 
 
 def _reject_unknown(type_: int, body: bytes) -> NoReturn:
-    """A request that a later version may know is answered if it has a request id in our manner."""
+    """Raise Unsupported for an unknown request, which may come from a later version, or ProtocolError for any other
+    type.
+    """
     if not 0 < type_ <= REQUEST_TYPE_MAX:
         raise ProtocolError(f"unknown message type {type_:#04x}")
     try:
@@ -122,27 +131,28 @@ def _reject_unknown(type_: int, body: bytes) -> NoReturn:
 
 
 def message_name(cls: type[Message]) -> str:
-    """As the protocol's page writes it: SUBMIT_TASK, SUBMIT_TASK reply."""
+    """Return the name that the protocol documentation uses, such as "SUBMIT_TASK" or "SUBMIT_TASK reply"."""
     if cls is messages.ErrorReply:
         return "ERROR"
     if cls.TYPE & REPLY_BIT:
-        return (
-            f"{message_name(next(one for one in _list_message_classes() if one.TYPE == cls.TYPE & ~REPLY_BIT))} reply"
-        )
+        return f"{message_name(next(request for request in _list_message_classes() if request.TYPE == cls.TYPE & ~REPLY_BIT))} reply"
     return re.sub(r"(?<!^)(?=[A-Z])", "_", cls.__name__).upper().replace("GO_AWAY", "GOAWAY")
 
 
-# ---- plans -----------------------------------------------------------------------------------------
+# ---- decoders and encoders -------------------------------------------------------------------------
 
 
 def _list_message_classes() -> list[type[Message]]:
-    """Those that the module names. ``__subclasses__`` also has, until they are collected, the classes without slots
-    that attrs made these from."""
-    found = [cls for cls in vars(messages).values() if isinstance(cls, type) and issubclass(cls, messages.Message)]
-    return [cls for cls in found if "TYPE" in cls.__dict__]
+    """Return the message classes that ``messages.py`` defines.
+
+    ``__subclasses__`` would also return the original classes that attrs replaced, until they are garbage collected.
+    """
+    classes = [cls for cls in vars(messages).values() if isinstance(cls, type) and issubclass(cls, messages.Message)]
+    return [cls for cls in classes if "TYPE" in cls.__dict__]
 
 
 def _build_decoder(cls: type[Message]) -> tuple[type[Message], tuple[f.Check, ...], int]:
+    """Return the class, the check for each of its fields, and the number of required fields."""
     hints = typing.get_type_hints(cls, include_extras=True)
     fields = attrs.fields(cls)
     checks = tuple([_build_field_check(cls, field.name, hints[field.name]) for field in fields])
@@ -155,21 +165,22 @@ def _build_field_check(cls: type[Message], name: str, hint: Any) -> f.Check:
 
 
 def _build_encoder(cls: type[Message]) -> tuple[int, Callable[[Message], Any]]:
+    """Return the class's type number, and a function that returns the field values to send."""
     fields = attrs.fields(cls)
     names = [field.name for field in fields]
     get = operator.attrgetter(*names)
-    if cls.LATER:  # peers of the first release refuse what they do not know, so it is sent only to say something
-        first = len(names) - cls.LATER
-        defaults = tuple([field.default for field in fields[first:]])
+    if cls.LATER:  # older peers reject unknown fields, so newer fields are sent only when one is set
+        original_count = len(names) - cls.LATER
+        defaults = tuple([field.default for field in fields[original_count:]])
 
-        def written(message: Message) -> Any:
-            all_ = get(message)
-            is_plain = all(
-                map(operator.is_, all_[first:], defaults)
-            )  # == would ask what a caller gave, which may raise
-            return all_[:first] if is_plain else all_
+        def get_fields(message: Message) -> Any:
+            values = get(message)
+            has_only_defaults = all(
+                map(operator.is_, values[original_count:], defaults)
+            )  # == could call a user's __eq__, which may raise
+            return values[:original_count] if has_only_defaults else values
 
-        return cls.TYPE, written
+        return cls.TYPE, get_fields
     return cls.TYPE, get if len(names) > 1 else lambda message: (get(message),)
 
 

@@ -1,32 +1,33 @@
-"""One connection as a state machine without I/O: bytes in, messages out; messages in, bytes out.
+"""The state machine of one client connection, without I/O.
 
-    receive_data(bytes)     what the socket gave; empty at the end of the stream
-    next_event()            a Message, NEED_DATA, ConnectionClosed, and at the broker Refused
-    send(message) -> bytes  what to write
+    receive_data(bytes)     takes bytes from the socket, or no bytes at the end of the stream
+    next_event()            returns a Message, NEED_DATA, ConnectionClosed or, in the broker, RejectedRequest
+    send(message)           returns the bytes to write
 
-The two ends share one class and differ in their table of states. A table maps (state, trigger) to the next state;
-what is not in it is forbidden: a ProtocolError if the peer did it, an AssertionError if we did. All that changes a
-state goes through the table, and the picture in docs/protocol.md is checked against it.
+The two ends share a base class and differ in their transition tables, which map (state, trigger) to the next state. A
+missing transition raises ProtocolError if the peer caused it, and AssertionError if this end did. All state changes go
+through the table, and a test compares the states with ``docs/protocol.md``.
 
-    GREETING      nothing but HELLO yet; frames are small
-    NEGOTIATING   HELLO is on its way, its answer is not
-    OPEN          requests, replies, pushes
-    LEAVING       GOAWAY was said: requests in flight are answered, new ones refused
-    BROKEN        we saw a ProtocolError: all that may still be said is why
-    CLOSED        nothing comes, nothing goes; ``send`` returns no bytes, since no one is there to read them
+    GREETING      only HELLO is allowed, and frames must be small
+    NEGOTIATING   HELLO has been sent, but not its reply
+    OPEN          requests, replies and pushes are allowed
+    LEAVING       GOAWAY has been sent; requests in flight get replies, and new ones are rejected
+    BROKEN        a ProtocolError occurred, and only that error may still be sent
+    CLOSED        nothing is received, and ``send`` returns no bytes
 
-Rules
-- A reply answers a request in flight, once, with the type that belongs to it, or an ErrorReply.
-- A request id in flight twice is a ProtocolError. Above REQUESTS_IN_FLIGHT_MAX a request is Refused, as are those
-  that are sound but out of bounds or unknown: the owner answers each Refused with an ErrorReply of its rid.
-- HELLO without a common version is Refused, and closes once it is answered.
-- After ``next_event`` raised, the owner may send one ErrorReply without a rid, and close the socket.
+- Each request in flight gets exactly one reply, which has the matching type or is an ErrorReply.
+- Reusing the id of a request in flight is a ProtocolError.
+- A well-formed request that is out of range, unknown or above ``REQUESTS_IN_FLIGHT_MAX`` becomes a RejectedRequest. The
+  caller must respond to it with an ErrorReply.
+- A HELLO without a common version is rejected, and the connection closes after the reply.
+- After ``next_event`` has raised, the caller may send one ErrorReply without a request id, and then closes the socket.
 
-What it does not do: time-outs and PING (the owner has the clock), retries, bounds on what is written but not yet
-read (the owner has the socket), subscriptions and sessions, which outlive or underlie the requests it counts.
+The caller is responsible for timeouts, PING, retries, limits on unread output, subscriptions and sessions.
 
-Rejected: raising for each refused request (the caller would have to find out which of its connections lives on);
-a stream of frames without states (every owner would check HELLO and rids again, a little differently).
+Rejected alternatives:
+
+- Raising for each rejected request. The caller would have to work out whether the connection is still usable.
+- A stateless stream of frames. Every caller would validate HELLO and request ids again, each slightly differently.
 """
 
 from __future__ import annotations
@@ -63,8 +64,10 @@ class State(enum.Enum):
 
 
 class Trigger(enum.Enum):
-    """What can happen. Which end does it follows from the kind: requests come from
-    the client, the rest from the broker."""
+    """An event that can change the state.
+
+    Requests come from the client, and all other messages come from the broker.
+    """
 
     HELLO = "HELLO"
     HELLO_REPLY = "HELLO reply"
@@ -87,15 +90,19 @@ NEED_DATA: Final = NeedData.NEED_DATA
 
 @attrs.frozen
 class ConnectionClosed:
-    """No more events. is_clean: the stream did not end inside a frame."""
+    """The last event of a connection. ``is_clean`` is false if the stream ended inside a frame or after a protocol
+    error.
+    """
 
     is_clean: bool
 
 
 @attrs.frozen
 class RejectedRequest:
-    """A request that must not be done. The owner sends
-    ``ErrorReply(rid, to_wire(error))``; with rid None that closes."""
+    """A request that must not be executed.
+
+    The caller sends ``ErrorReply(rid, to_wire(error))``. If ``rid`` is None, that closes the connection.
+    """
 
     rid: int | None
     error: TqError
@@ -103,7 +110,7 @@ class RejectedRequest:
 
 _S, _T = State, Trigger
 
-# FATAL in GREETING: a broker may say why it closes before it has read our HELLO.
+# FATAL is allowed in GREETING, because a broker may report why it is closing before it has read HELLO.
 _SHARED: dict[tuple[State, Trigger], State] = {
     (_S.GREETING, _T.HELLO): _S.NEGOTIATING,
     (_S.NEGOTIATING, _T.HELLO_REPLY): _S.OPEN,
@@ -114,7 +121,7 @@ _SHARED: dict[tuple[State, Trigger], State] = {
     (_S.OPEN, _T.GOAWAY): _S.LEAVING,
     (_S.LEAVING, _T.REPLY): _S.LEAVING,
     (_S.LEAVING, _T.PUSH): _S.LEAVING,
-    # A broker that stops before HELLO was answered has nothing in flight to wait for.
+    # Before the reply to HELLO, there are no requests to wait for, so GOAWAY closes the connection.
     (_S.GREETING, _T.GOAWAY): _S.CLOSED,
     (_S.NEGOTIATING, _T.GOAWAY): _S.CLOSED,
     (_S.LEAVING, _T.GOAWAY): _S.LEAVING,
@@ -126,14 +133,16 @@ _SHARED: dict[tuple[State, Trigger], State] = {
 
 BROKER_STATES: Final = {
     **_SHARED,
-    # The client may have sent it before it read GOAWAY: it is refused, not a fault.
+    # The client may have sent the request before it read GOAWAY, so the request is rejected without a protocol error.
     (_S.LEAVING, _T.REQUEST): _S.LEAVING,
 }
 CLIENT_STATES: Final = _SHARED
 
 
 def _get_trigger(type_: int) -> Trigger:
-    """By the number of a message; ErrorReply depends on its rid and is told apart where it occurs."""
+    """Return the trigger for a message type. Callers handle ErrorReply separately, because it depends on the request
+    id.
+    """
     if type_ == m.Hello.TYPE:
         return Trigger.HELLO
     if type_ == m.HelloReply.TYPE:
@@ -146,13 +155,13 @@ def _get_trigger(type_: int) -> Trigger:
 
 
 _ERROR = m.ErrorReply.TYPE
-_ANY_REPLY = 0  # expected by a Refused that has no plan of its own: nothing but an ErrorReply
+_ANY_REPLY = 0  # the expected reply type of an unknown request, which only an ErrorReply satisfies
 
 EventT = TypeVar("EventT")
 
 
 class _Connection(Generic[EventT]):
-    """What both ends have in common: the reader, the state, the requests in flight."""
+    """The parts that both ends share: the frame reader, the state and the requests in flight."""
 
     _states: dict[tuple[State, Trigger], State]
 
@@ -167,30 +176,32 @@ class _Connection(Generic[EventT]):
 
     @property
     def in_flight(self) -> int:
-        """Requests that are not answered."""
+        """The number of requests without a reply."""
         return len(self._in_flight)
 
     @property
     def partial_frame_bytes(self) -> tuple[int, int]:
-        """See ``FrameReader.unfinished``."""
+        """The received and total body bytes of the incomplete frame, or (0, 0)."""
         return self._reader.partial_frame_bytes
 
     def drop_unread(self) -> None:
-        """Nothing that came is looked at any more."""
+        """Discard all buffered input."""
         self._reader.drop()
 
     def receive_data(self, data: bytes) -> None:
-        """Take what the socket gave; ``b""`` is the end of the stream. Then call ``next_event`` until NEED_DATA."""
+        """Buffer bytes from the socket, where ``b""`` ends the stream. Then call ``next_event`` until it returns
+        NEED_DATA.
+        """
         if data:
             self._reader.receive(data)
         else:
             self._is_at_eof = True
 
     def next_event(self) -> EventT | NeedData | ConnectionClosed:
-        """The next thing that the peer said.
+        """Return the next event from the peer.
 
         Raises:
-            ProtocolError: the peer broke the protocol; the connection is BROKEN.
+            ProtocolError: the peer violated the protocol, and the connection is now BROKEN.
         """
         if self.state is State.CLOSED or self.state is State.BROKEN:
             return ConnectionClosed(is_clean=self.state is State.CLOSED and self._reader.is_at_boundary)
@@ -215,7 +226,7 @@ class _Connection(Generic[EventT]):
         raise NotImplementedError
 
     def _transition(self, trigger: Trigger) -> bool:
-        """Whether the table allows it; if so the state has moved."""
+        """Apply a trigger if the table allows it, and return whether it does."""
         state = self._states.get((self.state, trigger))
         if state is None:
             return False
@@ -225,10 +236,10 @@ class _Connection(Generic[EventT]):
                 self._reader.frame_bytes_max = limits.FRAME_BYTES_MAX
         return True
 
-    def _transition_on_receive(self, trigger: Trigger, what: str) -> None:
+    def _transition_on_receive(self, trigger: Trigger, description: str) -> None:
         if not self._transition(trigger):
             when = "before HELLO" if self.state is State.GREETING else f"while the connection was {self.state.value}"
-            raise ProtocolError(f"received {what} {when}")
+            raise ProtocolError(f"received {description} {when}")
 
     def _transition_on_send(self, trigger: Trigger, message: Message) -> None:
         before = self.state
@@ -242,22 +253,24 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
     _states = BROKER_STATES
 
     def skip_hello(self) -> None:
-        """It was answered elsewhere: this end begins open."""
+        """Start in the OPEN state, because HELLO was handled elsewhere."""
         self.state = State.OPEN
         self._reader.frame_bytes_max = limits.FRAME_BYTES_MAX
 
     def build_hello_timeout_error(self) -> BrokerUnavailable:
-        """Why this connection is left before it began. A client that was only asleep may come again."""
+        """Return the error for a HELLO that did not arrive in time. It is retryable, because the client may only have
+        been paused.
+        """
         missing = self._reader.missing_description
-        came = f"the frame is missing {missing}" if missing else "the client sent nothing"
+        problem = f"the frame is missing {missing}" if missing else "the client sent nothing"
         return BrokerUnavailable(
-            f"no complete HELLO message arrived within {limits.HELLO_TIMEOUT_MS // 1000} s: {came}", retry_after=0
+            f"no complete HELLO message arrived within {limits.HELLO_TIMEOUT_MS // 1000} s: {problem}", retry_after=0
         )
 
     def _handle_frame(self, type_: int, body: bytes) -> Message | RejectedRequest:
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(f"message type {type_:#04x} is not a request")
-        # The fast way of the common case; everything else goes by the table.
+        # An ordinary request on an open connection does not change the state, so it skips the table.
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
             self._transition_on_receive(
                 _get_trigger(type_),
@@ -283,23 +296,24 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         return message
 
     def _validate_request(self, rid: int, message: Message) -> Message | RejectedRequest:
-        """HELLO, and what comes behind GOAWAY."""
+        """Validate HELLO's version range, or reject a request that arrived after GOAWAY."""
         if self.state is State.LEAVING:
             return RejectedRequest(
                 rid, BrokerUnavailable("this broker is shutting down. The request had no effect", retry_after=0.2)
             )
         assert isinstance(message, m.Hello)
         if not message.version_min <= m.PROTOCOL_VERSION <= message.version_max:
-            wanted = f"{message.version_min} to {message.version_max}"
+            client_versions = f"{message.version_min} to {message.version_max}"
             detail = {"field": "version", "version_min": m.PROTOCOL_VERSION, "version_max": m.PROTOCOL_VERSION}
             text = (
                 f"this broker supports protocol version {m.PROTOCOL_VERSION}, but the client supports only versions "
-                f"{wanted}"
+                f"{client_versions}"
             )
             return RejectedRequest(rid, Unsupported(text, detail=detail))
         return message
 
     def _reject(self, type_: int, rid: int | None, error: TqError) -> RejectedRequest:
+        """Register a rejected request as in flight, so that its ErrorReply can be sent."""
         if rid is not None:
             if rid in self._in_flight:
                 raise ProtocolError(f"request id {rid} is already in use by a request in flight")
@@ -307,11 +321,11 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         return RejectedRequest(rid, error)
 
     def send(self, message: Message) -> bytes:
-        """The bytes of a reply, a push or GOAWAY. Empty when the connection is over.
+        """Return the bytes of a reply, a push or GOAWAY. They are empty if the connection is closed or broken.
 
         Raises:
-            PayloadTooLarge: the frame is above its bound; the request is still in flight.
-            AssertionError: nothing asked for this reply.
+            PayloadTooLarge: the frame is too large. The request remains in flight.
+            AssertionError: the reply matches no request in flight.
         """
         if self.state is State.CLOSED:
             return b""
@@ -339,20 +353,20 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
 
 
 class ClientConnection(_Connection[Message]):
-    """The client's or worker's end of one connection. The owner sends HELLO first, and bounds what is in flight."""
+    """The client's or worker's end of a connection. The caller sends HELLO first, and limits the requests in flight."""
 
     _states = CLIENT_STATES
 
     def __init__(self) -> None:
         super().__init__()
-        self._versions = (0, 0)  # that HELLO offered
+        self._versions = (0, 0)  # the range that HELLO offered
 
     def send(self, message: Message) -> bytes:
-        """The bytes of a request. Empty when the connection is over.
+        """Return the bytes of a request. They are empty if the connection is closed or broken.
 
         Raises:
-            PayloadTooLarge: the frame is above its bound; nothing has changed.
-            AssertionError: not a request, not now, or its rid is in flight.
+            PayloadTooLarge: the frame is too large. The state is unchanged.
+            AssertionError: the message is not a request, the state forbids it, or its id is already in flight.
         """
         if self.state is State.CLOSED or self.state is State.BROKEN:
             return b""
@@ -389,6 +403,7 @@ class ClientConnection(_Connection[Message]):
         return message
 
     def _transition_on_reply(self, expected: int, message: Message) -> None:
+        """Apply a reply that arrived outside the OPEN state, and check the version in a HELLO reply."""
         trigger = Trigger.REPLY
         if expected == m.HelloReply.TYPE:
             trigger = Trigger.HELLO_REFUSED

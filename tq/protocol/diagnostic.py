@@ -1,6 +1,7 @@
-"""Values as a peer's developer knows them: the diagnostic notation of CBOR (RFC 8949), shortened.
+"""Formats values for error messages in CBOR's diagnostic notation (RFC 8949).
 
-``null``, ``true``, ``"text"``, ``h'00ff'``, ``[1, 2]``, ``{"a": 1}``: a refusal is read by people who write no Python.
+Developers of clients in other languages read these errors, so they show ``null``, ``true`` and ``h'00ff'`` instead of
+Python literals.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ CHARS_MAX: Final = 80
 
 
 def diagnostic(value: object) -> str:
-    """At most CHARS_MAX characters; costs no more than that, however large the value is."""
+    """Format a value in at most ``CHARS_MAX`` characters. The cost does not depend on the value's size."""
     text = ""
     for part in _render_parts(value):
         text += part
@@ -30,14 +31,14 @@ def _render_parts(value: Any) -> Iterator[str]:
         yield f"h'{value[:CHARS_MAX].hex()}'"
     elif kind is list:
         yield "["
-        for at, item in enumerate(value):
-            yield ", " if at else ""
+        for position, item in enumerate(value):
+            yield ", " if position else ""
             yield from _render_parts(item)
         yield "]"
     elif kind is dict:
         yield "{"
-        for at, (key, item) in enumerate(value.items()):
-            yield ", " if at else ""
+        for position, (key, item) in enumerate(value.items()):
+            yield ", " if position else ""
             yield from _render_parts(key)
             yield ": "
             yield from _render_parts(item)

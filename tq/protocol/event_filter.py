@@ -1,5 +1,6 @@
-"""Which events somebody wants, of a queue, a type or some kinds. The broker sends no others; one of the first release
-sends all, and the client leaves them out.
+"""The filter that limits an event subscription to a queue, a task type or some kinds of events.
+
+The broker applies it. Brokers of the first release send all events, so the client applies it too.
 """
 
 from __future__ import annotations
@@ -11,12 +12,12 @@ import attrs
 
 KIND_POSITION: Final = 2
 NAME_POSITIONS: Final = slice(5, 7)
-"""In a row of EVENT."""
+"""The positions of the queue and the task type in a row of an EVENT message."""
 
 
 @attrs.frozen
 class EventFilter:
-    """None, and no kinds: all of them."""
+    """An event filter. A field that is None or empty matches every event."""
 
     queue: str | None = None
     type: str | None = None
@@ -24,7 +25,7 @@ class EventFilter:
 
     @staticmethod
     def from_row(row: Sequence[Any] | None) -> EventFilter | None:
-        """As SUBSCRIBE has it."""
+        """Parse the ``only`` field of SUBSCRIBE."""
         return None if row is None else EventFilter(row[0], row[1], frozenset(row[2]))
 
     def to_row(self) -> list[Any]:

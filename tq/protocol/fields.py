@@ -1,14 +1,13 @@
-"""The kinds of fields that messages have, and how each is checked.
+"""The field types of protocol messages, and their validators.
 
-A *kind* makes a check for a field of a given name; kinds are built at import, one check per field, so that a
-message costs a handful of small calls. ``tq.protocol.messages`` annotates its fields with them.
+A *field type* takes a field's name and returns the function that checks its value. ``messages.py`` annotates each field
+with one. The checks are built at import, so validating a message takes only a few small calls.
 
-Two things can be wrong with a field. The wrong CBOR type is a ProtocolError: the peer's encoder is broken, and
-nothing else it says can be trusted. The right type with a value out of bounds is an InvalidRequest, the fault of
-one request: it is answered, and the connection with all its other requests goes on.
+A wrong CBOR type raises ProtocolError, because the peer's encoder is broken and nothing else from it can be trusted. A
+value of the right type that is out of range raises InvalidRequest, which fails only that request.
 
-The reader leaves floats, simple values and keys to us (``tq.model.cbor.loads_shaped``): whatever has a free shape is
-walked by ``require_plain``; all else is compared with exact types, so True is not 1 here.
+``cbor.loads_shaped`` does not restrict floats, simple values or map keys. Free-form fields are therefore checked with
+``require_plain``. All other fields are compared by exact type, so True is not accepted as 1.
 """
 
 from __future__ import annotations
@@ -47,34 +46,38 @@ def build_range_error(field: str, value: object, bound: str) -> InvalidRequest:
 
 
 def with_item_index(check: Check) -> Check:
-    """A check of an array that says which item was wrong. Its loop has one name for all items, ``an item of``; the
-    number is looked for when something is wrong."""
+    """Wrap an array's check so that its errors give the index of the invalid item.
 
-    def located(value: Any) -> None:
+    The check itself calls every item "an item of", which keeps its loop fast. The index is searched for only after a
+    failure.
+    """
+
+    def check_with_index(value: Any) -> None:
         try:
             check(value)
         except (ProtocolError, InvalidRequest) as error:
-            at = _find_invalid_item(check, value) if type(value) is list and AN_ITEM in error.message else None
-            if at is not None:
-                error.message = error.message.replace(AN_ITEM, f"item {at} of ", 1)
+            position = _find_invalid_item(check, value) if type(value) is list and AN_ITEM in error.message else None
+            if position is not None:
+                error.message = error.message.replace(AN_ITEM, f"item {position} of ", 1)
                 error.args = (error.message,)
-                error.detail["field"] = str(error.detail["field"]).replace(AN_ITEM, f"item {at} of ", 1)
+                error.detail["field"] = str(error.detail["field"]).replace(AN_ITEM, f"item {position} of ", 1)
             raise
 
-    return located
+    return check_with_index
 
 
 def _find_invalid_item(check: Check, value: list[Any]) -> int | None:
-    for at, item in enumerate(value):
+    """Return the index of the first item that fails the array's check on its own, or None."""
+    for position, item in enumerate(value):
         try:
             check([item])
         except TqError:
-            return at
+            return position
     return None
 
 
 def integer(minimum: int = 0, maximum: int = U63_MAX) -> FieldType:
-    """An integer from ``least`` to ``most``."""
+    """Return the field type for an integer from ``minimum`` to ``maximum``."""
 
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
@@ -89,7 +92,7 @@ def integer(minimum: int = 0, maximum: int = U63_MAX) -> FieldType:
 
 
 def rid(field: str) -> Check:
-    """A request id. Without a good one nothing can be answered, so anything else is a ProtocolError."""
+    """Return the check for a request id. No reply is possible without a valid id, so any failure is a ProtocolError."""
 
     def check(value: Any) -> None:
         if type(value) is not int or not 0 <= value <= U32_MAX:
@@ -133,7 +136,7 @@ def byte_string(bytes_max: int) -> FieldType:
 
 
 def id16(field: str) -> Check:
-    """An id of a task, session, operation or cluster."""
+    """Return the check for the 16-byte id of a task, session, operation or cluster."""
 
     def check(value: Any) -> None:
         if type(value) is not bytes:
@@ -157,14 +160,14 @@ def nullable(inner: FieldType) -> FieldType:
     return kind
 
 
-def array(inner: FieldType, most: int) -> FieldType:
-    """An array of at most ``most``, each of the same kind."""
+def array(inner: FieldType, maximum: int) -> FieldType:
+    """Return the field type for an array of at most ``maximum`` items of one type."""
 
     def kind(field: str) -> Check:
         check_item = inner(f"an item of {field}")
 
         def check(value: Any) -> None:
-            check_count(field, value, most)
+            check_count(field, value, maximum)
             for item in value:
                 check_item(item)
 
@@ -173,18 +176,18 @@ def array(inner: FieldType, most: int) -> FieldType:
     return kind
 
 
-def bytes_array(most: int, each_bytes: int | None = None) -> FieldType:
-    """An array of byte strings, of ``each_bytes`` where given; as ``many``, without a call an item."""
+def bytes_array(maximum: int, item_bytes: int | None = None) -> FieldType:
+    """Return the field type for an array of byte strings, optionally of a fixed size. It avoids a call per item."""
 
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
-            check_count(field, value, most)
+            check_count(field, value, maximum)
             if not value:
                 return
             if set(map(type, value)) != {bytes}:
                 raise_wrong_type(field, value, "an array of byte strings")
-            if each_bytes is not None and set(map(len, value)) != {each_bytes}:
-                raise build_range_error(field, value, f"an array of byte strings of {each_bytes} bytes each")
+            if item_bytes is not None and set(map(len, value)) != {item_bytes}:
+                raise build_range_error(field, value, f"an array of byte strings of {item_bytes} bytes each")
 
         return check
 
@@ -192,18 +195,20 @@ def bytes_array(most: int, each_bytes: int | None = None) -> FieldType:
 
 
 def row(*inner: FieldType, optional: int = 0) -> FieldType:
-    """An array with exactly these items; the last ``optional`` of them may be left off."""
+    """Return the field type for an array with exactly these item types, of which the last ``optional``
+    may be omitted.
+    """
 
     def kind(field: str) -> Check:
-        checks = [make(f"item {at} of {field}") for at, make in enumerate(inner)]
-        most = len(checks)
-        least = most - optional
-        bound = f"an array of {most} items" if not optional else f"an array of {least} to {most} items"
+        checks = [field_type(f"item {position} of {field}") for position, field_type in enumerate(inner)]
+        maximum = len(checks)
+        minimum = maximum - optional
+        bound = f"an array of {maximum} items" if not optional else f"an array of {minimum} to {maximum} items"
 
         def check(value: Any) -> None:
-            if type(value) is not list or not least <= len(value) <= most:
+            if type(value) is not list or not minimum <= len(value) <= maximum:
                 raise_wrong_type(field, value, bound)
-            for check_item, item in zip(checks, value):  # noqa: B905  # those left off are not there
+            for check_item, item in zip(checks, value):  # noqa: B905  # omitted items need no check
                 check_item(item)
 
         return check
@@ -211,15 +216,15 @@ def row(*inner: FieldType, optional: int = 0) -> FieldType:
     return kind
 
 
-def number(most: int) -> FieldType:
-    """A whole number or a float, from 0 to ``most``."""
+def number(maximum: int) -> FieldType:
+    """Return the field type for an integer or float from 0 to ``maximum``."""
 
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not int and type(value) is not float:
                 raise_wrong_type(field, value, "a number")
-            if not 0 <= value <= most:  # nor NaN
-                raise build_range_error(field, value, f"from 0 to {most}")
+            if not 0 <= value <= maximum:  # also rejects NaN
+                raise build_range_error(field, value, f"from 0 to {maximum}")
 
         return check
 
@@ -227,7 +232,7 @@ def number(most: int) -> FieldType:
 
 
 def number_or(inner: FieldType) -> FieldType:
-    """A small number for the common case, else ``inner``."""
+    """Return the field type for either an integer from 0 to 255, which is the compact common case, or ``inner``."""
 
     def kind(field: str) -> Check:
         check_inner = inner(field)
@@ -245,7 +250,7 @@ def number_or(inner: FieldType) -> FieldType:
 
 
 def plain(field: str) -> Check:
-    """Anything the CBOR of ``tq.model.cbor.loads`` may hold."""
+    """Return the check for any value that ``cbor.loads`` accepts."""
 
     def check(value: Any) -> None:
         try:
@@ -257,7 +262,7 @@ def plain(field: str) -> Check:
 
 
 def plain_map(field: str) -> Check:
-    """A map of text to anything plain."""
+    """Return the check for a map from strings to any values that ``cbor.loads`` accepts."""
     check_plain = plain(field)
 
     def check(value: Any) -> None:
@@ -269,7 +274,7 @@ def plain_map(field: str) -> Check:
 
 
 def flat_map(field: str) -> Check:
-    """A small map of text to numbers, text, booleans, null or byte strings: what a broker keeps of a stranger."""
+    """Return the check for a small map of scalar values. Its size is limited because the broker stores it."""
     check_plain = plain(field)
 
     def check(value: Any) -> None:
@@ -297,8 +302,10 @@ def flat_map(field: str) -> Check:
 
 
 def task_filter(field: str) -> Check:
-    """A flat map, but ``state`` may be an array of texts. A null is refused: who meant to
-    name a queue must not get all of them."""
+    """Return the check for a task filter, which is a flat map whose ``state`` may be an array of strings.
+
+    Null values are rejected, so that a caller who meant to select one queue cannot select all of them by accident.
+    """
     check_flat = flat_map(field)
 
     def check(value: Any) -> None:
@@ -317,7 +324,9 @@ def task_filter(field: str) -> Check:
 
 
 def queue_changes(field: str) -> Check:
-    """A flat map, but ``retry`` may be an array of integers."""
+    """Return the check for changes to queue settings, which are a flat map whose ``retry`` may be an
+    array of integers.
+    """
     check_flat = flat_map(field)
 
     def check(value: Any) -> None:
@@ -332,19 +341,21 @@ def queue_changes(field: str) -> Check:
     return check
 
 
-def check_count(field: str, value: Any, most: int) -> None:
+def check_count(field: str, value: Any, maximum: int) -> None:
     if type(value) is not list:
         raise_wrong_type(field, value, "an array")
-    if len(value) > most:
-        detail = {"field": field, "value": f"{len(value)} items", "bound": f"at most {most}"}
-        raise InvalidRequest(f"{field} has {len(value):,} items, but the limit is {most:,}", detail=detail)
+    if len(value) > maximum:
+        detail = {"field": field, "value": f"{len(value)} items", "bound": f"at most {maximum}"}
+        raise InvalidRequest(f"{field} has {len(value):,} items, but the limit is {maximum:,}", detail=detail)
 
 
 # ---- shapes that several messages share ------------------------------------------------------------
 
 
 def leases(field: str) -> Check:
-    """``[id, fence]`` each, without a call an item: a heartbeat may name a thousand."""
+    """Return the check for an array of ``[id, fence]``. It is written for speed, because a heartbeat can list a
+    thousand.
+    """
 
     def check(value: Any) -> None:
         check_count(field, value, limits.SESSION_TASKS_MAX)
@@ -370,10 +381,12 @@ input_rows = array(
     ),
     limits.INPUTS_MAX,
 )  # fmt: skip
-"""``[number of the input, id, state, content_type, result, error]`` each; in a group within a group its depth."""
+"""The inputs of a task, each as ``[input number, id, state, content_type, result, error]``, with a depth in nested
+groups.
+"""
 
 step_rows = array(row(integer(), byte_string(limits.STEP_LOG_ROW_BYTES_MAX)), limits.STEP_LOG_ROWS_MAX)
-"""``[log time, row]`` each."""
+"""The rows of a step log, each as ``[log time, row]``."""
 
 
 grant = row(
@@ -385,11 +398,12 @@ grant = row(
 
 
 def grants(field: str) -> Check:
-    """``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]`` each; if there is one a checkpoint,
-    what it takes of others: ``[what for each, rows, cursor]``, and what it remembers: ``[log time, rows, cursor]``.
+    """Return the check for an array of ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``.
 
-    Each task passes here, so what most of them are is told in one look; all else is
-    for ``check_row``, which names it."""
+    A grant can continue with a checkpoint, its inputs as ``[targets, rows, cursor]``, and its step log as ``[log time,
+    rows, cursor]``. Every task passes through this check, so the common shape has a fast path. ``check_row`` handles
+    all others and produces the errors.
+    """
     check_row = grant(f"an item of {field}")
 
     def check(value: Any) -> None:
@@ -414,14 +428,16 @@ def grants(field: str) -> Check:
 
 
 error = row(text(64, 1), text(U32_MAX), flag, nullable(integer()), nullable(text(256)), text(64), plain_map)
-"""``tq.errors.to_wire`` form."""
+"""An error in the form that ``tq.errors.to_wire`` produces."""
 
 
 # ---- outcomes of attempts --------------------------------------------------------------------------
 
 
 def outcomes(field: str) -> Check:
-    """``[id, fence, outcome, body]`` each; the body's shape depends on the outcome."""
+    """Return the check for an array of ``[id, fence, outcome, body]``, where the body's shape depends
+    on the outcome.
+    """
     item_field = f"an item of {field}"
     check_failure = row(
         row(text(U32_MAX), text(U32_MAX), text(U32_MAX)),
@@ -469,7 +485,7 @@ def outcomes(field: str) -> Check:
 
 
 def promise_outcome(field: str) -> Check:
-    """To a promise: ``[0, [content_type, result]]`` or ``[1, error]``."""
+    """Return the check for a promise's outcome, which is ``[0, [content_type, result]]`` or ``[1, error]``."""
     check_error = row(text(U32_MAX), text(U32_MAX), text(U32_MAX))(f"the error in {field}")
 
     def check(value: Any) -> None:

@@ -1,9 +1,8 @@
-"""Frames: a 4-byte big-endian length of what follows, a 1-byte type, a body.
+"""Encodes and parses frames: a 4-byte big-endian length of the rest, a 1-byte type, and a body.
 
-The reader holds what has arrived and no more: a length is judged when its four bytes are there, and memory
-grows with the bytes that really come. A frame that lies within one read is cut out of it with a single copy;
-a larger one is gathered in parts, which are joined at its end. One buffer that grows would be moved again and again,
-and where many grow at once the gaps that they leave take more memory than they do.
+The reader validates a length as soon as it arrives, and allocates memory only for bytes that have been received. A
+frame within one read is copied once. A larger frame is collected in parts that are joined at the end. A single growing
+buffer would be reallocated repeatedly, and many such buffers would fragment the heap.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ _LENGTH_BYTES = 4
 _HEADER = struct.Struct(">IB")
 _pack_header = _HEADER.pack
 HTTP_RESPONSE_PREFIX = b"HTTP"
-"""So an answer begins that is meant for browsers."""
+"""The first bytes of an HTTP response."""
 WEB_SERVER_MESSAGE = (
     "this address belongs to a web server, probably the tq web UI. Connect to the broker's node.listen address instead"
 )
@@ -27,12 +26,12 @@ _unpack_header = _HEADER.unpack_from
 
 
 def encode_frame(type_: int, body: bytes) -> bytes:
-    """The whole frame. Raises PayloadTooLarge where a peer would refuse its length."""
+    """Return a complete frame. Raises PayloadTooLarge if a peer would reject its length."""
     return encode_header(type_, len(body)) + body
 
 
 def encode_header(type_: int, body_bytes: int) -> bytes:
-    """What stands before a body of so many bytes. Raises PayloadTooLarge, too."""
+    """Return the header for a body of ``body_bytes`` bytes. Raises PayloadTooLarge."""
     length = 1 + body_bytes
     if length > limits.FRAME_BYTES_MAX:
         detail = {"field": "frame", "value": length, "bound": limits.FRAME_BYTES_MAX}
@@ -42,29 +41,29 @@ def encode_header(type_: int, body_bytes: int) -> bytes:
     return _pack_header(length, type_)
 
 
-def _detect_protocol(first: bytes) -> str | None:
-    """What speaks here, by the four bytes that should be a length. Each of them is far above any bound."""
-    if first in (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC", b"CONN", b"PRI "):
+def _detect_protocol(prefix: bytes) -> str | None:
+    """Return the name of the protocol that starts with these four bytes, or None. None of them is a valid length."""
+    if prefix in (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC", b"CONN", b"PRI "):
         return "HTTP"
-    if first[:1] in (b"{", b"["):
+    if prefix[:1] in (b"{", b"["):
         return "JSON"
-    return "TLS" if first[:2] == b"\x16\x03" else None
+    return "TLS" if prefix[:2] == b"\x16\x03" else None
 
 
 class FrameReader:
-    """Bytes in as they come, frames out.
+    """Parses a byte stream into frames.
 
-    Call ``next_frame`` until it returns None before the next ``receive``, else what is unread is copied again.
-    After a ProtocolError the reader stays where it is: each further call raises the same.
+    Call ``next_frame`` until it returns None before the next ``receive``, because unread bytes are otherwise copied
+    again. After a ProtocolError, every further call raises the same error.
     """
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        """Of type and body. May be changed between frames."""
-        self._data = b""  # arrived; unread from _at on
+        """The size limit for a frame's type and body. It may be changed between frames."""
+        self._data = b""  # received bytes, which are unread from _offset onward
         self._offset = 0
-        self._parts: list[bytearray] = []  # of a frame that needs more than one read
-        self._received_bytes = 0  # in them
+        self._parts: list[bytearray] = []  # the body of a frame that spans several reads
+        self._received_bytes = 0  # the total size of _parts
         self._body_type = 0
         self._missing_bytes = 0
 
@@ -73,25 +72,27 @@ class FrameReader:
         self._offset = 0
 
     def next_frame(self) -> tuple[int, bytes] | None:
-        """Type and body of the next frame, or None until more bytes come. Raises ProtocolError for a bad length."""
+        """Return the next frame's type and body, or None if more bytes are needed. Raises ProtocolError for an invalid
+        length.
+        """
         if self._missing_bytes:
             return self._continue_frame()
-        data, at = self._data, self._offset
-        here = len(data) - at
-        if here < HEADER_BYTES:
-            if here == _LENGTH_BYTES:
-                self._check_length(int.from_bytes(data[at:]))
-            if at:
-                self._data, self._offset = data[at:], 0  # a few bytes must not hold all that came with them
+        data, offset = self._data, self._offset
+        available = len(data) - offset
+        if available < HEADER_BYTES:
+            if available == _LENGTH_BYTES:
+                self._check_length(int.from_bytes(data[offset:]))
+            if offset:
+                self._data, self._offset = data[offset:], 0  # do not keep a large buffer alive for a few bytes
             return None
-        length, type_ = _unpack_header(data, at)
+        length, type_ = _unpack_header(data, offset)
         if not 0 < length <= self.frame_bytes_max:
             self._check_length(length)
-        end = at + _LENGTH_BYTES + length
+        end = offset + _LENGTH_BYTES + length
         if end <= len(data):
             self._offset = end
-            return type_, data[at + HEADER_BYTES : end]
-        self._buffer(memoryview(data)[at + HEADER_BYTES :])
+            return type_, data[offset + HEADER_BYTES : end]
+        self._buffer(memoryview(data)[offset + HEADER_BYTES :])
         self._body_type = type_
         self._missing_bytes = end - len(data)
         self._data, self._offset = b"", 0
@@ -99,29 +100,31 @@ class FrameReader:
 
     @property
     def is_at_boundary(self) -> bool:
-        """No frame has begun that is not complete."""
+        """Whether all received bytes have been returned as complete frames."""
         return self._missing_bytes == 0 and self._offset == len(self._data)
 
     def drop(self) -> None:
-        """Nothing is read any more: let go of what has come."""
+        """Release all buffered input. The reader must not be used afterwards."""
         self._data, self._offset = b"", 0
         self._parts.clear()
 
     @property
     def partial_frame_bytes(self) -> tuple[int, int]:
-        """Bytes that are held of a frame that has begun, and how many it will have; 0, 0 if none has."""
+        """The received and total body bytes of the incomplete frame, or (0, 0) if there is none."""
         return self._received_bytes, self._received_bytes + self._missing_bytes
 
     @property
     def missing_description(self) -> str:
-        """What the frame that has begun still lacks, for people; empty if none has begun."""
+        """A description of what the incomplete frame lacks, or an empty string if there is none."""
         if self._missing_bytes:
             return f"{self._missing_bytes:,} of its {self._missing_bytes + self._received_bytes + 1:,} bytes"
         return "" if self.is_at_boundary else "part of its 5-byte header"
 
     @property
     def is_length_self_inclusive(self) -> bool:
-        """The frame that has begun lacks four bytes, and has a whole body: the peer counted the length itself."""
+        """Whether the peer wrongly included the length field in the length: the body is valid, but four bytes are
+        missing.
+        """
         if self._missing_bytes != _LENGTH_BYTES:
             return False
         try:
@@ -131,10 +134,11 @@ class FrameReader:
         return True
 
     def _continue_frame(self) -> tuple[int, bytes] | None:
-        piece = memoryview(self._data)[self._offset : self._offset + self._missing_bytes]
-        self._buffer(piece)
-        self._offset += len(piece)
-        self._missing_bytes -= len(piece)
+        """Add buffered bytes to the incomplete frame, and return the frame if it is now complete."""
+        chunk = memoryview(self._data)[self._offset : self._offset + self._missing_bytes]
+        self._buffer(chunk)
+        self._offset += len(chunk)
+        self._missing_bytes -= len(chunk)
         if self._missing_bytes:
             return None
         body = b"".join(self._parts)
@@ -142,25 +146,27 @@ class FrameReader:
         self._received_bytes = 0
         return self._body_type, body
 
-    def _buffer(self, piece: memoryview) -> None:
-        self._received_bytes += len(piece)
-        if self._parts and len(self._parts[-1]) + len(piece) <= limits.SOCKET_READ_BYTES:
-            self._parts[-1] += piece
+    def _buffer(self, chunk: memoryview) -> None:
+        """Store part of a frame's body, merging small parts."""
+        self._received_bytes += len(chunk)
+        if self._parts and len(self._parts[-1]) + len(chunk) <= limits.SOCKET_READ_BYTES:
+            self._parts[-1] += chunk
         else:
-            self._parts.append(bytearray(piece))
+            self._parts.append(bytearray(chunk))
 
     def _check_length(self, length: int) -> None:
+        """Raise ProtocolError for an invalid length, with a hint if it looks like another protocol or byte order."""
         if length == 0:
             raise ProtocolError("received a frame of length 0, but a frame must contain at least a type byte")
         if length > self.frame_bytes_max:
-            first = length.to_bytes(_LENGTH_BYTES)
-            if first == HTTP_RESPONSE_PREFIX:
+            prefix = length.to_bytes(_LENGTH_BYTES)
+            if prefix == HTTP_RESPONSE_PREFIX:
                 raise ProtocolError(WEB_SERVER_MESSAGE)
-            other = _detect_protocol(first)
-            if other is not None:
+            protocol = _detect_protocol(prefix)
+            if protocol is not None:
                 raise ProtocolError(
-                    f"this port expects the tq protocol, but received {other}", detail={"speaks": other}
+                    f"this port expects the tq protocol, but received {protocol}", detail={"speaks": protocol}
                 )
-            little = int.from_bytes(length.to_bytes(_LENGTH_BYTES), "little")
-            hint = ". The length must be big-endian" if 0 < little <= limits.FRAME_HELLO_BYTES_MAX else ""
+            little_endian_length = int.from_bytes(length.to_bytes(_LENGTH_BYTES), "little")
+            hint = ". The length must be big-endian" if 0 < little_endian_length <= limits.FRAME_HELLO_BYTES_MAX else ""
             raise ProtocolError(f"the frame has {length:,} bytes, but the limit is {self.frame_bytes_max:,}{hint}")

@@ -89,7 +89,7 @@ class Message:
     LATER: ClassVar[int] = 0
 
 
-# ---- first things ----------------------------------------------------------------------------------
+# ---- connection setup ------------------------------------------------------------------------------
 
 
 @attrs.frozen
@@ -725,7 +725,7 @@ class StepsReply(Message):
     cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
-# ---- looking ---------------------------------------------------------------------------------------
+# ---- monitoring and administration -----------------------------------------------------------------
 
 
 @attrs.frozen
@@ -1134,7 +1134,7 @@ class DeclareCronsReply(Message):
     items: Annotated[list[Any], f.array(f.nullable(f.error), limits.CRONS_DECLARED_MAX)]
 
 
-# ---- words in passing ------------------------------------------------------------------------------
+# ---- publish/subscribe and the key-value store -----------------------------------------------------
 
 
 @attrs.frozen
@@ -1228,7 +1228,7 @@ class ReadNotesReply(Message):
     ]
 
 
-# ---- giving up -------------------------------------------------------------------------------------
+# ---- abandoning requests ---------------------------------------------------------------------------
 
 
 @attrs.frozen
@@ -1249,7 +1249,7 @@ class GiveUpReply(Message):
     rid: Rid
 
 
-# ---- from the broker -------------------------------------------------------------------------------
+# ---- pushes and errors -----------------------------------------------------------------------------
 
 
 @attrs.frozen

@@ -1,5 +1,4 @@
-"""What became of attempts, within the bounds of the protocol: for all who report
-it, workers and sessions of a client."""
+"""Builds the outcomes of attempts within the protocol's size limits, for workers and client sessions."""
 
 from __future__ import annotations
 
@@ -11,27 +10,27 @@ from tq.errors import PayloadTooLarge
 from tq.model.enums import COMPLETE, FAIL, FOLLOW, WAIT
 
 AttemptOutcome = tuple[int, Any]
-"""``(outcome, body)``."""
+"""An attempt's ``(outcome, body)``."""
 OutcomeItem = list[Any]
-"""``[id, fence, outcome, body]``: it with the task it is about."""
+"""An outcome with the attempt that it belongs to: ``[id, fence, outcome, body]``."""
 
-ITEM_BYTES: Final = 64  # of an outcome, besides its body
+ITEM_BYTES: Final = 64  # the size of an item without its body
 AWAITED_BYTES: Final = limits.KIB
-"""What a task or group counts that an attempt waits for: more than it has, for what the broker does for each."""
-BYTES_MAX: Final = limits.BATCH_BYTES_MAX - limits.KIB * 64  # of items in one request
+"""The size charged for each awaited task or group. It exceeds the real size, to reflect the broker's work for each."""
+BYTES_MAX: Final = limits.BATCH_BYTES_MAX - limits.KIB * 64  # the limit for the items of one request
 CONTENT_TYPE_RULE: Final = f"it must be a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
 TRUNCATION_MARK: Final = "\n… (truncated)"
-TRACEBACK_SHARE_DIVISOR: Final = 4  # a quarter of the room is the traceback's, however long the message is
+TRACEBACK_SHARE_DIVISOR: Final = 4  # a quarter of the error's size limit is reserved for the traceback
 _TRUNCATION_BYTES: Final = TRUNCATION_MARK.encode()
 
 LOG_LINES_MAX: Final = 20
 LOG_BYTES_MAX: Final = 4 * limits.KIB
 LOG_HEADER: Final = "Last lines of its log:\n"
-"""Begins a traceback that has them. A blank line ends them."""
+"""The header of the log lines that precede a traceback. A blank line ends them. It is stored, so it must not change."""
 
 
 def build_completion(content_type: str, result: bytes) -> AttemptOutcome:
-    """Raises PayloadTooLarge."""
+    """Return a successful outcome. Raises PayloadTooLarge if the result is too large."""
     if len(result) > limits.RESULT_BYTES_MAX:
         raise PayloadTooLarge.of("result", len(result), limits.RESULT_BYTES_MAX)
     return (COMPLETE, [content_type, result])
@@ -44,7 +43,7 @@ def build_failure(
 
 
 def check_checkpoint(data: bytes) -> None:
-    """Raises PayloadTooLarge."""
+    """Raise PayloadTooLarge if a checkpoint is too large."""
     if len(data) > limits.CHECKPOINT_BYTES_MAX:
         raise PayloadTooLarge.of("data", len(data), limits.CHECKPOINT_BYTES_MAX, "the checkpoint")
 
@@ -54,7 +53,7 @@ def is_valid_content_type(value: object) -> bool:
 
 
 def estimate_size(item: OutcomeItem) -> int:
-    """In a message, roughly."""
+    """Return the approximate encoded size of an item."""
     _id, _fence, outcome, body = item
     if body.__class__ is not list:
         return ITEM_BYTES
@@ -68,7 +67,7 @@ def estimate_size(item: OutcomeItem) -> int:
 
 
 def count_fitting(sizes: Iterable[int]) -> int:
-    """How many of the first items go into one request; at least one."""
+    """Return how many of the leading items fit in one request. The first item always fits."""
     total = count = 0
     for size in sizes:
         total += size
@@ -79,41 +78,53 @@ def count_fitting(sizes: Iterable[int]) -> int:
 
 
 def build_error(type_: str, message: str, trace: str) -> list[str]:
-    """``[type, message, traceback]`` within the bound. A long message loses its end, a long traceback its beginning,
-    because it ends where the error was raised."""
-    room = limits.ERROR_TEXT_BYTES_MAX
-    kind = replace_surrogates(type_[: limits.NAME_CHARS_MAX])
-    room -= len(kind.encode())
-    told, raw = replace_surrogates(message[:room]).encode(), replace_surrogates(trace[-room:]).encode()
-    if len(message) > room or len(told) + len(raw) > room:
-        most = room - min(len(raw), room // TRACEBACK_SHARE_DIVISOR)
-        if len(told) > most or len(message) > room:
-            told = told[: most - len(_TRUNCATION_BYTES)].decode(errors="ignore").encode() + _TRUNCATION_BYTES
-    room -= len(told)
-    if len(trace) > limits.ERROR_TEXT_BYTES_MAX or len(raw) > room:
-        raw = _TRUNCATION_BYTES[1:] + b"\n" + raw[max(0, len(raw) - room + len(_TRUNCATION_BYTES)) :]
-    return [kind, told.decode(), raw.decode(errors="ignore")]
+    """Return ``[type, message, traceback]``, truncated to the size limit.
+
+    A long message loses its end. A long traceback loses its beginning, because its end shows where the error was
+    raised.
+    """
+    budget = limits.ERROR_TEXT_BYTES_MAX
+    error_type = replace_surrogates(type_[: limits.NAME_CHARS_MAX])
+    budget -= len(error_type.encode())
+    message_bytes, trace_bytes = (
+        replace_surrogates(message[:budget]).encode(),
+        replace_surrogates(trace[-budget:]).encode(),
+    )
+    if len(message) > budget or len(message_bytes) + len(trace_bytes) > budget:
+        message_budget = budget - min(len(trace_bytes), budget // TRACEBACK_SHARE_DIVISOR)
+        if len(message_bytes) > message_budget or len(message) > budget:
+            message_bytes = (
+                message_bytes[: message_budget - len(_TRUNCATION_BYTES)].decode(errors="ignore").encode()
+                + _TRUNCATION_BYTES
+            )
+    budget -= len(message_bytes)
+    if len(trace) > limits.ERROR_TEXT_BYTES_MAX or len(trace_bytes) > budget:
+        trace_bytes = (
+            _TRUNCATION_BYTES[1:] + b"\n" + trace_bytes[max(0, len(trace_bytes) - budget + len(_TRUNCATION_BYTES)) :]
+        )
+    return [error_type, message_bytes.decode(), trace_bytes.decode(errors="ignore")]
 
 
 def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
-    """The error with what its attempt has logged last, as far as there is room: above the traceback, as on a console.
-    So everything that knows tracebacks shows it, of any version, and whoever looks for the place of an error finds it
-    at the end."""
-    kind, message, trace = error
-    room = min(LOG_BYTES_MAX, limits.ERROR_TEXT_BYTES_MAX - sum(len(text.encode()) for text in error))
-    room -= len(LOG_HEADER) + 1
-    kept: list[str] = []
+    """Return the error with as many of the attempt's last log lines as fit, placed before the traceback.
+
+    Every version then displays the lines as part of the traceback, and the error's location remains at its end.
+    """
+    error_type, message, trace = error
+    budget = min(LOG_BYTES_MAX, limits.ERROR_TEXT_BYTES_MAX - sum(len(text.encode()) for text in error))
+    budget -= len(LOG_HEADER) + 1
+    recent_lines: list[str] = []
     for line in reversed(list(lines)):
         text = "  " + "\n    ".join(part for part in replace_surrogates(line).splitlines() if part.strip()) + "\n"
-        room -= len(text.encode())
-        if room < 0:
+        budget -= len(text.encode())
+        if budget < 0:
             break
-        kept.append(text)
-    return [kind, message, f"{LOG_HEADER}{''.join(reversed(kept))}\n{trace}"] if kept else error
+        recent_lines.append(text)
+    return [error_type, message, f"{LOG_HEADER}{''.join(reversed(recent_lines))}\n{trace}"] if recent_lines else error
 
 
 def split_log(trace: str) -> tuple[str, str]:
-    """The last lines of the log, and the traceback, as ``with_log`` was given them."""
+    """Split the result of ``attach_log`` into the log lines and the original traceback."""
     if not trace.startswith(LOG_HEADER):
         return "", trace
     lines, _blank, rest = trace[len(LOG_HEADER) :].partition("\n\n")
@@ -121,5 +132,5 @@ def split_log(trace: str) -> tuple[str, str]:
 
 
 def replace_surrogates(text: str) -> str:
-    """Without halves of surrogate pairs, which are no UTF-8: names of files have them, and JSON."""
+    """Replace lone surrogates, which can come from file names and JSON but cannot be encoded as UTF-8."""
     return text if text.isascii() else text.encode(errors="replace").decode()

@@ -1,10 +1,11 @@
-"""How this node comes to campaign, and what it answers to those that do. The rules and their sets are in elections.py;
-here they meet SyncObj, the log and the wire.
+"""Runs this node's elections and responds to those of other nodes.
 
-Rules
-- The timer that runs out asks for prevotes; a majority of them, or the leader's TimeoutNow, begins a campaign.
-- SyncObj's own vote requests are taken out of its hands, and leave when the vote for ourselves is synced.
-- A vote that SyncObj gives leaves when it is synced. One that comes counts once, in the term of its making.
+``elections.py`` holds the timers and vote counts. This module connects them to PySyncObj, the journal and the network.
+
+- An election timeout starts a PreVote round. A majority of prevotes, or a TimeoutNow from the leader, starts an
+  election.
+- PySyncObj's own vote requests are discarded. tq sends its requests once the node's vote for itself is synced.
+- A vote that PySyncObj grants is sent once it is synced. A received vote counts once, and only in its own term.
 """
 
 from __future__ import annotations
@@ -21,13 +22,15 @@ from tq.raft.pysyncobj_adapter import Role, SyncObjAdapter
 
 
 class Candidate:
-    """
+    """The handler for election messages and election timeouts.
+
     Args:
-        known_leader: who leads the present term, if it is another node and was heard.
-        send: queues a message.
+        known_leader: returns the leader of the current term, if it is another node that has contacted this one.
+        send: queues a message for a peer.
 
     Attributes:
-        leader_missed: the timer ran out or the leader's process ended, and no leader was heard since.
+        is_leader_missing: the election timer expired or the leader's process exited, and no leader has made contact
+            since.
     """
 
     def __init__(
@@ -45,13 +48,13 @@ class Candidate:
         self._unsynced_votes = UnsyncedVotes(node_id, journal)
 
     def has_live_leader(self, now_s: float) -> bool:
-        """Whether a leader is alive as far as this node knows: then nobody is helped to depose it."""
+        """Return whether this node is the leader or has recent contact with one. If so, it supports no election."""
         return self._syncobj.role is Role.LEADER or self._elections.has_live_leader(now_s)
 
     def handle_message(
         self, peer: str, message: PreVote | PreVoteReply | RequestVote | Vote | TimeoutNow, now_s: float
     ) -> None:
-        """``message`` is of the present term, or of a kind for which that does not matter."""
+        """Handle an election message that has passed the node's term check."""
         core = self._syncobj
         match message:
             case PreVote():
@@ -81,46 +84,50 @@ class Candidate:
                 assert_never(message)
 
     def request_prevotes(self, now_s: float) -> None:
-        """The timer ran out."""
+        """Start a PreVote round after an election timeout."""
         self.is_leader_missing = True
         round_ = self._elections.start_prevote(self._node_id, now_s)
         journal = self._journal
-        question = PreVote(self._syncobj.term, round_, journal.last_index, journal.last_term)
+        request = PreVote(self._syncobj.term, round_, journal.last_index, journal.last_term)
         for peer in self._membership.peers:
-            self._send(peer, question)
+            self._send(peer, request)
 
     def on_leader_exit(self, now_s: float) -> None:
-        """The process of the leader that this node follows ended."""
+        """Schedule an early election, because the leader's process has exited."""
         self.is_leader_missing = True
         leader, voters = self._known_leader(), self._membership.voters
-        places = [voter for voter in voters if voter != leader]
-        if self._node_id in places:
-            self._elections.on_leader_exit(places.index(self._node_id), len(places), now_s)
+        successors = [voter for voter in voters if voter != leader]
+        if self._node_id in successors:
+            self._elections.on_leader_exit(successors.index(self._node_id), len(successors), now_s)
         else:
             self._elections.forget_leader()
 
     def start_election(self, now_s: float, *, transfer: bool) -> None:
-        """``transfer``: the leader asked for it, so nobody is to protect that one."""
+        """Start an election in a new term. The vote requests are held until this node's own vote is synced.
+
+        ``transfer`` means that the leader requested the election, so voters grant it even if they have a live leader.
+        """
         core, journal, peers = self._syncobj, self._journal, self._membership.peers
         self._elections.start_election(self._node_id, now_s)
         last_index, last_term = journal.last_index, journal.last_term
         core.campaign(now_s)
         if core.role is not Role.CANDIDATE:
             raise InternalError("PySyncObj did not become a candidate when asked to start an election")
-        asked = [peer for peer, message in core.outbox if message["type"] == "request_vote"]
+        requested_peers = [peer for peer, message in core.outbox if message["type"] == "request_vote"]
         core.outbox[:] = [sent for sent in core.outbox if sent[1]["type"] != "request_vote"]
-        if sorted(asked) != peers:
-            raise InternalError(f"PySyncObj requested votes from {sorted(asked)}, expected {peers}")
+        if sorted(requested_peers) != peers:
+            raise InternalError(f"PySyncObj requested votes from {sorted(requested_peers)}, expected {peers}")
         self._unsynced_votes.hold([(peer, RequestVote(core.term, last_index, last_term, transfer)) for peer in peers])
 
     def on_vote_granted(self, peer: str, term: int, now_s: float) -> None:
-        """SyncObj gave its vote in ``term``."""
+        """Record that PySyncObj voted for ``peer`` in ``term``. The vote is held until it is synced."""
         self._elections.restart_timer(now_s)
         self._unsynced_votes.hold([(peer, Vote(term))])
 
     def release_synced_votes(self, term: int) -> list[VoteMessage]:
-        """Votes, and requests for them, that may leave now."""
+        """Return the held votes and vote requests that may now be sent."""
         return self._unsynced_votes.release(term)
 
     def _is_up_to_date(self, message: PreVote) -> bool:
+        """Return whether the candidate's log is at least as up to date as this node's log."""
         return (message.last_term, message.last_index) >= (self._journal.last_term, self._journal.last_index)

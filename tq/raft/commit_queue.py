@@ -1,4 +1,4 @@
-"""What is committed goes to the store: each entry once, in order, and a snapshot in place of those that are gone."""
+"""Delivers committed entries to the state machine exactly once and in order, or a snapshot if they were compacted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from tq.raft.snapshots import IncomingSnapshot
 
 @attrs.frozen
 class Entry:
-    """A committed entry. ``data`` is what was proposed, or empty for one of Raft's own (a leader's first, voters)."""
+    """A committed entry.
+
+    ``data`` is the proposed data, or empty for a leader's no-op entry and for membership entries.
+    """
 
     index: int
     term: int
@@ -23,7 +26,7 @@ class Entry:
 
 @attrs.frozen
 class PendingSnapshot:
-    """State to replace the store's with: what it holds is that after entry ``index``."""
+    """A received snapshot that must replace the store. It contains the state after entry ``index``."""
 
     index: int
     term: int
@@ -31,13 +34,14 @@ class PendingSnapshot:
 
 
 class CommitQueue:
-    """
+    """The committed entries that the state machine has not received yet.
+
     Args:
-        check: raises if this node is out of order: then nothing more is handed out.
+        check: raises if the node has failed, which stops all further delivery.
 
     Attributes:
-        index: committed, and durable on this node; never goes back.
-        taken_index: all up to here was handed out.
+        commit_index: the last entry that is both committed and durable on this node. It never decreases.
+        delivered_index: the last entry that ``take`` returned.
     """
 
     def __init__(
@@ -50,14 +54,14 @@ class CommitQueue:
         self._check_healthy = check
 
     def take(self, limit_bytes: int) -> list[Entry]:
-        """The next entries: at least one if there is any, then as many as fit ``limit_bytes``."""
+        """Remove and return the next committed entries, up to ``limit_bytes``. The first entry may exceed the limit."""
         self._check_healthy()
         entries: list[Entry] = []
         if self.delivered_index >= self.commit_index:
             return entries
         size = 0
         if self.pending_snapshot is not None or FIRST_BASE_INDEX < self._journal.base_index > self.delivered_index:
-            return entries  # a snapshot has what is next, one that is here or a later one that takes its place
+            return entries  # the next entries are in a snapshot that must be installed first
         while self.delivered_index < self.commit_index:
             entry = self._read_entry(self.delivered_index + 1)
             size += len(entry.data)
@@ -68,7 +72,10 @@ class CommitQueue:
         return entries
 
     def read(self, first: int, end: int) -> list[Entry]:
-        """Entries again, from ``first`` to before ``end``. They must not be compacted away."""
+        """Return the committed entries from ``first`` up to but excluding ``end``.
+
+        They must not have been compacted.
+        """
         self._check_healthy()
         if end > self.commit_index + 1:
             raise InternalError(f"cannot read entry {end - 1}: it is not committed")
@@ -82,22 +89,24 @@ class CommitQueue:
 
     @property
     def pending_snapshot(self) -> PendingSnapshot | None:
-        """A snapshot that the log begins behind now. The store must take it, durably, and ``installed`` be called;
-        before that no entry is handed out."""
-        whole = self._incoming.complete_id
-        if whole is None or self._journal.base_index < whole.index:
+        """The snapshot after which the log now starts, if the store has not installed it yet.
+
+        No entries are delivered until the store has durably installed it and ``on_snapshot_installed`` is called.
+        """
+        snapshot_id = self._incoming.complete_id
+        if snapshot_id is None or self._journal.base_index < snapshot_id.index:
             return None
-        return PendingSnapshot(whole.index, whole.term, self._incoming.path)
+        return PendingSnapshot(snapshot_id.index, snapshot_id.term, self._incoming.path)
 
     def on_snapshot_installed(self) -> None:
-        """The store has applied the installation's index, durably."""
-        installation = self.pending_snapshot
-        if installation is None:
+        """Resume delivery after the store has durably installed the pending snapshot."""
+        snapshot = self.pending_snapshot
+        if snapshot is None:
             raise InternalError("no snapshot is being installed")
         try:
             self._incoming.on_installed()
         except OSError as error:
             raise StorageFailed(
-                f"cannot remove the installed snapshot {installation.path}: {error.strerror or error}"
+                f"cannot remove the installed snapshot {snapshot.path}: {error.strerror or error}"
             ) from error
-        self.delivered_index = max(self.delivered_index, installation.index)
+        self.delivered_index = max(self.delivered_index, snapshot.index)

@@ -1,13 +1,15 @@
-"""The shell round a node: it waits, and calls. Nothing is decided here.
+"""The trio loop that drives a Raft node. It only waits and calls; the node makes all decisions.
 
-A pass lets the proposer fill an entry, turns the node, hands out what is committed and tells role changes; the
-order is a rule (see node.py). After it the shell sleeps until the bell is rung or the node has something to do by
-time. Whoever has more to propose rings; a bell rung during a pass means another one, with a chance between them for
-the rest of the loop, so that what comes at once shares an entry. A pass just to see that nothing is left would cost a
-lone request a tenth of its time.
+Each pass lets the proposer add an entry, runs one turn of the node, delivers committed entries, and then reports role
+changes. ``node.py`` explains why this order is required. The driver then sleeps until it is woken or the node's next
+deadline arrives.
 
-What other members said gains nothing by waiting: it comes alone, and somebody waits for the answer. So whoever has
-given it to the node lets a pass ``run_now``, on its own task.
+Code that has more to propose wakes the driver. A wakeup during a pass causes another pass. Other tasks run between the
+two, so concurrent requests share an entry. The driver never runs an extra pass only to find that no work is left,
+because that would add a tenth to the latency of a single request.
+
+Messages from peers gain nothing from batching, and their senders are waiting. The task that receives them therefore
+runs a pass directly, through ``Node.run_now``.
 """
 
 from __future__ import annotations
@@ -25,15 +27,17 @@ from tq.raft.node import Node
 from tq.raft.read_index import ReadResult
 
 _ALARM_SLACK_S = 0.02
-_FAILURE_GRACE_S = 1.0  # the exception itself should end the process, and say more
+_FAILURE_GRACE_S = 1.0  # time for the original exception, which is more informative, to end the process
 
 
 class Wakeup:
-    """Wakes one waiting task; may be rung from any thread. Rings while nobody waits are kept as one.
+    """A wakeup signal for one waiting task. Any thread may notify it. Notifications without a waiter are merged into
+    one.
 
-    The time-out of a wait is an alarm that a task of its own sets and that mostly only moves to later: a cancel scope
-    for each wait would cost a lone request a twentieth of its time. An alarm that rings in vain costs as much, so one
-    that would ring much too early is moved. ``close`` ends that task.
+    A background task implements the timeout with one reusable alarm, because a cancel scope for each wait would add a
+    twentieth to the latency of a single request. Deadlines usually move later, and the alarm may then fire slightly
+    early and be rearmed. A spurious alarm costs as much as a cancel scope, so one that would fire much too early is
+    moved. ``close`` ends the background task.
     """
 
     def __init__(self) -> None:
@@ -47,16 +51,17 @@ class Wakeup:
         trio.lowlevel.spawn_system_task(self._run_alarm)
 
     def notify(self) -> None:
+        """Wake the waiting task, or make the next wait return immediately."""
         if threading.get_ident() == self._loop_thread:
             self._notify()
         else:
             try:
                 self._token.run_sync_soon(self._notify, idempotent=True)
             except trio.RunFinishedError:
-                return  # the loop has ended: nobody is left to wake
+                return  # the event loop has finished, so no task is waiting
 
     async def wait(self, timeout_s: float) -> None:
-        """Return when rung, or after ``timeout_s``."""
+        """Return when notified, or after ``timeout_s``."""
         if self._is_pending:
             self._is_pending = False
             await trio.lowlevel.checkpoint()
@@ -66,10 +71,10 @@ class Wakeup:
         await trio.lowlevel.wait_task_rescheduled(self._abort_wait)
 
     def set_timeout(self, timeout_s: float) -> None:
-        """Of the wait that goes on, from now."""
-        due_s = self._deadline_s = trio.current_time() + timeout_s
-        if not 0 <= due_s - self._alarm.deadline < _ALARM_SLACK_S:
-            self._alarm.deadline = due_s
+        """Make the current wait time out ``timeout_s`` from now."""
+        deadline_s = self._deadline_s = trio.current_time() + timeout_s
+        if not 0 <= deadline_s - self._alarm.deadline < _ALARM_SLACK_S:
+            self._alarm.deadline = deadline_s
 
     def close(self) -> None:
         self._is_open = False
@@ -87,6 +92,7 @@ class Wakeup:
         return trio.lowlevel.Abort.SUCCEEDED
 
     async def _run_alarm(self) -> None:
+        """Wake the waiter whenever its deadline passes, until the signal is closed."""
         while self._is_open:
             with self._alarm:
                 await trio.sleep_forever()
@@ -98,13 +104,13 @@ class Wakeup:
 
 
 class PassRunner:
-    """One pass after the other, without waiting in between: what the shell below and the simulator both drive.
+    """Runs the passes of a node without waiting between them. Both ``run`` and the simulator use it.
 
     Args:
-        before_turn: may propose.
-        on_committed: gets each entry once, in order.
-        on_role: called with True when the node leads, with False when it does no more.
-        on_reads: gets the ends of linearizable reads, after the entries that were committed with them.
+        before_turn: called first in each pass. It may propose entries.
+        on_committed: receives each committed entry once, in order.
+        on_role: called with True when the node becomes the leader, and with False when it loses leadership.
+        on_reads: receives the results of linearizable reads, after the entries that were committed in the same pass.
     """
 
     def __init__(
@@ -123,30 +129,31 @@ class PassRunner:
         self._leader_term = 0
 
     def run_once(self) -> bool:
-        """Whether anything was done; then another pass may find more. Raises what the node or a callback does."""
+        """Run one pass, and return whether it made progress. Exceptions from the node and the callbacks propagate."""
         node = self._node
         last_index = node.last_index
         self._before_turn()
         node.turn()
-        worked = node.last_index != last_index
+        made_progress = node.last_index != last_index
         while entries := node.commit_queue.take(limits.ENTRY_TARGET_BYTES):
-            worked = True
+            made_progress = True
             self._on_committed(entries)
-        # Who installs a snapshot may win an election, and knows what was committed before only when it is installed.
-        waits = node.is_leader and node.commit_queue.pending_snapshot is not None
-        for change in node.take_role_changes() if not waits else ():
-            leads = node.is_leader and change.term == node.term
-            if self._leader_term and (not leads or change.term != self._leader_term):
+        # A node can win an election while it installs a snapshot. It must not act as the leader until the store
+        # contains all earlier committed entries.
+        is_installing = node.is_leader and node.commit_queue.pending_snapshot is not None
+        for change in node.take_role_changes() if not is_installing else ():
+            is_leader = node.is_leader and change.term == node.term
+            if self._leader_term and (not is_leader or change.term != self._leader_term):
                 self._leader_term = 0
                 self._on_role(False)
-            if leads and self._leader_term == 0:
+            if is_leader and self._leader_term == 0:
                 self._leader_term = change.term
                 self._on_role(True)
-            worked = True
+            made_progress = True
         if reads := node.reads.take():
-            worked = True
+            made_progress = True
             self._on_reads(reads)
-        return worked
+        return made_progress
 
 
 async def run(
@@ -156,37 +163,38 @@ async def run(
     on_role: Callable[[bool], None],
     on_reads: Callable[[list[ReadResult]], None],
 ) -> None:
-    """Drive ``node`` until cancelled, with the callbacks of ``Passes``. An exception out of it or a callback ends
-    this: the process must stop.
+    """Drive ``node`` until cancelled. See ``PassRunner`` for the callbacks.
+
+    Any exception from the node or a callback ends this function, and the process must then stop.
     """
-    bell = Wakeup()
-    passes = PassRunner(node, before_turn, on_committed, on_role, on_reads)
+    wakeup = Wakeup()
+    runner = PassRunner(node, before_turn, on_committed, on_role, on_reads)
     has_failed = False
 
     def run_now() -> None:
         nonlocal has_failed
         is_done = False
         try:
-            passes.run_once()
-            bell.set_timeout(node.wait_ms() / 1000)
+            runner.run_once()
+            wakeup.set_timeout(node.wait_ms() / 1000)
             is_done = True
         finally:
             if not is_done:
                 has_failed = True
-                bell.notify()
+                wakeup.notify()
 
-    node.wake = bell.notify
+    node.wake = wakeup.notify
     node.run_now = run_now
     try:
         while not has_failed:
-            passes.run_once()
+            runner.run_once()
             wait_ms = node.wait_ms()
             if wait_ms == 0:
                 await trio.lowlevel.checkpoint()
             else:
-                await bell.wait(wait_ms / 1000)
+                await wakeup.wait(wait_ms / 1000)
         await trio.sleep(_FAILURE_GRACE_S)
         raise InternalError("the node is stopping because a Raft pass failed and its caller suppressed the exception")
     finally:
         node.wake = node.run_now = None
-        bell.close()
+        wakeup.close()

@@ -1,27 +1,28 @@
-"""When this node campaigns, and whom it lets campaign. SyncObj's own timers never fire.
+"""Election timers and vote counting. PySyncObj's own timers never fire.
 
-Theory
-- The timer is drawn within ``election_ms``, anew when it ran out, a vote was given or another one leads. It starts
-  again, as long as before, each time that the leader is heard.
-- **PreVote**: when it runs out the node asks whether a majority would vote for it, in a term that nobody takes yet.
-  Only then it campaigns. So a node that was cut off comes back with the term it left with.
-- **Stickiness**: who leads, or heard a leader within the shortest time-out, refuses prevotes and votes, and does
-  not even take the term from them. Elections that the leader asked for (transfer) are let through.
-- **A leader whose process ended is not waited for.** Its machine says so: its connections end, and nobody listens where
-  it did (raft/transport/shell.py). To a node that is told so the leader is dead: stickiness is over there, for it was
-  to protect a living one. And it does not wait for its timer: the nodes left ask for prevotes in turns, in the order of
-  their names, a slot after the other, so that no two of them campaign at once and split the votes; the lead before the
-  first slot is for the word to reach all. Who grants a prevote lets its own turn pass. After the shorter bound the
-  drawn timers go on. It is a hint, and safety does not lean on it. A wrong one costs a round of prevotes, that all
-  refuse who still hear the leader: to depose one that lives takes a majority that lost it. A connection that breaks and
-  is made anew is no hint, and what is heard of the leader takes it back. A machine that is off says nothing: then the
-  timer decides.
-- Votes and prevotes are sets of member ids, in one term and one round. SyncObj counts votes and would count one twice.
+- **Timeout.** A new random timeout is chosen from ``election_ms`` when the timer expires, when the node votes, and when
+  a new leader appears. Each message from the leader restarts the timer with the same timeout.
+- **PreVote.** When the timer expires, the node first asks whether a majority would vote for it, without increasing any
+  term. It starts an election only if they would. A partitioned node therefore returns with an unchanged term.
+- **Leader stickiness.** The leader, and any node that received a message from it within the minimum timeout, rejects
+  prevotes and votes and ignores their terms. Elections for a leadership transfer are exempt.
+- **Fast failover.** When the leader's process exits, its connections close and its port refuses new ones
+  (``transport/tcp.py``). A node that detects this drops stickiness and does not wait for its timer. The remaining
+  voters request prevotes in separate time slots, in the order of their names, so that they do not split the vote. A
+  delay before the first slot lets all of them detect the exit. A node that grants a prevote skips its own slot. After
+  the minimum timeout, the random timers take over again.
+- **Fast failover is only a hint**, and safety does not depend on it. A false alarm costs one PreVote round, which every
+  node in contact with the leader rejects. A connection that breaks and is reestablished does not trigger it, and any
+  message from the leader cancels it. A machine that is powered off gives no such signal, so the timer applies.
+- **Votes and prevotes are sets of node ids** for one term and round, because PySyncObj would count a duplicate twice.
 
-A log is as good as ours if its last term is higher, or the same with at least our length.
+A log is at least as up to date as another if its last term is higher, or is equal and the log is at least as long.
 
-Rejected: each draws a short time when its leader is gone (two of three nodes collide too often, and then wait for the
-whole timer); a lost connection as the sign (a router that forgets them all would depose leaders that live).
+Rejected alternatives:
+
+- A short random timeout after the leader exits. Two of three nodes collide too often, and then wait for the full
+  timeout.
+- Treating a lost connection as the signal. A router that drops all connections would depose a healthy leader.
 """
 
 from __future__ import annotations
@@ -33,17 +34,20 @@ from tq.system import Random
 VoteMessage = tuple[str, RequestVote | Vote]
 
 FIRST_SLOT_DELAY_PERMILLE = 50
-"""Of the shorter bound: from the word that the leader is gone to the first slot."""
+"""The delay between detecting the leader's exit and the first slot, in thousandths of the minimum election timeout."""
 SLOT_PERMILLE = 125
-"""Of the shorter bound: in which one node asks for prevotes, and should have won before the next one asks."""
+"""The length of one node's slot, in thousandths of the minimum election timeout. It should be enough to win an
+election.
+"""
 
 
 class ElectionState:
-    """
+    """One node's election timer, and the prevotes and votes that the node has collected.
+
     Attributes:
-        deadline_s: when the timer runs out.
-        round: of the last prevotes asked for; rises for ever.
-        started: elections this node started.
+        deadline_s: when the election timer expires.
+        round: the number of the latest PreVote round. It is never reset.
+        started_count: the number of elections that this node has started.
     """
 
     def __init__(self, voters: int, random: Random, election_ms: tuple[int, int], now_s: float) -> None:
@@ -55,7 +59,7 @@ class ElectionState:
         self._votes: set[str] | None = None
         self._has_leader_exited = False
         self._slots_end_s = float("-inf")
-        self._slot_cycle_s = 0.0  # from one slot of ours to the next
+        self._slot_cycle_s = 0.0  # the time between two slots of this node
         self._timeout_s = 0.0
         self.round = 0
         self.started_count = 0
@@ -63,20 +67,25 @@ class ElectionState:
         self.restart_timer(now_s)
 
     def set_voters(self, count: int, now_s: float) -> None:
-        """How many vote now. An election that runs is over."""
+        """Set the number of voters, and abandon any election in progress."""
         self._quorum = count // 2 + 1
         self.end_election()
         self.restart_timer(now_s)
 
     def restart_timer(self, now_s: float) -> None:
+        """Restart the election timer with a new random timeout."""
         if self._quorum == 1:
-            return  # alone: it campaigns when it likes
-        low, high = self._election_ms
+            return  # a single voter elects itself without a timer
+        min_ms, max_ms = self._election_ms
         self._slots_end_s = float("-inf")
-        self._timeout_s = (low + self._random.below(high - low + 1)) / 1000
+        self._timeout_s = (min_ms + self._random.below(max_ms - min_ms + 1)) / 1000
         self.deadline_s = now_s + self._timeout_s
 
     def on_leader_contact(self, now_s: float) -> None:
+        """Restart the timer, and abandon any election, because the leader has made contact.
+
+        A steady follower keeps its timeout. Otherwise, a new random timeout is chosen.
+        """
         if (
             self._prevotes is not None
             or self._votes is not None
@@ -91,30 +100,32 @@ class ElectionState:
         self._leader_contact_s = now_s
 
     def forget_leader(self) -> None:
-        """Its reign is over: nobody is to be protected."""
+        """Stop protecting the previous leader against elections."""
         self._leader_contact_s = float("-inf")
 
-    def on_leader_exit(self, place: int, places: int, now_s: float) -> None:
-        """The process of the leader ended; that counts until one is heard. This node has the slot ``place`` of
-        ``places``."""
+    def on_leader_exit(self, slot: int, slot_count: int, now_s: float) -> None:
+        """Move the election timer to this node's ``slot``, because the leader's process has exited.
+
+        Further calls have no effect until a leader makes contact.
+        """
         if self._has_leader_exited:
             return
         self._has_leader_exited = True
         self.forget_leader()
-        low_s = self._election_ms[0] / 1000
-        slot_s = low_s * SLOT_PERMILLE / 1000
-        self._slot_cycle_s = places * slot_s
-        self._slots_end_s = now_s + low_s
-        self.deadline_s = now_s + low_s * FIRST_SLOT_DELAY_PERMILLE / 1000 + place * slot_s
+        min_timeout_s = self._election_ms[0] / 1000
+        slot_s = min_timeout_s * SLOT_PERMILLE / 1000
+        self._slot_cycle_s = slot_count * slot_s
+        self._slots_end_s = now_s + min_timeout_s
+        self.deadline_s = now_s + min_timeout_s * FIRST_SLOT_DELAY_PERMILLE / 1000 + slot * slot_s
 
     def has_live_leader(self, now_s: float) -> bool:
-        """Whether a leader is alive as far as this follower knows."""
+        """Return whether the leader has made contact within the minimum election timeout."""
         return now_s - self._leader_contact_s < self._election_ms[0] / 1000
 
     # ---- prevotes ----------------------------------------------------------------------------------
 
     def start_prevote(self, own_id: str, now_s: float) -> int:
-        """The timer ran out. Returns the round to ask in."""
+        """Start a PreVote round with this node's own prevote, and return the number of the round."""
         if now_s < self._slots_end_s:
             self.deadline_s = now_s + self._slot_cycle_s
         else:
@@ -125,7 +136,7 @@ class ElectionState:
         return self.round
 
     def count_prevote(self, peer: str, round_: int) -> bool:
-        """Whether this grant makes it a majority; that ends the round."""
+        """Count a granted prevote. Return True if it completes a majority, which ends the round."""
         if self._prevotes is None or round_ != self.round:
             return False
         self._prevotes.add(peer)
@@ -135,33 +146,38 @@ class ElectionState:
         return True
 
     def on_prevote_granted(self, now_s: float) -> None:
-        """Another one may campaign now."""
+        """Skip this node's next fast-failover slot, because the node that received its prevote may be starting an
+        election.
+        """
         if now_s < self._slots_end_s:
             self.deadline_s = max(self.deadline_s, now_s + self._slot_cycle_s)
 
     # ---- votes -------------------------------------------------------------------------------------
 
     def start_election(self, own_id: str, now_s: float) -> None:
-        """A term of ours begins."""
+        """Start counting votes for a new term, beginning with this node's own vote."""
         self.started_count += 1
         self._prevotes, self._votes = None, {own_id}
         self.restart_timer(now_s)
 
     def count_vote(self, peer: str) -> bool:
-        """Take a vote of the current term; False if it was counted, or the election is over."""
+        """Count a vote of the current term. Return False if it is a duplicate or the election has ended."""
         if self._votes is None or peer in self._votes:
             return False
         self._votes.add(peer)
         return True
 
     def end_election(self) -> None:
-        """Won, or in another term."""
+        """Stop counting votes and prevotes, because this node has won or has entered another term."""
         self._prevotes = self._votes = None
 
 
 class UnsyncedVotes:
-    """Votes, and requests for them, wait until the vote that they speak of is synced; in another term they are dropped.
-    Who forgets a vote could vote twice, and two would lead a term."""
+    """Outgoing votes and vote requests that are held until this node's vote is synced.
+
+    A node that forgot its vote in a crash could vote twice, which could elect two leaders in one term. Held messages
+    are dropped when the term changes.
+    """
 
     def __init__(self, own_id: str, journal: Journal) -> None:
         self._own_id = own_id
@@ -171,12 +187,12 @@ class UnsyncedVotes:
     def is_vote_synced(self, term: int, vote: str) -> bool:
         return (self._journal.durable_term, self._journal.durable_vote) == (term, vote)
 
-    def hold(self, ballots: list[VoteMessage]) -> None:
-        """In place of those held: there is one vote a term."""
-        self._held = ballots
+    def hold(self, messages: list[VoteMessage]) -> None:
+        """Replace the held messages. A node votes only once per term, so earlier ones are obsolete."""
+        self._held = messages
 
     def release(self, term: int) -> list[VoteMessage]:
-        """What may leave now."""
+        """Remove and return the messages of ``term`` whose vote is synced, and drop those of other terms."""
         if not self._held:
             return []
         current = [(peer, message) for peer, message in self._held if message.term == term]
@@ -185,5 +201,5 @@ class UnsyncedVotes:
             for peer, message in current
             if self.is_vote_synced(term, peer if isinstance(message, Vote) else self._own_id)
         ]
-        self._held = [ballot for ballot in current if ballot not in ready]
+        self._held = [held for held in current if held not in ready]
         return ready

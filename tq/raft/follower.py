@@ -1,16 +1,15 @@
-"""A follower's append: what a leader sent is matched against the journal before anything is believed of it.
+"""The follower's side of AppendEntries, which compares the leader's entries with the journal before trusting them.
 
-Theory
-- ``matched_index``: up to it this log is as the leader of ``term`` has it. It begins at the commit index, because a
-  leader holds all that was committed, and rises only by comparison: the entry before those sent has the index and
-  term that the leader says. **Nothing above it is taken for committed**, whatever commit index the leader names.
-- An entry that is here already (same index, same term) is left alone: a late or repeated append removes nothing.
-  Only a conflict cuts, from there on. A conflict at or below what is committed or was matched breaks Raft's promise:
-  the node stops.
-- A rejection names ``matched_index``, so one round trip finds the place.
-- An acknowledgement says what is **synced**, with the term synced too. A sign of life goes out at once and says what
-  is synced so far; another follows the sync.
-- A cut waits for a sync that runs. The append is held until then; a later one takes its place.
+- ``match_index`` is the last index up to which this log is known to equal the leader's. It starts at the commit index,
+  because every leader has all committed entries. It increases only through Raft's consistency check on the previous
+  index and term. **No entry above it is treated as committed**, whatever commit index the leader sends.
+- An entry that is already present with the same index and term is left unchanged, so a late or duplicate append removes
+  nothing. Only a conflict truncates the log. A conflict at or below a committed or matched entry violates Raft's
+  guarantees and stops the node.
+- A rejection includes ``match_index``, so the leader finds the right position in one round trip.
+- An acknowledgement covers only entries that are **synced** together with the term. A keepalive is sent immediately
+  with the index that is synced so far, and another acknowledgement follows the sync.
+- Truncation must wait for a sync in progress. The append is deferred until then, and a later append replaces it.
 """
 
 from __future__ import annotations
@@ -22,22 +21,24 @@ from tq.raft.messages import Ack, Append, Lost, Reject
 
 
 class Follower:
-    """The last leader that was heard, as its follower sees it.
+    """A follower's replication state for the most recent leader.
 
     Attributes:
-        leader_id, term: whose, and which; None and 0: no leader was heard yet.
-        told_index: the highest commit index that the leader named: how far others are. Nothing is committed by it.
-        first_told_index: the one that it named first, or first after a silence; None: it has named none since.
+        leader_id, term: that leader and its term, or None and 0 if no leader has made contact.
+        leader_commit: the highest commit index that the leader has sent. It only shows how far behind this node is.
+        first_leader_commit: the first commit index that the leader sent after it appeared or after a silence, or None.
+        deferred_append: a conflicting append that is waiting for a sync to finish.
     """
 
-    def __init__(self, journal: Journal, life_s: float) -> None:
+    def __init__(self, journal: Journal, keepalive_s: float) -> None:
         self.leader_id: str | None = None
         self.term = 0
         self._journal = journal
-        self._keepalive_s = life_s
+        self._keepalive_s = keepalive_s
         self._reset(0)
 
     def _reset(self, commit_index: int) -> None:
+        """Reset the state for a new leader."""
         self.match_index = commit_index
         self.leader_commit = commit_index
         self.first_leader_commit: int | None = None
@@ -49,7 +50,11 @@ class Follower:
         self._owes_ack = False
 
     def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
-        """``leader_id`` leads ``term``. is_anew: none was heard for a while."""
+        """Record contact from the leader of ``term``. ``is_after_silence`` means that there was no recent contact.
+
+        Raises:
+            InternalError: the term already has a different leader.
+        """
         if self.term != term:
             self.leader_id, self.term = leader_id, term
             self._reset(commit_index)
@@ -61,14 +66,18 @@ class Follower:
             self.first_leader_commit = None
 
     def get_catch_up_index(self, commit_index: int) -> int | None:
-        """Who has applied this has all that was committed when the leader was heard first, or again. None: that is not
-        known; a new leader knows what is committed by its own first entry."""
+        """Return the index that this node must apply to have all entries that were committed when the leader first made
+        contact.
+
+        Return None while that is unknown. A new leader's commit index is reliable only after an entry of its own term
+        is committed.
+        """
         if self.first_leader_commit is None or self._journal.term_at(commit_index) != self.term:
             return None
         return max(self.first_leader_commit, self._journal.last_term_start_index)
 
     def check_lost_entries(self, peer: str, message: Lost) -> None:
-        """Raises DataDamaged: the leader was told of entries that are not here."""
+        """Raise DataDamaged if the leader reports that this node acknowledged entries that it no longer has."""
         if (self.leader_id, self.term) == (peer, message.term) and self.match_index < message.index:
             raise DataDamaged(
                 f"this node has lost log entries: it acknowledged entry {message.index} to {peer}, the leader of term "
@@ -78,12 +87,16 @@ class Follower:
             )
 
     def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
-        """Take an append of this term. Returns what to answer at once, if anything; see ``ack_due`` too.
+        """Validate an append of the current term, and write its new entries to the journal.
 
-        Raises InternalError: the logs contradict each other where they must not.
+        Return the response to send immediately, or None. ``take_due_ack`` returns the acknowledgement that follows the
+        sync.
+
+        Raises:
+            InternalError: the leader's log conflicts with a committed or matched entry.
         """
         journal = self._journal
-        fresh = message.round > self._round
+        is_new_round = message.round > self._round
         self._round = max(self._round, message.round)
         self.match_index = max(self.match_index, commit_index)
         self.leader_commit = max(self.leader_commit, message.commit_index)
@@ -94,28 +107,34 @@ class Follower:
             return Reject(
                 self.term, message.sequence, self._round, wall_ms, message.prev_index, self.match_index
             )  # fmt: skip
-        at = self._find_first_new_index(message)
-        if at <= journal.last_index and at <= message.prev_index + len(message.entries):
+        first_new_index = self._find_first_new_index(message)
+        if first_new_index <= journal.last_index and first_new_index <= message.prev_index + len(message.entries):
             if journal.is_syncing:
                 self.deferred_append = message
                 return self._build_ack(wall_ms, now_s)
-            journal.truncate_from(at)
-        for number in range(at, message.prev_index + len(message.entries) + 1):
-            term, payload = message.entries[number - message.prev_index - 1]
+            journal.truncate_from(first_new_index)
+        for index in range(first_new_index, message.prev_index + len(message.entries) + 1):
+            term, payload = message.entries[index - message.prev_index - 1]
             if term > self.term:
                 raise InternalError(f"the leader of term {self.term} sent an entry of term {term}")
-            journal.append(payload, number, term)
+            journal.append(payload, index, term)
         self.match_index = max(self.match_index, message.prev_index + len(message.entries))
         self._sequence = max(self._sequence, message.sequence)
         self._owes_ack = True
         durable_index = self._durable_match_index()
-        is_news = fresh or durable_index > self._acked_index or (message.entries and durable_index >= self.match_index)
-        if is_news or now_s - self._last_response_s >= self._keepalive_s:
+        has_update = (
+            is_new_round or durable_index > self._acked_index or (message.entries and durable_index >= self.match_index)
+        )
+        if has_update or now_s - self._last_response_s >= self._keepalive_s:
             return self._build_ack(wall_ms, now_s)
         return None
 
     def has_entry(self, index: int, term: int) -> bool:
-        """Whether the log has what a snapshot ends with, and so all before it: it is committed."""
+        """Return whether the log already contains the last entry of a snapshot, and if so advance ``match_index`` to
+        it.
+
+        By the Log Matching Property, the log then also contains all earlier entries.
+        """
         journal = self._journal
         if index <= self.match_index:
             return True
@@ -125,23 +144,27 @@ class Follower:
         return True
 
     def take_due_ack(self, wall_ms: int, now_s: float) -> Ack | None:
-        """What a sync brought, if the leader does not know it."""
+        """Return an acknowledgement if more entries have been synced since the last one, or else None."""
         if self._owes_ack and self._durable_match_index() > self._acked_index:
             return self._build_ack(wall_ms, now_s)
         return None
 
     def _build_ack(self, wall_ms: int, now_s: float) -> Ack:
+        """Return an acknowledgement of the synced entries, and record that it was sent."""
         self._last_response_s = now_s
         self._acked_index = self._durable_match_index()
         self._owes_ack = self._acked_index < self.match_index
         return Ack(self.term, self._sequence, self._round, wall_ms, self._acked_index)
 
     def _durable_match_index(self) -> int:
-        """What this node can vouch for: in the log as the leader has it, and synced together with the term."""
+        """Return the last index that matches the leader's log and is synced, or 0 while the leader's term is not
+        synced.
+        """
         journal = self._journal
         return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
 
     def _has_prev_entry(self, message: Append) -> bool:
+        """Run Raft's consistency check: return whether the log has the entry that precedes the message's entries."""
         journal, prev_index = self._journal, message.prev_index
         if prev_index > journal.last_index:
             return False
@@ -159,13 +182,16 @@ class Follower:
         )
 
     def _find_first_new_index(self, message: Append) -> int:
-        """The first index whose entry is not here, or is another one."""
+        """Return the index of the message's first entry that is missing from the log or conflicts with it.
+
+        If there is none, return the index after the message's last entry.
+        """
         journal = self._journal
-        for number, (term, _payload) in enumerate(message.entries, message.prev_index + 1):
-            if number > journal.last_index:
-                return number
-            if number >= journal.base_index and journal.term_at(number) != term:
-                if number <= self.match_index:
-                    raise self._build_conflict_error(number, term)
-                return number
+        for index, (term, _payload) in enumerate(message.entries, message.prev_index + 1):
+            if index > journal.last_index:
+                return index
+            if index >= journal.base_index and journal.term_at(index) != term:
+                if index <= self.match_index:
+                    raise self._build_conflict_error(index, term)
+                return index
         return message.prev_index + len(message.entries) + 1

@@ -1,22 +1,22 @@
-"""A leader's view of the others: what was sent, what is known to be there, what they say.
+"""The leader's side of replication: what was sent to each peer, what each has acknowledged, and flow control.
 
-Theory
-- SyncObj decides what to send: it walks each member's cursor over the log. Here its appends become messages with a
-  sequence number, until as much is unacknowledged as ``PEER_INFLIGHT_*`` allow; then the member is paused
-  (SyncObj takes it for disconnected) until half of it is acknowledged.
-- An acknowledgement is fed to SyncObj up to what is **synced here**: it counts the leader as having all. What is
-  above waits for our sync. After each, the cursor is set anew, because SyncObj pulls it back and would send again.
-- Heartbeats are empty appends at the cursor. They go out when nothing was sent for a heartbeat's time, or when a read
-  waits, and COMMIT_TELL_MS after the commit index moved: under load the next append tells it before that, and two
-  messages to each member instead of one were a third of what a lone request costs. A lost append makes the next
-  of them be rejected.
-- A rejection resets the cursor once: those that answer what was sent before the reset are ignored.
-- A member that rejects what it has acknowledged, in answer to something sent after that was known, has lost it.
-- **Reads**: a round of heartbeats begins after the read came; when a majority answered in this term, nobody else
-  can have been committing in between.
-- What members say counts at the time when they said it (check-quorum).
-- **Who does not vote is not SyncObj's business**: followers are sent what is synced here, by ``feed_followers``. When
-  one gets its vote, SyncObj learns what it has.
+- PySyncObj decides what to send by advancing each voter's next index. This module turns its appends into messages with
+  sequence numbers. When the unacknowledged data reaches the ``PEER_INFLIGHT_*`` limits, the peer is paused until half
+  of it is acknowledged. PySyncObj treats a paused peer as disconnected.
+- PySyncObj assumes that the leader has all of its own entries. It therefore receives an acknowledgement only up to the
+  index that is **synced on the leader**, and the rest after the leader's sync. PySyncObj resets the next index on each
+  acknowledgement, so this module restores it to avoid sending entries twice.
+- A heartbeat is an empty append at the next index. It is sent after a heartbeat interval without messages, when a read
+  is waiting, and ``COMMIT_TELL_MS`` after the commit index advances. Under load, the next append carries the commit
+  index before that delay ends. Sending it immediately took a third of the cost of a single request. If an append is
+  lost, the peer rejects the next heartbeat.
+- A rejection resets the next index once. Rejections of appends that were sent before the reset are ignored.
+- A peer has lost data if it rejects an entry that it had acknowledged before the rejected append was sent.
+- **Linearizable reads** use ReadIndex: a heartbeat round starts after the read arrives. Once a majority has responded
+  in this term, no other leader can have committed anything before that.
+- For the quorum check, a response counts at the time when it arrived, even if it is reported to PySyncObj later.
+- **PySyncObj is not aware of non-voters.** ``replicate_to_non_voters`` sends them the synced entries. PySyncObj learns
+  their progress when they are promoted.
 """
 
 from __future__ import annotations
@@ -42,7 +42,19 @@ Send = Callable[[str, Message], None]
 
 
 class PeerProgress:
-    """One member. ``sequence`` is of the last append sent, ``next_index`` behind the last entry sent."""
+    """The leader's replication state for one peer.
+
+    Attributes:
+        next_index: the index after the last entry sent.
+        match_index: the last index that the peer has acknowledged.
+        reported_index: the match index that was last reported to PySyncObj.
+        sequence: the sequence number of the last append sent.
+        match_sequence: the value of ``sequence`` when ``match_index`` last increased.
+        reset_sequence: the value of ``sequence`` when a rejection last reset ``next_index``.
+        acked_round, sent_round: the latest read round that the peer confirmed, and that was sent to it.
+        target_index, target_set_s: a recent end of the log that the peer must reach to count as caught up, and when it
+            was set.
+    """
 
     __slots__ = (
         "acked_round",
@@ -74,24 +86,28 @@ class PeerProgress:
         self.match_index = 0
         self.match_sequence = self.reset_sequence = self.sequence = 0
         self.reported_index = 0
-        self.inflight: deque[tuple[int, int]] = deque()  # last index, bytes
+        self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each unacknowledged append
         self.inflight_bytes = 0
         self.is_paused = False
         self.snapshot_sender: SnapshotSender | None = None
         self.catch_up_progress_s: float | None = (
-            None  # when it last got more of what follows its snapshot; None: it has that
+            # When the peer last made progress on the log after its snapshot. None if it is not catching up after a
+            # snapshot.
+            None
         )
         self.last_response_s = now_s
         self.last_sent_s = float("-inf")
         self.commit_sent = 0
-        self.commit_due_s = float("inf")  # when a commit index that it does not know must be told
+        self.commit_due_s = float("inf")  # when the peer must be sent the new commit index
         self.acked_round = 0
         self.sent_round = 0
-        self.caught_up_s: float | None = None  # since when it has what there was a moment before
+        self.caught_up_s: float | None = None  # since when the peer has been caught up
         self.target_index, self.target_set_s = next_index - 1, now_s
 
     def update_caught_up(self, last_index: int, now_s: float) -> None:
-        """Whether it keeps up: it has the end of the log as that was at most ABREAST_S ago."""
+        """Update ``caught_up_s``. A peer is caught up while it reaches each recent end of the log within
+        ``_CAUGHT_UP_LAG_S``.
+        """
         if self.match_index >= self.target_index:
             self.caught_up_s = now_s if self.caught_up_s is None else self.caught_up_s
             self.target_index, self.target_set_s = last_index, now_s
@@ -99,6 +115,7 @@ class PeerProgress:
             self.caught_up_s = None
 
     def acknowledge(self, index: int) -> None:
+        """Remove the appends up to ``index`` from the in-flight window."""
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
@@ -106,21 +123,22 @@ class PeerProgress:
         self.inflight.clear()
         self.inflight_bytes = 0
 
-    def is_full(self, part: int = 1) -> bool:
-        """Whether as much is in flight as ``1 / part`` of what may be."""
+    def is_full(self, divisor: int = 1) -> bool:
+        """Return whether the data in flight has reached ``1 / divisor`` of either in-flight limit."""
         return (
-            self.inflight_bytes * part >= limits.PEER_INFLIGHT_BYTES_MAX
-            or len(self.inflight) * part >= limits.PEER_INFLIGHT_MESSAGES_MAX
+            self.inflight_bytes * divisor >= limits.PEER_INFLIGHT_BYTES_MAX
+            or len(self.inflight) * divisor >= limits.PEER_INFLIGHT_MESSAGES_MAX
         )
 
 
 class Leader:
-    """
+    """The leader's replication state for all peers.
+
     Attributes:
-        term: the one that this node leads with others, as SyncObj has it; 0 if none.
-        progress: of each of them; empty if none.
-        round: the last round of reads; 0 if there was none.
-        source: the snapshot to send to who needs one, if there is one.
+        term: the term in which this node is replicating to peers, or 0.
+        progress: the state of each peer. It is empty while ``term`` is 0.
+        read_round: the number of the latest read round, or 0.
+        snapshot_source: the snapshot to send to peers that need one, if any.
     """
 
     def __init__(
@@ -138,18 +156,18 @@ class Leader:
         self._now_s = 0.0
         self._wall_ms = 0
 
-    def start_term(self, peers: list[str], followers: list[str], now_s: float, wall_ms: int) -> None:
-        """SyncObj leads another term."""
+    def start_term(self, peers: list[str], non_voters: list[str], now_s: float, wall_ms: int) -> None:
+        """Start replicating in the term that PySyncObj has just won. ``peers`` are the other voters."""
         self.term, self.read_round = self._syncobj.term, 0
         self.progress = {peer: PeerProgress(self._journal.last_index, now_s) for peer in peers}
-        self.progress |= {peer: self._new_non_voter(now_s) for peer in followers}
+        self.progress |= {peer: self._new_non_voter(now_s) for peer in non_voters}
         self.set_time(now_s, wall_ms)
 
     def _new_non_voter(self, now_s: float) -> PeerProgress:
         return PeerProgress(self._journal.durable_index + 1, now_s, is_voter=False)
 
     def end_term(self) -> None:
-        """SyncObj may send to all again, when it has something to say."""
+        """Stop replicating. Paused peers are resumed, so that PySyncObj can send to them in a later election."""
         for peer, progress in self.progress.items():
             if progress.is_paused:
                 self._resume(peer, progress)
@@ -157,20 +175,20 @@ class Leader:
         self.progress = {}
 
     def set_time(self, now_s: float, wall_ms: int) -> None:
-        """Before SyncObj sends, and before what is below."""
+        """Set the time for the calls that follow, including those that PySyncObj makes during a tick."""
         self._now_s, self._wall_ms = now_s, wall_ms
 
     # ---- sending -----------------------------------------------------------------------------------
 
     def send_entries(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
-        """SyncObj sends ``count`` entries behind ``prev_index``. Returns whether it may send more to ``peer``."""
+        """Send the ``count`` entries after ``prev_index``, and return whether more may be sent to ``peer`` now."""
         if count == 0:
-            return True  # its own heartbeats; ours are below
+            return True  # ignore PySyncObj's heartbeats; send_heartbeats replaces them
         journal, progress = self._journal, self.progress[peer]
         first = prev_index + 1
-        is_old = journal.get_cached(first) is None
+        is_from_disk = journal.get_cached(first) is None
         payloads = journal.read_payloads(first, count)
-        entries = tuple((journal.term_at(first + at), payload) for at, payload in enumerate(payloads))
+        entries = tuple((journal.term_at(first + offset), payload) for offset, payload in enumerate(payloads))
         size = sum(len(payload) for _, payload in entries)
         progress.next_index = prev_index + count + 1
         progress.inflight.append((progress.next_index - 1, size))
@@ -179,13 +197,13 @@ class Leader:
         if progress.next_index > journal.last_index:
             progress.catch_up_progress_s = None
         progress.is_paused = (
-            is_old or progress.is_full()
-        )  # what must be read goes a message at a time, or we would stand still
+            is_from_disk or progress.is_full()
+        )  # read one message at a time from disk, to avoid stalling the event loop
         return not progress.is_paused
 
     @property
     def has_unsent_entries(self) -> bool:
-        """Whether there is something to send to a member that may be sent to."""
+        """Whether any voter that is not paused has entries left to send."""
         last_index = self._journal.last_index
         return any(
             progress.next_index <= last_index and not progress.is_paused and progress.is_voter
@@ -193,8 +211,10 @@ class Leader:
         )
 
     def replicate_to_non_voters(self) -> None:
-        """Send them what they lack of what is synced here: of more, a group of one voter does not know itself whether
-        it will last."""
+        """Send the non-voters the synced entries that they lack.
+
+        Unsynced entries are withheld, because a single voter could lose them in a crash.
+        """
         journal = self._journal
         for peer, progress in self.progress.items():
             while not (progress.is_voter or progress.is_paused) and progress.next_index <= journal.durable_index:
@@ -203,7 +223,7 @@ class Leader:
                 self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
     def send_heartbeats(self, now_s: float) -> None:
-        """Send those that are due."""
+        """Send a heartbeat to each peer that is due one, or that needs the commit index or a new read round."""
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
@@ -233,46 +253,50 @@ class Leader:
         )  # fmt: skip
 
     def next_deadline_s(self) -> float:
-        """When the next heartbeat is due, as it is compared above."""
+        """Return when the next heartbeat is due, using the same arithmetic as ``send_heartbeats``."""
         return min(
             min(progress.last_sent_s + self._heartbeat_s, progress.commit_due_s) for progress in self.progress.values()
         )
 
-    def set_members(self, peers: list[str], followers: list[str], anew: Collection[str], now_s: float) -> None:
-        """The members are others now; SyncObj knows of the voters. anew: whose directory is another than before."""
-        known = {peer: progress for peer, progress in self.progress.items() if peer not in anew}
-        self.progress = {peer: known.get(peer) or PeerProgress(self._journal.last_index, now_s) for peer in peers}
-        for peer in followers:
-            follower = known.get(peer)
-            self.progress[peer] = follower if follower and not follower.is_voter else self._new_non_voter(now_s)
+    def set_members(self, peers: list[str], non_voters: list[str], replaced: Collection[str], now_s: float) -> None:
+        """Adopt a new membership list. PySyncObj must already have the new voters.
+
+        ``replaced`` lists the members that have a new data directory. Their progress starts again.
+        """
+        retained = {peer: progress for peer, progress in self.progress.items() if peer not in replaced}
+        self.progress = {peer: retained.get(peer) or PeerProgress(self._journal.last_index, now_s) for peer in peers}
+        for peer in non_voters:
+            previous = retained.get(peer)
+            self.progress[peer] = previous if previous and not previous.is_voter else self._new_non_voter(now_s)
         for peer in peers:
             progress = self.progress[peer]
             if not progress.is_voter:
                 self._promote(peer, progress)
 
     def _promote(self, peer: str, progress: PeerProgress) -> None:
-        """SyncObj takes it for one that has nothing, and whose cursor stands at the end."""
+        """Report a promoted peer's progress to PySyncObj, which assumes a match index of 0 and a next index at the end
+        of the log.
+        """
         progress.is_voter, progress.reported_index = True, 0
         self._report_match_index(peer, progress)
         self._syncobj.feed_next_index(peer, progress.next_index, progress.last_response_s)
         if progress.is_paused:
             self._syncobj.pause(peer)
 
-    # ---- what members answer -----------------------------------------------------------------------
+    # ---- responses ---------------------------------------------------------------------------------
 
-    def handle_response(self, peer: str, answer: Ack | Reject | SnapshotAck, now_s: float) -> bool:
-        """Returns whether SyncObj has work of it."""
-        if isinstance(answer, Ack):
-            return self._handle_ack(peer, answer, now_s)
-        if isinstance(answer, Reject):
-            self._handle_reject(peer, answer, now_s)
+    def handle_response(self, peer: str, response: Ack | Reject | SnapshotAck, now_s: float) -> bool:
+        """Process a peer's response, and return whether PySyncObj needs a tick."""
+        if isinstance(response, Ack):
+            return self._handle_ack(peer, response, now_s)
+        if isinstance(response, Reject):
+            self._handle_reject(peer, response, now_s)
         else:
-            self._handle_snapshot_ack(peer, answer, now_s)
+            self._handle_snapshot_ack(peer, response, now_s)
         return True
 
     def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
-        """Returns whether SyncObj has work of it: something to commit, or to send.
-        What a majority had before is neither."""
+        """Process an acknowledgement, and return whether there are now entries to commit or send."""
         progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
@@ -287,13 +311,17 @@ class Leader:
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
         progress.update_caught_up(self._journal.last_index, now_s)
-        is_news = self._report_match_index(peer, progress)
+        needs_tick = self._report_match_index(peer, progress)
         if progress.is_paused and not progress.is_full(2) and not self._needs_snapshot(progress):
             self._resume(peer, progress)
             return True
-        return is_news
+        return needs_tick
 
     def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
+        """Move the peer's next index back after a failed consistency check.
+
+        Stale rejections are ignored. A peer that rejects entries that it had acknowledged is sent ``Lost``.
+        """
         progress = self._record_response(peer, reject, now_s)
         if progress.is_voter:
             self._syncobj.feed_keepalive(peer, now_s)
@@ -317,45 +345,50 @@ class Leader:
             self._syncobj.feed_next_index(peer, progress.next_index, now_s)
 
     def on_compacted(self) -> None:
-        """The log begins further behind now."""
+        """Pause the peers whose next entries were compacted, because they now need a snapshot."""
         for peer, progress in self.progress.items():
             if self._needs_snapshot(progress):
                 self._pause(peer, progress)
 
     def on_synced(self) -> bool:
-        """More is durable here: acknowledgements that waited for it count now, and followers get it. Returns whether
-        there were any."""
-        waited = [
+        """Report the acknowledgements that were waiting for the leader's own sync, and return whether
+        a tick is needed.
+        """
+        waiting_peers = [
             item
             for item in self.progress.items()
             if not item[1].is_voter or item[1].match_index > item[1].reported_index
         ]
-        for peer, progress in waited:
+        for peer, progress in waiting_peers:
             self._report_match_index(peer, progress)
-        return bool(waited)
+        return bool(waiting_peers)
 
-    def _record_response(self, peer: str, answer: Ack | Reject, now_s: float) -> PeerProgress:
+    def _record_response(self, peer: str, response: Ack | Reject, now_s: float) -> PeerProgress:
+        """Record the time and read round of a response, and return the peer's progress."""
         progress = self.progress[peer]
         if now_s > progress.last_response_s + _CAUGHT_UP_LAG_S:
             progress.caught_up_s = None
         progress.last_response_s = now_s
-        progress.acked_round = max(progress.acked_round, answer.round)
+        progress.acked_round = max(progress.acked_round, response.round)
         return progress
 
     def _report_match_index(self, peer: str, progress: PeerProgress) -> bool:
-        """Tell SyncObj what it has. Returns whether there is something to commit, or to send to a follower."""
-        core = self._syncobj
+        """Report the peer's match index to PySyncObj, capped at the leader's own durable index.
+
+        Return whether there are entries to commit or, for a non-voter, to send.
+        """
+        syncobj = self._syncobj
         if not progress.is_voter:
             return progress.next_index <= self._journal.durable_index
         durable_index = min(progress.match_index, self._journal.durable_index)
         if durable_index <= progress.reported_index:
-            core.feed_keepalive(peer, progress.last_response_s)
+            syncobj.feed_keepalive(peer, progress.last_response_s)
             return False
         progress.reported_index = durable_index
-        core.feed_ack(peer, durable_index, progress.last_response_s)
+        syncobj.feed_ack(peer, durable_index, progress.last_response_s)
         if progress.next_index != durable_index + 1:
-            core.feed_next_index(peer, progress.next_index, progress.last_response_s)
-        return durable_index > core.commit_index
+            syncobj.feed_next_index(peer, progress.next_index, progress.last_response_s)
+        return durable_index > syncobj.commit_index
 
     def _pause(self, peer: str, progress: PeerProgress) -> None:
         progress.is_paused = True
@@ -374,71 +407,81 @@ class Leader:
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether a member that is there needs one, and none that is good for it is offered."""
+        """Whether an active peer needs a snapshot, and no usable snapshot is available."""
         return not self._is_usable(self.snapshot_source) and any(
             map(self._is_awaiting_snapshot, self.progress.values())
         )
 
     def _is_usable(self, source: SnapshotSource | None) -> bool:
+        """Return whether the log still has all entries that follow the snapshot."""
         return source is not None and source.id.index >= self._journal.base_index
 
     def _is_awaiting_snapshot(self, progress: PeerProgress) -> bool:
         return self._needs_snapshot(progress) and self._is_active(progress)
 
     def _is_active(self, progress: PeerProgress) -> bool:
-        """It was heard lately: nothing is kept, and nothing made, for who is away."""
+        """Return whether the peer has responded recently. No snapshot is created for a peer that has not."""
         return self._now_s - progress.last_response_s < _ACTIVE_HEARTBEATS * self._heartbeat_s
 
     def _can_resume(self, progress: PeerProgress) -> bool:
-        """Its link may be cut for a moment: what it has of a copy is of use as long as the log behind that is there."""
+        """Return whether the peer's silence is short enough to keep its snapshot transfer, and the log after it, for
+        resuming.
+        """
         return self._now_s - progress.last_response_s < limits.SNAPSHOT_KEEP_MS / 1000
 
     def get_compaction_limit(self, now_s: float) -> int | None:
-        """The log must not be compacted above it now, or a member that is sent a snapshot needs another: until it has
-        got it, and then what came meanwhile. However long that takes: as long as it gets more."""
-        held = []
+        """Return the highest index up to which the log may be compacted, or None if there is no limit.
+
+        A peer that is receiving a snapshot, or the entries after one, would otherwise need another snapshot. The limit
+        applies for as long as the peer keeps making progress.
+        """
+        indexes = []
         for progress in self.progress.values():
             if progress.snapshot_sender is not None:
-                grew_s, index = progress.snapshot_sender.last_progress_s, progress.snapshot_sender.source.id.index
+                last_progress_s, index = (
+                    progress.snapshot_sender.last_progress_s,
+                    progress.snapshot_sender.source.id.index,
+                )
             elif progress.catch_up_progress_s is not None and self._can_resume(progress):
-                grew_s, index = progress.catch_up_progress_s, progress.match_index
+                last_progress_s, index = progress.catch_up_progress_s, progress.match_index
             else:
                 continue
-            if now_s - grew_s < limits.SNAPSHOT_HOLD_MS / 1000:
-                held.append(index)
-        return min(held, default=None)
+            if now_s - last_progress_s < limits.SNAPSHOT_HOLD_MS / 1000:
+                indexes.append(index)
+        return min(indexes, default=None)
 
     def send_snapshots(self, now_s: float) -> None:
-        """The parts that are due. Raises OSError."""
+        """Start, continue or abandon each peer's snapshot transfer, and send the parts that are due. Raises OSError."""
         for peer, progress in self.progress.items():
-            sending = progress.snapshot_sender
-            if sending is None and self.snapshot_source is None:
+            sender = progress.snapshot_sender
+            if sender is None and self.snapshot_source is None:
                 continue
             if (
-                sending is not None
-                and sending.restarts > _SNAPSHOT_RESTARTS_MAX
-                and sending.source is self.snapshot_source
+                sender is not None
+                and sender.restarts > _SNAPSHOT_RESTARTS_MAX
+                and sender.source is self.snapshot_source
             ):
-                self.snapshot_source = None  # it arrives damaged each time: another must be made
-            is_wanted = self._needs_snapshot(progress) and self._can_resume(progress)
-            if not is_wanted or (sending is not None and sending.source is not self.snapshot_source):
-                sending = None
+                self.snapshot_source = None  # it repeatedly fails the digest check, so request a new one
+            is_needed = self._needs_snapshot(progress) and self._can_resume(progress)
+            if not is_needed or (sender is not None and sender.source is not self.snapshot_source):
+                sender = None
             source = self.snapshot_source if self._is_usable(self.snapshot_source) else None
-            if sending is None and source is not None and self._is_awaiting_snapshot(progress):
-                sending = SnapshotSender(source, self._journal.membership.at(source.id.index), now_s)
-            progress.snapshot_sender = sending
-            while sending is not None:
-                part = sending.next_part(self.term, self._wall_ms, now_s, self._heartbeat_s, self._part_bytes)
+            if sender is None and source is not None and self._is_awaiting_snapshot(progress):
+                sender = SnapshotSender(source, self._journal.membership.at(source.id.index), now_s)
+            progress.snapshot_sender = sender
+            while sender is not None:
+                part = sender.next_part(self.term, self._wall_ms, now_s, self._heartbeat_s, self._part_bytes)
                 if part is None:
                     break
                 self._send(peer, part)
 
-    def _handle_snapshot_ack(self, peer: str, answer: SnapshotAck, now_s: float) -> None:
+    def _handle_snapshot_ack(self, peer: str, response: SnapshotAck, now_s: float) -> None:
+        """Advance a snapshot transfer, or resume log replication if the peer has the whole snapshot."""
         progress = self.progress[peer]
         progress.last_response_s = now_s
-        if answer.done:
-            self._handle_ack(peer, Ack(self.term, 0, 0, answer.wall_ms, answer.index), now_s)
-            if progress.snapshot_sender is not None and progress.snapshot_sender.source.id.index <= answer.index:
+        if response.done:
+            self._handle_ack(peer, Ack(self.term, 0, 0, response.wall_ms, response.index), now_s)
+            if progress.snapshot_sender is not None and progress.snapshot_sender.source.id.index <= response.index:
                 progress.snapshot_sender = None
                 progress.catch_up_progress_s = now_s
             if not self._needs_snapshot(progress) and progress.is_paused:
@@ -448,31 +491,33 @@ class Leader:
         if progress.is_voter:
             self._syncobj.feed_keepalive(peer, now_s)
         if progress.snapshot_sender is not None:
-            snapshot_id = SnapshotId(answer.index, answer.snapshot_term, answer.size, answer.digest)
-            progress.snapshot_sender.handle_ack(snapshot_id, answer.offset, now_s)
+            snapshot_id = SnapshotId(response.index, response.snapshot_term, response.size, response.digest)
+            progress.snapshot_sender.handle_ack(snapshot_id, response.offset, now_s)
 
     def find_most_up_to_date(self, among: Collection[str] | None = None) -> str:
-        """The voter that has most of the log, of those that answered last."""
+        """Return the voter with the highest match index, optionally ``among`` the given ones. The latest response
+        breaks a tie.
+        """
         return max(
             among or [peer for peer, progress in self.progress.items() if progress.is_voter],
             key=lambda peer: (self.progress[peer].match_index, self.progress[peer].last_response_s, peer),
         )
 
-    # ---- members that come and go --------------------------------------------------------------------
+    # ---- peer health ---------------------------------------------------------------------------------
 
     def is_unavailable(self, peer: str) -> bool:
-        """Whether it has been silent for so long that it may be gone, and not only slow."""
+        """Return whether the peer has been silent for so long that it has probably failed."""
         return peer in self.progress and self._now_s - self.progress[peer].last_response_s >= self._ready_s
 
     def has_active_quorum(self, voters: Collection[str]) -> bool:
-        """Whether most of these answer now; this node is one of them."""
+        """Return whether a majority of ``voters``, which must include this node, is currently responding."""
         since_s = self._now_s - _QUORUM_HEARTBEATS * self._heartbeat_s
         others = [self.progress[id] for id in voters if id in self.progress]
-        heard = [progress for progress in others if progress.match_index and progress.last_response_s >= since_s]
-        return len(heard) + 1 > len(voters) // 2
+        responsive = [progress for progress in others if progress.match_index and progress.last_response_s >= since_s]
+        return len(responsive) + 1 > len(voters) // 2
 
     def is_ready_to_vote(self, peer: str) -> bool:
-        """Whether a follower has kept up for long enough to vote."""
+        """Return whether a non-voter has stayed caught up for long enough to be promoted."""
         progress = self.progress.get(peer)
         return (
             progress is not None
@@ -482,8 +527,11 @@ class Leader:
         )
 
     def missing_bytes(self) -> dict[str, int | None]:
-        """What those members lack that do not keep up: of a snapshot, and of the log behind it. None: its snapshot is
-        still being made. A slow link may hold back for a while what they answer."""
+        """Return how many bytes of snapshot and log each lagging peer still needs, or None while its snapshot is being
+        created.
+
+        Briefly silent peers are included, because a slow link can delay their responses.
+        """
         return {
             peer: self._missing_bytes(progress)
             for peer, progress in self.progress.items()
@@ -503,7 +551,7 @@ class Leader:
     # ---- reads -------------------------------------------------------------------------------------
 
     def confirmed_round(self) -> int:
-        """The highest round that a majority has answered."""
+        """Return the highest read round that a majority of the voters, including this node, has confirmed."""
         rounds = sorted(
             (progress.acked_round for progress in self.progress.values() if progress.is_voter), reverse=True
         )

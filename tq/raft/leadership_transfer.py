@@ -1,7 +1,7 @@
-"""Handing leadership over: proposals pause until the next leader has everything, then it is told to campaign at once.
+"""Leadership transfer: proposals pause until the successor has the whole log, and it is then sent TimeoutNow.
 
-SyncObj refuses to hand over to a member that lacks an entry, so nothing may be appended meanwhile. All of it ends by a
-deadline, with or without a new leader, and proposals go on.
+PySyncObj does not transfer leadership to a peer that lacks an entry, so nothing may be appended during the transfer.
+The transfer ends at a deadline even if no new leader was elected, and proposals then resume.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from tq.raft.pysyncobj_adapter import SyncObjAdapter
 
 
 class LeadershipTransfer:
-    """
+    """The state of a leadership transfer.
+
     Attributes:
-        target: who is to lead, or None if nothing is under way.
+        target: the successor, or None if no transfer is in progress.
     """
 
-    def __init__(self, deadline_s: float) -> None:
+    def __init__(self, timeout_s: float) -> None:
         self.target: str | None = None
-        self._timeout_s = deadline_s
+        self._timeout_s = timeout_s
         self._deadline_s = 0.0
         self._is_timeout_now_sent = False
 
@@ -30,21 +31,23 @@ class LeadershipTransfer:
         self.target = None
 
     def check_inactive(self) -> None:
-        """Raises Backpressure while proposals pause."""
+        """Raise Backpressure if a transfer is in progress."""
         if self.target is not None:
             raise Backpressure(
                 f"leadership is being transferred to {self.target}. The request had no effect. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
 
-    def poll(self, core: SyncObjAdapter, now_s: float) -> str | None:
-        """Returns whom to tell now that it is to campaign, if it is time."""
+    def poll(self, syncobj: SyncObjAdapter, now_s: float) -> str | None:
+        """Return the successor once, when it is ready to receive TimeoutNow, and otherwise None. End the transfer at
+        its deadline.
+        """
         if self.target is None:
             return None
         if now_s >= self._deadline_s:
             self.end()
             return None
-        if not self._is_timeout_now_sent and core.try_transfer(self.target):
+        if not self._is_timeout_now_sent and syncobj.try_transfer(self.target):
             self._is_timeout_now_sent = True
             return self.target
         return None

@@ -1,10 +1,10 @@
-"""What members say to each other: CBOR arrays ``[kind, term, ...]``, one class each.
+"""The Raft messages between nodes, encoded as CBOR arrays ``[kind, term, ...]``.
 
-Every message carries the term of its sender, as it was when the message was made; it is never stamped anew. Who
-sends it is known from the connection. A field is of the exact type that is written here, or the message is refused
-(ProtocolError), so nothing behind this file looks at types again. docs/raft.md has the table for readers of bytes.
+Every message carries the sender's term at the time when it was created, and the term is never updated afterwards. The
+connection identifies the sender. ``decode`` raises ProtocolError unless each field has exactly the declared type, so no
+other module checks types. ``docs/raft.md`` lists the fields.
 
-An entry travels with its first byte, the 1 that keeps SyncObj from looking into it; any other is refused here.
+Entries include their type byte. It must be 1, which prevents PySyncObj from unpickling them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ ENTRY_FIRST_BYTE: Final = 1
 
 @attrs.frozen
 class PreVote:
-    """Would you vote for me in ``term + 1``? ``round`` tells the tries of a term apart."""
+    """A request that asks whether the receiver would vote for the sender in ``term + 1``. ``round`` identifies the
+    attempt.
+    """
 
     term: int
     round: int
@@ -44,7 +46,9 @@ class PreVoteReply:
 
 @attrs.frozen
 class RequestVote:
-    """``transfer``: the leader asked for this election, so voters need not protect it."""
+    """A request for a vote. ``transfer`` means that the leader asked for this election, so leader stickiness does not
+    apply.
+    """
 
     term: int
     last_index: int
@@ -54,19 +58,20 @@ class RequestVote:
 
 @attrs.frozen
 class Vote:
-    """Granted, and on the disk of the voter."""
+    """A vote that has been granted and synced."""
 
     term: int
 
 
 @attrs.frozen
 class Append:
-    """``entries`` (term, payload) follow the entry ``prev_index``; none: a heartbeat, and a probe of the cursor.
+    """Raft's AppendEntries request. Without entries, it is a heartbeat that also checks the follower's log position.
 
     Attributes:
-        sequence: rises with each append to this member; echoed.
-        round: of reads that wait for a majority's answer; echoed.
+        sequence: increases with each append to this peer. The response echoes it.
+        round: the latest read round. The response echoes it.
         wall_ms: the sender's wall clock.
+        entries: the (term, payload) pairs that follow entry ``prev_index``.
     """
 
     term: int
@@ -81,7 +86,9 @@ class Append:
 
 @attrs.frozen
 class Ack:
-    """A sign of life; and all up to ``matched_index`` is as the leader of ``term`` has it, and synced here."""
+    """A response that the log matches the leader's and is synced up to ``matched_index``. It also serves as a
+    keepalive.
+    """
 
     term: int
     sequence: int
@@ -92,7 +99,9 @@ class Ack:
 
 @attrs.frozen
 class Reject:
-    """The entry before those sent is not here, or is another: go on behind ``matched_index``."""
+    """A response that entry ``prev_index`` is missing or has another term. The leader should resume after
+    ``matched_index``.
+    """
 
     term: int
     sequence: int
@@ -104,21 +113,21 @@ class Reject:
 
 @attrs.frozen
 class Stale:
-    """Your message was of an older term than mine."""
+    """A response that the request's term is lower than the receiver's."""
 
     term: int
 
 
 @attrs.frozen
 class TimeoutNow:
-    """The leader hands over: campaign at once."""
+    """The leader's request to start an election immediately, for a leadership transfer."""
 
     term: int
 
 
 @attrs.frozen
 class Lost:
-    """You acknowledged all up to ``index``, and now you do not have it."""
+    """The leader's notice that a follower no longer has the entries up to ``index`` that it acknowledged."""
 
     term: int
     index: int
@@ -126,7 +135,7 @@ class Lost:
 
 @attrs.frozen
 class Removed:
-    """You vote no more: entry ``index`` says so."""
+    """The leader's notice that entry ``index`` removed the receiver from the cluster."""
 
     term: int
     index: int
@@ -134,12 +143,13 @@ class Removed:
 
 @attrs.frozen
 class SnapshotPart:
-    """Bytes of the state after entry ``index``, for who needs entries that are gone. Empty: where shall I begin?
+    """One part of a snapshot of the state after entry ``index``. A part without data asks for the offset at which to
+    start.
 
     Attributes:
-        voters: who votes after that entry, as ``members.pack`` writes it; empty: no list says so.
-        snapshot_term: of that entry.
-        size, digest: of all bytes.
+        snapshot_term: the term of entry ``index``.
+        size, digest: describe the whole snapshot.
+        voters: the membership list at that entry, from ``voter_lists.pack``, or empty if there is none.
     """
 
     term: int
@@ -155,7 +165,10 @@ class SnapshotPart:
 
 @attrs.frozen
 class SnapshotAck:
-    """Go on at ``offset``; ``done``: what the snapshot holds is here, and durable."""
+    """A response with the next ``offset`` to send.
+
+    ``done`` means that the follower durably has the snapshot's state.
+    """
 
     term: int
     wall_ms: int
@@ -174,10 +187,11 @@ Message = (
 
 
 def _is_entries(value: object) -> bool:
+    """Return whether ``value`` is a valid flat list of alternating terms and payloads."""
     if type(value) is not list or len(value) % 2 or len(value) > 2 * limits.PEER_BATCH_ENTRIES_MAX:
         return False
-    for at in range(0, len(value), 2):
-        term, payload = value[at], value[at + 1]
+    for position in range(0, len(value), 2):
+        term, payload = value[position], value[position + 1]
         if type(term) is not int or not 0 <= term <= INT_MAX or type(payload) is not bytes:
             return False
         if not 1 <= len(payload) <= limits.ENTRY_BYTES_MAX + 1 or payload[0] != ENTRY_FIRST_BYTE:
@@ -199,30 +213,36 @@ _VALIDATORS: Final[dict[str, Callable[[object], bool]]] = {
 
 @attrs.frozen
 class _MessageKind:
+    """The precomputed encoding and validation data for one message class."""
+
     number: int
     message_class: Callable[..., Message]
     get_fields: Callable[[Any], Any]
     validators: tuple[tuple[str, Callable[[object], bool]], ...]
-    leading_int_count: int  # so many of its fields, from the first on, are numbers
+    leading_int_count: int  # the number of integer fields before the first field of another type
 
     def is_valid(self, values: list[object]) -> bool:
-        """As the checks say, without a call for each number."""
-        behind = self.leading_int_count + 1
-        for value in values[1:behind]:
+        """Validate the fields in ``values``, which starts with the kind.
+
+        Leading integers are checked inline for speed.
+        """
+        ints_end = self.leading_int_count + 1
+        for value in values[1:ints_end]:
             if type(value) is not int or not 0 <= value <= INT_MAX:
                 return False
-        return behind == len(values) or all(
-            check(values[at]) for at, (_, check) in enumerate(self.validators[self.leading_int_count :], behind)
+        return ints_end == len(values) or all(
+            check(values[position])
+            for position, (_, check) in enumerate(self.validators[self.leading_int_count :], ints_end)
         )
 
 
 def _describe_kind(number: int, cls: type[Any]) -> _MessageKind:
-    names = [(field.name, str(field.type)) for field in attrs.fields(cls)]
-    checks = tuple((name, _VALIDATORS[kind]) for name, kind in names)
-    getter = attrgetter(*(name for name, _ in names))
-    fields = getter if len(names) > 1 else (lambda message: (getter(message),))
-    numbers = len(list(takewhile(lambda name: name[1] == "int", names)))
-    return _MessageKind(number, cls, fields, checks, numbers)
+    field_types = [(field.name, str(field.type)) for field in attrs.fields(cls)]
+    validators = tuple((name, _VALIDATORS[kind]) for name, kind in field_types)
+    getter = attrgetter(*(name for name, _ in field_types))
+    fields = getter if len(field_types) > 1 else (lambda message: (getter(message),))
+    leading_int_count = len(list(takewhile(lambda name: name[1] == "int", field_types)))
+    return _MessageKind(number, cls, fields, validators, leading_int_count)
 
 
 _KIND_NUMBERS: Final[dict[type[Any], int]] = {
@@ -244,19 +264,21 @@ def encode(message: Message) -> bytes:
     return cbor.dumps(values)
 
 
-def encode_all(sent: list[tuple[str, Message]]) -> list[tuple[str, bytes]]:
-    """In an order that does not differ from process to process, as that of SyncObj's sets does. A question to all is
-    written once."""
-    sent.sort(key=lambda one: one[0])
+def encode_all(outgoing: list[tuple[str, Message]]) -> list[tuple[str, bytes]]:
+    """Sort the (peer, message) pairs by peer, and encode each distinct message once.
+
+    Sorting makes the order deterministic, which the iteration order of PySyncObj's sets is not.
+    """
+    outgoing.sort(key=lambda item: item[0])
     encoded: dict[int, bytes] = {}
-    for _, message in sent:
+    for _, message in outgoing:
         if id(message) not in encoded:
             encoded[id(message)] = encode(message)
-    return [(peer, encoded[id(message)]) for peer, message in sent]
+    return [(peer, encoded[id(message)]) for peer, message in outgoing]
 
 
 def decode(data: bytes) -> Message:
-    """Raises ProtocolError, whatever the bytes are."""
+    """Parse and validate a message. Any invalid input raises ProtocolError."""
     try:
         values = cbor.loads_shaped(data)
     except ValueError as error:
@@ -271,11 +293,13 @@ def decode(data: bytes) -> Message:
         raise ProtocolError(f"the Raft message {name} has {len(values) - 1} fields, expected {len(kind.validators)}")
     if not kind.is_valid(values):
         fields = zip(kind.validators, values[1:], strict=True)
-        wrong = next(field for (field, check), value in fields if not check(value))
-        raise ProtocolError(f"the field {wrong} of the Raft message {name} is out of range or has the wrong type")
+        invalid_field = next(field for (field, check), value in fields if not check(value))
+        raise ProtocolError(
+            f"the field {invalid_field} of the Raft message {name} is out of range or has the wrong type"
+        )
     if kind.message_class is Append:
         flat = values[-1]
-        values[-1] = tuple((flat[at], flat[at + 1]) for at in range(0, len(flat), 2))
+        values[-1] = tuple((flat[position], flat[position + 1]) for position in range(0, len(flat), 2))
     elif kind.message_class is SnapshotPart and values[_VOTERS_POSITION]:
         try:
             voter_lists.unpack(values[_VOTERS_POSITION])

@@ -1,35 +1,36 @@
-"""A member of the group. It keeps SyncObj honest, and stands between it and the
-wire, the journal, the clock and the broker.
+"""One Raft node, which connects PySyncObj to the network, journal, clock and broker, and enforces Raft's safety rules.
 
-Everything runs on the thread that decides. What other members sent goes into ``receive``; ``turn`` is one pass: take
-what a sync brought, tick, sync, tick again, until nothing is left that can be done now. With an inline sync one turn
-carries a proposal from the queue to committed; with a thread it returns while the sync runs, and ``wake`` is called
-when the next turn has something to take. What goes to other members comes out through ``send``: a leader's entries
-before its own sync begins, so that all disks work at once; whoever carries the bytes should hand them to the kernel at
-once.
+All methods run on the event loop's thread. Messages from peers go to ``receive``. ``turn`` then does all work that is
+possible now: it collects a finished sync, ticks, syncs and ticks again. With inline syncs, one turn takes a single
+node's proposal from the queue to its commit. With a sync thread, ``turn`` returns while the sync runs, and ``wake`` is
+called when it finishes.
 
-Whoever drives the node hands out ``committed`` before it looks at the role: a leader has then been given
-everything that was ever committed. A node that has failed once stays failed: each call raises again,
-nothing more is committed or handed out.
+Outgoing messages go to ``send``, which should write them to the socket immediately. A leader sends entries before it
+syncs them, so that all disks work in parallel.
 
-Rules
-- **Terms.** Each message has its sender's. A lower one is dropped, and answered with ours; a higher one makes SyncObj
-  follow in it, but never a prevote, nor a vote request that stickiness refuses (elections.py, candidacy.py).
-- **Durable before visible.** Votes, vote requests and acknowledgements wait for the sync of what they say, and are
-  dropped if the term moves on meanwhile.
-- SyncObj counts the leader's own entry at once. In a larger group no acknowledgement above our own synced index
-  reaches it (leading.py). **A group of one ticks only when all it has is synced**: term and vote, and each entry.
-- A follower's append is ours (following.py); SyncObj hears a bare heartbeat, with a commit index that was verified.
-- Entries are handed out up to min(commit, durable here), in every role.
-- **LEADER is told once the first entry of its term is committed.** Until then the commit index may lag behind what
-  earlier leaders answered, and reads would be stale. So who hears LEADER has been handed all that was ever committed.
-- An entry begins with the byte 1, so SyncObj looks no further into it.
-- A proposal is handed to SyncObj just before a tick, and that tick appends it or it is lost.
-- **From one voter to three** the list is synced before anybody is sent it, or two nodes could lead one term: the old
-  one, which has forgotten it, and one of the others.
-- What SyncObj does that must not happen is an InternalError, and the node stops.
+The driver must drain ``commit_queue`` before it acts on the role, so that a leader has applied every committed entry. A
+failure is permanent: every later call raises, and nothing more is committed or delivered.
 
-A group of one needs no timer: it campaigns with the first tick.
+Invariants:
+
+- **Terms.** A message with a lower term is dropped, and a request gets ``Stale`` in response. A higher term makes this
+  node a follower, except in a PreVote or in a vote request that leader stickiness rejects (``elections.py``).
+- **Durable before visible.** Votes, vote requests and acknowledgements are sent only after the state that they report
+  is synced. They are dropped if the term changes first.
+- PySyncObj counts the leader's own copy of an entry immediately. With several voters, it therefore receives no
+  acknowledgement above the leader's durable index (``leader.py``). **A single voter ticks only when its term, vote and
+  entries are all synced.**
+- ``follower.py`` handles appends. PySyncObj receives only a heartbeat with a verified commit index.
+- In every role, entries are delivered only when they are both committed and durable on this node.
+- **The role becomes LEADER only when the first entry of the term is committed.** Until then, the commit index can lag
+  behind writes that earlier leaders acknowledged, and reads would be stale.
+- Every entry starts with the byte 1, so PySyncObj never unpickles it.
+- A proposal is passed to PySyncObj just before a tick, which either appends or drops it.
+- **When one voter grows to three**, the new list is synced before it is sent. Otherwise, the old voter could forget the
+  list in a crash, and it and a new voter could both become leader in the same term.
+- Any unexpected behaviour of PySyncObj raises InternalError and stops the node.
+
+A single voter needs no election timer. It elects itself in its first tick.
 """
 
 from __future__ import annotations
@@ -69,6 +70,8 @@ _FOLLOWER_TICK_ENTRIES = 256
 
 @attrs.frozen
 class RoleChange:
+    """The node's role, term and leader after one of them changed."""
+
     role: Role
     term: int
     leader_id: str | None
@@ -76,7 +79,7 @@ class RoleChange:
 
 @attrs.frozen
 class NodeStatistics:
-    """Since the node started, or of now. Percentiles are of the last SYNC_SAMPLES syncs."""
+    """The node's current state, and its counters since startup. Percentiles cover the last ``SYNC_SAMPLES`` syncs."""
 
     role: Role
     term: int
@@ -94,31 +97,32 @@ class NodeStatistics:
     sync_p50_ms: float
     sync_p99_ms: float
     terms_begun: int
-    election_is_short: bool  # the election time-out is less than ten times the p99 of a sync
+    election_is_short: bool  # the election timeout is less than ten times the p99 sync time
 
 
 class Node:
-    """
+    """A member of a Raft cluster.
+
     Args:
-        peers: ids of the other members. They count until the log has a list of voters.
-        joins: this node is to be added to a group that is there: without a list in its log it does not vote.
-        founders: data directories of the members, until the log has a list of them; see voting.py.
-        applied_index: the store's checkpointed index; ``committed`` begins behind it.
-        election_ms: bounds of the time without a leader after which a member campaigns.
-        keep_bytes: of compacted log that a group keeps for members that are behind.
-        ready_ms: for so long a new member keeps up before it votes, and one that is silent counts as there.
+        peers: the ids of the other voters, which apply until the log has a membership list.
+        applied_index: the store's checkpointed index. ``commit_queue`` starts after it.
+        election_ms: the minimum and maximum election timeout.
+        keep_bytes: how much log to retain after compaction, for peers that are behind.
+        ready_ms: how long a new member must stay caught up before promotion, and how long a silent member counts as
+            available.
+        is_joiner: this node joins an existing cluster, so it is a voter only if a membership list makes it one.
+        founders: the members' incarnations, which apply until the log records them.
 
     Raises:
         DataDamaged, StorageFailed: see ``recovery.open_journal``.
-        Unsupported: more voters than RAFT_VOTERS_MAX.
+        Unsupported: there are more than ``RAFT_VOTERS_MAX`` voters.
 
     Attributes:
-        role, term, leader_id: LEADER once this node leads and knows all that was committed before.
-        journal, voting, elections, committed, incoming, reads: its parts, to look at and to take from.
-        strangers: answers dropped because their sender is no voter, and messages to a group of one.
-        send: called with (member, message) within ``turn``. Set by whoever carries messages, or left None.
-        run_now: lets ``turn`` and what belongs to it run at once, on the thread that decides; for a caller that has
-            just called ``receive``. Set by whoever drives the node, or left None.
+        role, term, leader_id: the state that the broker sees. An elected node stays CANDIDATE until its first entry is
+            committed.
+        ignored_messages: the number of messages dropped because their sender or this node's membership ruled them out.
+        send: called with (peer, encoded message) during ``turn``. If it is None, call ``take_messages`` instead.
+        run_now: runs a driver pass immediately, for a caller that has just called ``receive``. The driver sets it.
     """
 
     def __init__(
@@ -133,7 +137,7 @@ class Node:
                 f"the heartbeat interval ({heartbeat_ms} ms) must be positive and below the election timeout range "
                 f"{election_ms} ms"
             )
-        pending = find_pending_id(disk)  # its bytes were compared by who gave them to the store
+        pending = find_pending_id(disk)  # the code that installed it in the store has verified its digest
         if pending is not None and applied_index < pending.index:
             raise InternalError(
                 f"the store has applied only entry {applied_index}: install the snapshot {complete_path(pending)} first"
@@ -183,13 +187,13 @@ class Node:
         self._outbox: list[tuple[str, m.Message]] = []
         self._is_tick_requested = False
         self._first_expansion_index = (
-            0  # of the list that ended a group of one voter: it is synced before anybody is sent it
+            0  # The entry that added voters to a single voter. It must be synced before it is sent.
         )
-        self._pending_removal: tuple[str, int] | None = None  # who is being removed, and the entry that says so
-        self._quorum_check_due_s = 0.0  # when SyncObj must look at the time again, while it leads
-        self._last_tick_commit_index = 0  # SyncObj's commit index when a follower let it tick
+        self._pending_removal: tuple[str, int] | None = None  # the member being removed, and the index of its removal
+        self._quorum_check_due_s = 0.0  # when the leader must next run PySyncObj's quorum check
+        self._last_tick_commit_index = 0  # PySyncObj's commit index at the follower's last tick
         self._role_changes: list[RoleChange] = []
-        self._peer_clocks_ms: dict[str, int] = {}  # wall clocks of members, as last heard, less our monotonic clock
+        self._peer_clocks_ms: dict[str, int] = {}  # each peer's last wall clock minus this node's monotonic clock
         self.role = Role.FOLLOWER
         self.term = self._syncobj.term
         self.leader_id: str | None = None
@@ -199,7 +203,7 @@ class Node:
         if pending is not None:
             self.commit_queue.on_snapshot_installed()
 
-    # ---- what it knows ----------------------------------------------------------------------------
+    # ---- state ------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
@@ -207,7 +211,9 @@ class Node:
 
     @property
     def leader_term(self) -> int:
-        """The term that this node leads by Raft's rules, ready or not; 0 if none."""
+        """The term in which this node was elected leader, even if its first entry is uncommitted, or 0 if it is not the
+        leader.
+        """
         return self._syncobj.term if self._syncobj.role is Role.LEADER else 0
 
     @property
@@ -216,41 +222,51 @@ class Node:
 
     @property
     def leader_commit(self) -> int | None:
-        """The highest commit index that the leader has named, however far this node is; None: it
-        is us, or none has been heard lately."""
+        """The highest commit index that the leader has sent, or None if this node is the leader or has
+        no live leader.
+        """
         if self._known_leader() is None or not self.elections.has_live_leader(self._now_s):
             return None
         return self._follower.leader_commit
 
     @property
     def catch_up_index(self) -> int | None:
-        """What a follower must have applied to have all that was committed when it heard its leader first, or again
-        after a silence. None: as for ``told_index``, or too little is here to know it."""
+        """The index that a follower must apply to catch up with the commit index at its first contact with the leader.
+
+        It is None while there is no live leader or the index is not known yet.
+        """
         return None if self.leader_commit is None else self._follower.get_catch_up_index(self.commit_queue.commit_index)
 
     def missing_bytes(self) -> dict[str, int | None]:
-        """Of a leader: see ``Leading.missing_bytes``."""
+        """Return how many bytes each lagging peer still needs. See ``Leader.missing_bytes``."""
         return self._leader.missing_bytes()
 
     def is_unavailable(self, member: str) -> bool:
-        """Of a leader: see ``Leading.is_away``."""
+        """Return whether a member has stopped responding to this node as its leader."""
         return self._leader.is_unavailable(member)
 
     @property
     def clock_offsets_ms(self) -> dict[str, int]:
-        """The wall clocks of the other voters less ours as it is now. A jump of ours does not
-        look like one of a member that is silent."""
-        ours_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
+        """Each other voter's wall clock minus this node's.
+
+        Peer clocks are extrapolated with the monotonic clock, so a jump of the local wall clock changes all offsets
+        equally, including those of silent peers.
+        """
+        own_offset_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
         return {
-            peer: self._peer_clocks_ms[peer] - ours_ms for peer in self.membership.peers if peer in self._peer_clocks_ms
+            peer: self._peer_clocks_ms[peer] - own_offset_ms
+            for peer in self.membership.peers
+            if peer in self._peer_clocks_ms
         }
 
     def check_incarnation(self, peer: str, incarnation: bytes, index: int) -> str | None:
-        """Why ``peer`` is not heard with that data directory, which entry ``index`` admitted, as it says; or None."""
+        """Return why ``peer`` may not connect with this data directory, or None. ``index`` is its claimed admission
+        index.
+        """
         return self.membership.check_incarnation(peer, incarnation, index, self.commit_queue.commit_index)
 
     def is_peer_removed(self, peer: str, index: int) -> bool:
-        """Whether ``peer``, which entry ``index`` admitted, was removed for good."""
+        """Return whether the removal of ``peer``, which entry ``index`` admitted, is committed."""
         return self.membership.is_peer_removed(peer, index, self.commit_queue.commit_index)
 
     def statistics(self) -> NodeStatistics:
@@ -262,83 +278,96 @@ class Node:
             self._election_ms[0] < 10 * sync.p99_ms,
         )  # fmt: skip
 
-    # ---- what a leader is asked -------------------------------------------------------------------
+    # ---- leader operations ------------------------------------------------------------------------
 
     def propose(self, data: bytes) -> tuple[int, int]:
-        """Have the next turn append an entry. Returns the (term, index) it has if it is committed.
+        """Queue an entry for the next turn, and return the (term, index) that it will have if it is committed.
+
+        Nothing is queued if an exception is raised.
 
         Raises:
-            NotLeader: nothing was taken.
-            Backpressure: too much is proposed and not yet committed, or leadership is handed over; nothing was taken.
-            InvalidRequest: ``data`` is empty or above ENTRY_BYTES_MAX.
+            NotLeader: this node is not the leader.
+            Backpressure: too many proposals are uncommitted, or a leadership transfer is in progress.
+            InvalidRequest: ``data`` is empty or larger than ``ENTRY_BYTES_MAX``.
         """
         self._check_accepts_proposals()
         return self._proposals.add(self.term, data, NO_OP)
 
     def change_voters(self, voters: list[str], incarnation: bytes | None = None) -> tuple[int, int]:
-        """Have the log hold another list of voters: one more or one less than now. In force from the next tick on.
-        Returns the (term, index) it will have if it is committed.
+        """Propose a list with one voter more or fewer, and return its (term, index). It takes effect in the next tick.
 
         Raises:
-            NotLeader: nothing was taken.
-            Backpressure: the change before is not committed, or leadership is handed over; nothing was taken.
-            InvalidRequest: more than one voter differs, or too many, or this node is to go (hand over first).
+            NotLeader: this node is not the leader.
+            Backpressure: the previous change is uncommitted, or a leadership transfer is in progress.
+            InvalidRequest: the list does not differ by exactly one voter, is too long, or omits the leader.
         """
         self._check_accepts_proposals()
-        waits = self._proposals.has_membership
+        has_queued_change = self._proposals.has_membership
         payload = self.membership.encode_voter_change(
-            voters, self.commit_queue.commit_index, has_queued_change=waits, incarnation=incarnation
+            voters, self.commit_queue.commit_index, has_queued_change=has_queued_change, incarnation=incarnation
         )
         return self._proposals.add_membership(self.term, payload)
 
     def replace_voter(self, name: str, incarnation: bytes) -> tuple[int, int]:
-        """Have the data directory ``incarnation`` take the place of the one that ``name`` has; see voting.py. The vote
-        follows by itself. Returns the (term, index) of the entry that admits it, if it is committed.
+        """Propose that ``incarnation`` replace the data directory of ``name``, and return the entry's (term, index).
 
-        Raises NotLeader, Backpressure, InvalidRequest, as ``change_voters``.
+        The member regains its vote automatically (``membership/changes.py``). Raises the same errors as
+        ``change_voters``.
         """
         return self._propose_change(self.membership.encode_replacement, name, incarnation)
 
     def add_member(
-        self, name: str, incarnation: bytes, addresses: tuple[str, ...] = (), others: Mapping[str, tuple[str, ...]] | None = None,
+        self, name: str, incarnation: bytes, addresses: tuple[str, ...] = (), other_addresses: Mapping[str, tuple[str, ...]] | None = None,
     ) -> tuple[int, int]:  # fmt: skip
-        """Have ``name`` follow, and vote when it has kept up and the number of voters stays odd (growing.py). others:
-        where the other members listen. Returns the (term, index) of the entry that admits it, if it is committed.
+        """Propose ``name`` as a non-voter, and return the entry's (term, index).
 
-        Raises NotLeader, Backpressure, InvalidRequest, as ``change_voters``.
+        The member is promoted once it is caught up and the number of voters stays odd (``membership/reconciler.py``).
+        ``other_addresses`` are the addresses of the existing members. Raises the same errors as ``change_voters``.
         """
-        return self._propose_change(self.membership.encode_addition, name, incarnation, addresses, others or {})
+        return self._propose_change(
+            self.membership.encode_addition, name, incarnation, addresses, other_addresses or {}
+        )
 
     def remove_member(self, name: str) -> tuple[int, int]:
-        """Have ``name`` go, after its successor votes; as ``add_member``. This node hands over before."""
+        """Propose marking ``name`` as leaving, and return the entry's (term, index).
+
+        An available voter leaves after its successor is promoted. A leader that is leaving transfers leadership first.
+        """
         return self._propose_change(self.membership.encode_removal, name)
 
     def update_addresses(self, addresses: Mapping[str, tuple[str, ...]]) -> tuple[int, int]:
-        """Have the log say where they listen. That touches neither votes nor directories; as ``add_member``."""
+        """Propose new addresses for members, and return the entry's (term, index). Votes and incarnations do not
+        change.
+        """
         return self._propose_change(self.membership.encode_address_change, addresses)
 
     def cancel_removal(self, name: str) -> tuple[int, int]:
-        """Have ``name`` stay, which is to go; as ``add_member``."""
+        """Propose cancelling the removal of a leaving member, and return the entry's (term, index)."""
         return self._propose_change(self.membership.encode_removal_cancellation, name)
 
-    def _propose_change(self, make: Callable[..., bytes], *arguments: object) -> tuple[int, int]:
+    def _propose_change(self, encode_change: Callable[..., bytes], *arguments: object) -> tuple[int, int]:
+        """Queue the membership entry that ``encode_change`` builds from ``arguments``, and return its (term, index)."""
         self._check_accepts_proposals()
-        payload = make(*arguments, self.commit_queue.commit_index, has_queued_change=self._proposals.has_membership)
+        payload = encode_change(
+            *arguments, self.commit_queue.commit_index, has_queued_change=self._proposals.has_membership
+        )
         return self._proposals.add_membership(self.term, payload)
 
     @property
     def has_pending_membership(self) -> bool:
-        """Whether a list of members is proposed that the log does not have yet: who belongs is about to change."""
+        """Whether a membership list has been proposed but is not in the log yet."""
         return self._proposals.has_membership
 
     def transfer_leadership(self, target: str | None = None, among: Collection[str] | None = None) -> str:
-        """Hand leadership over to ``target``, or to the member that has most (``among`` these, if they are given and
-        not none). Proposals pause until that is done, or until the longest election time-out has passed. Role changes
-        tell how it ended. Returns who is to lead.
+        """Start transferring leadership, and return the successor.
+
+        The successor is ``target``, or else the most up-to-date voter, optionally ``among`` the given ones. Proposals
+        are rejected until the transfer finishes or the maximum election timeout passes. Role changes report the
+        outcome.
 
         Raises:
-            NotLeader: nothing was done.
-            InvalidRequest: ``target`` is no other member.
+            NotLeader: this node is not the leader.
+            InvalidRequest: ``target`` is not one of the other voters.
         """
         self._check_is_leader("Send the transfer request to the leader")
         peers = self.membership.peers
@@ -353,11 +382,12 @@ class Node:
 
     @property
     def transfer_target(self) -> str | None:
-        """Who is to lead next, while that is under way; ``propose`` refuses then."""
+        """The successor while a leadership transfer is in progress, or else None."""
         return self._transfer.target
 
     def start_read(self) -> int:
-        """Begin a linearizable read. Returns its ticket; ``reads.take`` tells at which index it may be answered.
+        """Start a linearizable read, and return its ticket. ``reads.take`` later returns the index at which to serve
+        it.
 
         Raises NotLeader.
         """
@@ -375,11 +405,11 @@ class Node:
         if self.role is not Role.LEADER:
             raise NotLeader(f"this node is not the leader. {advice}", leader=self.leader_id)
 
-    # ---- what other members say -------------------------------------------------------------------
+    # ---- incoming messages ------------------------------------------------------------------------
 
     @property
     def needs_turn(self) -> bool:
-        """Whether ``turn`` has something to do, for who has just called ``receive``."""
+        """Whether ``turn`` has work to do. Check this after ``receive``."""
         return (
             not self.is_idle_leader
             or self.journal.needs_sync
@@ -388,21 +418,23 @@ class Node:
 
     @property
     def is_idle_leader(self) -> bool:
-        """Leading, with nothing to do or to tell but by time: so it is after an
-        acknowledgement of what a majority had."""
+        """Whether this node is the leader and has no work before its next deadline, as after a redundant
+        acknowledgement.
+        """
         return (
             self._syncobj.role is Role.LEADER
             and not (self._needs_tick or self._outbox or self._role_changes or self.reads.has_results or self._transfer.target)
         )  # fmt: skip
 
     def receive(self, peer: str, data: bytes, incarnation: bytes | None = None) -> None:
-        """What ``peer``, who has been authenticated, sent; ``incarnation`` of its data directory, if those are known.
-        Answers count from voters alone; an append or a vote request may come from one that our log does not know yet.
-        ``turn`` must follow if it ``needs_turn``.
+        """Process a message from an authenticated peer. Afterwards, call ``turn`` if ``needs_turn`` is true.
+
+        Responses count only if they come from a member's valid data directory, which ``incarnation`` identifies.
+        Requests may come from a member that is not in this node's log yet.
 
         Raises:
-            ProtocolError: the bytes are no message of ours; nothing was done. Close the connection.
-            DataDamaged: this node has lost what it had acknowledged.
+            ProtocolError: the message is malformed and had no effect. Close the connection.
+            DataDamaged: this node has lost entries that it acknowledged.
             StorageFailed, InternalError: as for ``turn``.
         """
         self._check_healthy()
@@ -424,18 +456,21 @@ class Node:
         self._in_turn = False
 
     def _should_process(self, peer: str, message: m.Message, incarnation: bytes | None) -> bool:
+        """Return whether the membership allows this message. Acknowledgements need a member, and votes need a voter."""
         match message:
             case m.Ack() | m.Reject() | m.SnapshotAck():
                 return self.membership.is_counted(peer, incarnation, must_be_voter=False)
             case m.Vote() | m.PreVoteReply():
                 return self.membership.is_counted(peer, incarnation)
             case _:
-                return not self.membership.is_only_voter  # who votes alone has nobody to follow or to elect
+                return not self.membership.is_only_voter  # a single voter neither follows nor elects another node
 
     def on_peer_exit(self, peer: str) -> None:
-        """The process of ``peer`` ended: nobody listens at its address, and all connections with it
-        are over. A hint, that shortens an election (elections.py); ``turn`` must follow. Do not call
-        it for a connection that merely broke."""
+        """Report that a peer's process has exited: its port refuses connections, and all its connections are closed.
+
+        This is a hint that speeds up failover (``elections.py``). Call ``turn`` afterwards. Do not call this when a
+        connection has only broken.
+        """
         self._check_healthy()
         self._now_s = self._clock.monotonic_s()
         if self._syncobj.role is Role.FOLLOWER and self._known_leader() == peer:
@@ -443,29 +478,32 @@ class Node:
         self._refresh_state()
 
     def _process_term(self, peer: str, message: m.Message) -> bool:
-        """Compare terms, and follow in a higher one. Returns whether the message counts."""
-        core = self._syncobj
-        if message.term < core.term:
+        """Apply Raft's term rules to a message, and return whether to process it. A higher term makes this node a
+        follower.
+        """
+        syncobj = self._syncobj
+        if message.term < syncobj.term:
             match message:
                 case m.PreVoteReply(granted=True):
-                    return True  # the voter has not heard of our term, and need not: else the highest term never wins
+                    # A prevote from a lower term must count. Otherwise, the node with the highest term could never win.
+                    return True
                 case m.PreVote() | m.RequestVote() | m.Append() | m.SnapshotPart() | m.TimeoutNow():
-                    self._outbox.append((peer, m.Stale(core.term)))
+                    self._outbox.append((peer, m.Stale(syncobj.term)))
             return False
-        if message.term > core.term:
+        if message.term > syncobj.term:
             match message:
                 case m.PreVote():
                     return True
                 case m.RequestVote(transfer=False) if self._candidate.has_live_leader(self._now_s):
                     return False
-            core.advance_term(peer, message.term, self._now_s)
+            syncobj.advance_term(peer, message.term, self._now_s)
             self.elections.end_election()
             self.elections.forget_leader()
             self._refresh_state()
         return True
 
     def _dispatch(self, peer: str, message: m.Message) -> None:
-        """``message`` is of the present term, or of a kind for which that does not matter."""
+        """Pass a message that has passed the term check to its handler."""
         match message:
             case m.Append():
                 self._handle_append(peer, message)
@@ -480,48 +518,55 @@ class Node:
             case m.Removed():
                 self.membership.handle_removed(message.index)
             case m.Stale():
-                pass  # its term was all it had to say
+                pass  # only its term matters, and that was already processed
             case _:
                 assert_never(message)
 
     def _on_leader_contact(self, peer: str, message: m.Append | m.SnapshotPart) -> None:
-        """``peer`` leads the present term."""
+        """Record that ``peer`` is the leader of the current term, and restart the election timer."""
         if self._syncobj.role is Role.LEADER:
             raise InternalError(
                 f"election safety violated: both {peer} and this node are leaders of term {message.term}"
             )
-        is_anew = not self.elections.has_live_leader(self._now_s)
-        self._follower.on_leader_contact(peer, message.term, self._syncobj.commit_index, is_after_silence=is_anew)
+        is_after_silence = not self.elections.has_live_leader(self._now_s)
+        self._follower.on_leader_contact(
+            peer, message.term, self._syncobj.commit_index, is_after_silence=is_after_silence
+        )
         self._peer_clocks_ms[peer] = message.wall_ms - round(self._now_s * 1000)
         self._candidate.is_leader_missing = False
         self.elections.on_leader_contact(self._now_s)
 
     def _handle_append(self, peer: str, message: m.Append) -> None:
+        """Append the leader's entries, pass the verified commit index to PySyncObj, and queue the response."""
         self._on_leader_contact(peer, message)
         if self._snapshot_receiver.final_part is not None:
-            return  # the log is about to begin anew
-        answer = self._follower.handle_append(message, self._syncobj.commit_index, self._wall_ms, self._now_s)
+            return  # a complete snapshot is about to replace the log
+        response = self._follower.handle_append(message, self._syncobj.commit_index, self._wall_ms, self._now_s)
         commit_index = min(message.commit_index, self._follower.match_index)
-        if isinstance(answer, m.Ack):
+        if isinstance(response, m.Ack):
             self._snapshot_receiver.abandon()
         self._apply_membership()
         self._syncobj.feed_heartbeat(peer, message.term, commit_index, self._now_s)
-        if answer is not None:
-            self._outbox.append((peer, answer))
+        if response is not None:
+            self._outbox.append((peer, response))
 
     def _handle_snapshot_part(self, peer: str, message: m.SnapshotPart) -> None:
+        """Store a snapshot part and queue the response. After the last part, install the snapshot."""
         self._on_leader_contact(peer, message)
         self._syncobj.feed_heartbeat(
             peer, message.term, self._syncobj.commit_index, self._now_s
-        )  # none is taken from it
-        answer = self._snapshot_receiver.handle_part(message, self._follower, self._wall_ms)
-        if answer is not None:
-            self._outbox.append((peer, answer))
+        )  # commit index unchanged
+        response = self._snapshot_receiver.handle_part(message, self._follower, self._wall_ms)
+        if response is not None:
+            self._outbox.append((peer, response))
         elif self._install_snapshot():
-            self._handle_snapshot_part(peer, message)  # to be answered as one that is here
+            self._handle_snapshot_part(peer, message)  # acknowledges the snapshot, which the log now covers
 
     def _install_snapshot(self) -> bool:
-        """If a snapshot is whole and no sync runs: SyncObj anew on a log that begins behind it."""
+        """Reset the log and PySyncObj to start after a complete snapshot, and return whether that was done.
+
+        Nothing happens if no snapshot is complete or a sync is in progress.
+        """
         if not self._snapshot_receiver.reset_log():
             return False
         self._reload_membership()
@@ -533,20 +578,21 @@ class Node:
         return True
 
     def _handle_response(self, peer: str, message: m.Ack | m.Reject | m.SnapshotAck) -> None:
+        """Process a follower's response if this node is the leader of its term, and complete any confirmed reads."""
         if self._syncobj.role is not Role.LEADER or self._leader.term != message.term:
             return
         self._peer_clocks_ms[peer] = message.wall_ms - round(self._now_s * 1000)
-        is_wanted = self._leader.handle_response(peer, message, self._now_s)
+        needs_tick = self._leader.handle_response(peer, message, self._now_s)
         self._is_tick_requested |= (
-            is_wanted or self._transfer.target is not None
-        )  # who is to lead may have everything now
+            needs_tick or self._transfer.target is not None
+        )  # the successor may now be up to date
         self.reads.confirm(self._leader.confirmed_round())
 
-    # ---- a turn -----------------------------------------------------------------------------------
+    # ---- turns and ticks --------------------------------------------------------------------------
 
     @property
     def wake(self) -> Callable[[], None] | None:
-        """Called, from any thread, when ``turn`` should run. Set by whoever drives the node."""
+        """The callback that requests a ``turn``. The driver sets it, and any thread may call it."""
         return self._sync.wake
 
     @wake.setter
@@ -554,32 +600,33 @@ class Node:
         self._sync.wake = wake
 
     def wait_ms(self) -> int:
-        """Until ``turn`` has something to do by time; 0 if it has now. It may be called sooner."""
+        """Return how long the driver may sleep before the next ``turn``, or 0 if there is work now."""
         if self._sync_job is None and self.journal.needs_sync:
             return 0
         if not self.can_tick:
-            return limits.RAFT_SINGLE_NODE_WAKE_MS  # the end of the sync wakes it
+            return limits.RAFT_SINGLE_NODE_WAKE_MS  # the finished sync wakes the driver earlier
         wait_s = self.next_deadline_s - self._clock.monotonic_s()
         if wait_s >= limits.RAFT_SINGLE_NODE_WAKE_MS / 1000 and not self._needs_tick:
             return limits.RAFT_SINGLE_NODE_WAKE_MS
         return 0 if self._needs_tick or wait_s <= 0 else math.ceil(wait_s * 1000)
 
     def turn(self) -> None:
-        """One pass. Blocks for a sync if that runs inline, and for nothing else.
+        """Do all work that is possible now: tick, send messages and sync the journal. Only an inline sync blocks.
 
         Raises:
-            StorageFailed: a write or sync failed; nothing of it was acknowledged.
-            InternalError: a broken invariant.
+            StorageFailed: a write or sync failed. None of its entries were acknowledged.
+            InternalError: an invariant was violated.
         """
         self._check_healthy()
-        self._in_turn = True  # stays so if anything below raises: the node is then out of order for good
+        self._in_turn = True  # remains set after an exception, which marks the node as permanently failed
         journal = self.journal
         self._wall_ms = self._clock.wall_ms()
         self._finish_sync()
-        is_awaited = (
+        should_sync_first = (
             self._syncobj.role is not Role.LEADER and not self._outbox
-        )  # by the leader, with nothing to tell before
-        if not (is_awaited and journal.needs_sync and not journal.is_syncing):
+            # A follower with nothing to send syncs before it ticks, because the leader is waiting for the acknowledgement.
+        )
+        if not (should_sync_first and journal.needs_sync and not journal.is_syncing):
             self._tick_and_send()
         while journal.needs_sync and not journal.is_syncing:
             self._sync_job = journal.begin_sync()
@@ -599,45 +646,53 @@ class Node:
                 self.send(peer, message)
 
     def _finish_sync(self) -> None:
+        """Record the result of the current sync job, if it has finished."""
         if self._sync_job is None:
             return
-        done = self._sync.take()
-        if done is not None:
+        result = self._sync.take()
+        if result is not None:
             job, self._sync_job = self._sync_job, None
-            self.journal.end_sync(job, done.error)
+            self.journal.end_sync(job, result.error)
             self.on_synced()
 
     def on_synced(self) -> None:
-        """The journal's ``durable_index``, or its durable term and vote, may have moved."""
+        """Resume the work that was waiting for a sync: acknowledgements, a snapshot installation or a
+        deferred append.
+        """
         self._is_tick_requested |= self._leader.on_synced()
         self._install_snapshot()
-        held, self._follower.deferred_append = self._follower.deferred_append, None
-        if held is not None and (leader := self._known_leader()) is not None:
-            self._handle_append(leader, held)
+        deferred, self._follower.deferred_append = self._follower.deferred_append, None
+        if deferred is not None and (leader := self._known_leader()) is not None:
+            self._handle_append(leader, deferred)
         self._refresh_state()
 
     @property
     def can_tick(self) -> bool:
-        """False while a group of one voter has something that is not synced: a tick would count it as committed. And
-        while the list that ends this is not: a tick would send it."""
-        is_free = not self.membership.is_only_voter and self.journal.durable_index >= self._first_expansion_index
-        return is_free or (not self.journal.needs_sync and not self.journal.is_syncing)
+        """Whether a tick is safe.
+
+        A single voter must sync first, because a tick would commit its unsynced entries. The list that adds the first
+        other voters must also be synced first, because a tick would send it.
+        """
+        allows_unsynced = (
+            not self.membership.is_only_voter and self.journal.durable_index >= self._first_expansion_index
+        )
+        return allows_unsynced or (not self.journal.needs_sync and not self.journal.is_syncing)
 
     @property
     def _is_only_member(self) -> bool:
-        """Whether nobody else belongs to the group."""
+        """Whether the cluster has no other member, not even a non-voter."""
         return self.membership.is_only_voter and not self.membership.non_voters
 
     @property
     def _needs_tick(self) -> bool:
-        """Whether a tick has something to do now, whatever the time."""
+        """Whether a tick has work to do that does not depend on a deadline."""
         if self.membership.is_only_voter and (self._syncobj.role is not Role.LEADER or self.role is not Role.LEADER):
             return True
         return bool(self._proposals.queued) or (self._is_tick_requested and not self._is_only_member)
 
     @property
     def next_deadline_s(self) -> float:
-        """When a tick has something to do by time."""
+        """The monotonic time of the next heartbeat, transfer deadline or election timeout."""
         if self._is_only_member or not self.membership.can_campaign:
             return float("inf")
         if self._leader.progress and self._syncobj.role is Role.LEADER:
@@ -645,15 +700,15 @@ class Node:
         return self.elections.deadline_s
 
     def tick(self) -> None:
-        """Let SyncObj work: commit what is synced, append what waits, send, campaign if it is time."""
+        """Run PySyncObj for the current role: commit, append proposals, send entries, or start an election."""
         if not self.can_tick:
             raise InternalError("a single voter must not tick before its log is synced")
         self._now_s = now_s = self._clock.monotonic_s()
-        is_wanted, self._is_tick_requested = self._needs_tick, False
+        has_work, self._is_tick_requested = self._needs_tick, False
         if self._syncobj.role is Role.LEADER:
-            if not (is_wanted or self.membership.is_only_voter or now_s >= self.next_deadline_s):
+            if not (has_work or self.membership.is_only_voter or now_s >= self.next_deadline_s):
                 return
-            self._tick_leader(is_wanted)
+            self._tick_leader(has_work)
         elif self.membership.is_only_voter:
             self.elections.start_election(self.node_id, now_s)
             self._syncobj.campaign(now_s)
@@ -662,100 +717,119 @@ class Node:
         self._refresh_state()
 
     def _tick_follower(self) -> bool:
-        """SyncObj has nothing to do but to count what it takes for applied; now and then, so that it never is
-        much. Returns whether it did anything."""
-        core, now_s = self._syncobj, self._now_s
-        is_time = now_s >= self.elections.deadline_s and self.membership.can_campaign
-        if is_time:
+        """Request prevotes if the election timer has expired, and return whether PySyncObj was ticked.
+
+        A follower also ticks after every ``_FOLLOWER_TICK_ENTRIES`` commits, so that PySyncObj's applied index never
+        lags far behind.
+        """
+        syncobj, now_s = self._syncobj, self._now_s
+        has_timed_out = now_s >= self.elections.deadline_s and self.membership.can_campaign
+        if has_timed_out:
             self._candidate.request_prevotes(now_s)
-        if not is_time and core.commit_index - self._last_tick_commit_index < _FOLLOWER_TICK_ENTRIES:
+        if not has_timed_out and syncobj.commit_index - self._last_tick_commit_index < _FOLLOWER_TICK_ENTRIES:
             return False
         self._advance_last_applied()
         return True
 
     def _advance_last_applied(self) -> None:
+        """Tick PySyncObj so that its applied index catches up with its commit index."""
         self._last_tick_commit_index = self._syncobj.commit_index
         self._syncobj.tick(self._now_s)
 
-    def _tick_leader(self, is_wanted: bool) -> None:
-        """SyncObj sends first and appends then, so what waits takes two ticks; a lone entry takes one. A tick
-        that may send looks at each cursor: not without need. Its check of the quorum wants the time, now and
-        then, and before anything is appended."""
-        core, now_s = self._syncobj, self._now_s
+    def _tick_leader(self, has_work: bool) -> None:
+        """Do the leader's work: check the quorum, append proposals, commit, and send entries, heartbeats and snapshots.
+
+        A PySyncObj tick sends before it appends, so a batch of proposals needs two ticks, while a single proposal is
+        sent in the tick that appends it. A sending tick examines every peer, so it runs only when needed. The quorum
+        check needs the current time, and runs periodically before anything is appended. ``has_work`` means that a tick
+        was requested.
+        """
+        syncobj, now_s = self._syncobj, self._now_s
         self._leader.set_time(now_s, self._wall_ms)
         if not self.membership.is_only_voter and (now_s >= self._quorum_check_due_s or not self._leader.progress):
             self._quorum_check_due_s = now_s + self._heartbeat_s / 2
-            is_wanted = False
-            if not core.tick_leader(now_s):
+            has_work = False
+            if not syncobj.tick_leader(now_s):
                 return
         if self.membership.non_voters and not self._leader.progress:
-            self._start_leader_term()  # SyncObj sends nothing, so _on_append is not called
+            self._start_leader_term()  # PySyncObj has no voter to send to, so it never calls _on_append
         if not self.membership.is_stable:
             self._reconcile_membership()
-        waiting = self._proposals.take_queued()
-        if waiting:
-            was_alone, before = self.membership.is_only_voter, self.membership.voters
-            is_lone = len(waiting) == 1 and not was_alone
-            for payload in waiting:
+        proposals = self._proposals.take_queued()
+        if proposals:
+            was_only_voter, voters = self.membership.is_only_voter, self.membership.voters
+            send_immediately = len(proposals) == 1 and not was_only_voter
+            for payload in proposals:
                 if voter_lists.is_membership_entry(payload):
-                    before = self._queue_change(payload, before)
-                    is_lone = False
+                    voters = self._queue_change(payload, voters)
+                    send_immediately = False
                 else:
-                    core.enqueue(payload)
-            if not core.tick_leader(now_s, queued=len(waiting), should_send=was_alone, send_immediately=is_lone):
+                    syncobj.enqueue(payload)
+            if not syncobj.tick_leader(
+                now_s, queued=len(proposals), should_send=was_only_voter, send_immediately=send_immediately
+            ):
                 return
             self._apply_membership()
-            if was_alone and not self.membership.is_only_voter:
+            if was_only_voter and not self.membership.is_only_voter:
                 self._first_expansion_index, self._is_tick_requested = self.journal.last_index, True
-            if was_alone or self.membership.is_only_voter:
-                return  # what is new must be synced first
-            is_wanted = not is_lone
-        sends = not self._leader.progress or self._leader.has_unsent_entries
-        if (is_wanted or sends or self.membership.is_only_voter) and not core.tick_leader(now_s, should_send=sends):
+            if was_only_voter or self.membership.is_only_voter:
+                return  # the new entries must be synced before the next tick
+            has_work = not send_immediately
+        should_send = not self._leader.progress or self._leader.has_unsent_entries
+        if (has_work or should_send or self.membership.is_only_voter) and not syncobj.tick_leader(
+            now_s, should_send=should_send
+        ):
             return
         if not self._leader.progress:
             return
-        target = self._transfer.poll(core, now_s)
+        target = self._transfer.poll(syncobj, now_s)
         if target is not None:
-            self._outbox.append((target, m.TimeoutNow(core.term)))
+            self._outbox.append((target, m.TimeoutNow(syncobj.term)))
         self._leader.replicate_to_non_voters()
         self._leader.send_heartbeats(now_s)
         self._leader.send_snapshots(now_s)
 
     def _reconcile_membership(self) -> None:
-        """The next step toward what the log says is wanted, whoever began it."""
+        """Propose the next membership change toward the members' target states, even if an earlier
+        leader started it.
+        """
         if self.role is not Role.LEADER or self._transfer.target is not None or self._proposals.is_full:
             return
-        step = self.membership.plan_next_change(
+        change = self.membership.plan_next_change(
             self.commit_queue.commit_index, has_queued_change=self._proposals.has_membership,
             is_ready=self._leader.is_ready_to_vote, is_unavailable=self._leader.is_unavailable,
         )  # fmt: skip
-        if step is None:
+        if change is None:
             return
-        if step.needs_transfer:
+        if change.needs_transfer:
             staying = [
                 id for id in self.membership.peers if self.membership.records[id].state is not MemberState.LEAVING
             ]
             self._transfer.begin(self._leader.find_most_up_to_date(staying), self._now_s)
             return
-        if not self._leader.has_active_quorum(step.voters):
-            return  # they could neither commit that list nor take it back
-        for _each in step.new_voters or (None,):
-            self._proposals.add_membership(self.term, voter_lists.encode(step.voters, step.records))
+        if not self._leader.has_active_quorum(change.voters):
+            return  # the new voters could neither commit the list nor revert it
+        for _each in change.new_voters or (None,):
+            self._proposals.add_membership(self.term, voter_lists.encode(change.voters, change.records))
 
-    def _queue_change(self, payload: bytes, before: tuple[str, ...]) -> tuple[str, ...]:
-        """SyncObj takes one voter more or less at a time; a list that changes none goes by it. Returns whom it has."""
-        added, gone = self.membership.diff_voters(payload, before)
-        if added is None and gone is None:
+    def _queue_change(self, payload: bytes, voters: tuple[str, ...]) -> tuple[str, ...]:
+        """Queue a membership entry in PySyncObj, and return PySyncObj's voters after it.
+
+        PySyncObj adds or removes one voter per entry. A list with unchanged voters is queued as an ordinary entry.
+        """
+        added, removed = self.membership.diff_voters(payload, voters)
+        if added is None and removed is None:
             self._syncobj.enqueue(payload)
-            return before
-        self._syncobj.change_voters(payload, add=added, remove=None if added else gone)
+            return voters
+        self._syncobj.change_voters(payload, add=added, remove=None if added else removed)
         if added is not None:
-            return (*before, added)
-        return tuple(id for id in before if id != gone)
+            return (*voters, added)
+        return tuple(id for id in voters if id != removed)
 
     def _on_append(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
-        """SyncObj sends; it may have become leader in this very call."""
+        """Send entries for PySyncObj, which may have become the leader during the current call. Return whether it may
+        send more.
+        """
         if self._leader.term != self._syncobj.term:
             self._start_leader_term()
         return self._leader.send_entries(peer, prev_index, prev_term, count)
@@ -768,48 +842,51 @@ class Node:
         self._outbox.append((peer, message))
 
     def take_messages(self) -> list[tuple[str, bytes]]:
-        """(member, message) to send, in order; what waits for a sync comes when that is done."""
-        if self._is_only_member:  # nobody is left to hear anything but that
-            out, self._outbox = [sent for sent in self._outbox if isinstance(sent[1], m.Removed)], []
-            return m.encode_all(out)
+        """Remove and return the encoded (peer, message) pairs to send.
+
+        Messages that depend on a sync appear after it.
+        """
+        if self._is_only_member:  # only a removed member still needs a message
+            outgoing, self._outbox = [sent for sent in self._outbox if isinstance(sent[1], m.Removed)], []
+            return m.encode_all(outgoing)
         if (leader := self._known_leader()) is not None:
             ack = self._follower.take_due_ack(self._wall_ms, self._now_s)
             if ack is not None:
                 self._outbox.append((leader, ack))
         self._outbox += self._candidate.release_synced_votes(self._syncobj.term)
-        out, self._outbox = self._outbox, []
-        return m.encode_all(out)
+        outgoing, self._outbox = self._outbox, []
+        return m.encode_all(outgoing)
 
-    # ---- what became of it ------------------------------------------------------------------------
+    # ---- state changes ----------------------------------------------------------------------------
 
     def _refresh_state(self) -> None:
-        """Read SyncObj's state and tell what changed."""
-        core, journal = self._syncobj, self.journal
-        if core.outbox:
+        """Read PySyncObj's state, and update the commit index, the leader's state and the reported role."""
+        syncobj, journal = self._syncobj, self.journal
+        if syncobj.outbox:
             self._drain_syncobj_outbox()
-        committed = min(core.commit_index, journal.durable_index)
-        if committed < self.commit_queue.commit_index:
-            raise InternalError(f"the commit index decreased from {self.commit_queue.commit_index} to {committed}")
-        if committed > self.commit_queue.commit_index:
-            self.commit_queue.commit_index = committed
-            self._proposals.on_committed(committed)
+        commit_index = min(syncobj.commit_index, journal.durable_index)
+        if commit_index < self.commit_queue.commit_index:
+            raise InternalError(f"the commit index decreased from {self.commit_queue.commit_index} to {commit_index}")
+        if commit_index > self.commit_queue.commit_index:
+            self.commit_queue.commit_index = commit_index
+            self._proposals.on_committed(commit_index)
             self._notify_removed_member()
-            if self.membership.on_committed(committed):
+            if self.membership.on_committed(commit_index):
                 self._is_tick_requested |= not self.membership.is_stable
         if self._leader.term and self.membership.is_only_voter:
-            self.reads.confirm(self._leader.read_round)  # nobody else is left to ask
+            self.reads.confirm(self._leader.read_round)  # a single voter is its own quorum
             if self._is_only_member:
                 self._leader.end_term()
-        if self._leader.term and core.role is not Role.LEADER:
+        if self._leader.term and syncobj.role is not Role.LEADER:
             self._leader.end_term()
             self._transfer.end()
             self.elections.restart_timer(self._now_s)
-        if core.role != self._syncobj_role or self.role is not Role.LEADER or core.term != self.term:
-            self._syncobj_role = core.role
+        if syncobj.role != self._syncobj_role or self.role is not Role.LEADER or syncobj.term != self.term:
+            self._syncobj_role = syncobj.role
             self._update_role()
 
     def _drain_syncobj_outbox(self) -> None:
-        """Besides appends and vote requests SyncObj may send votes; a group of one, nothing at all."""
+        """Collect the votes that PySyncObj granted. Any other message, or any message from a single voter, is a bug."""
         for peer, message in self._syncobj.outbox:
             if message["type"] != "response_vote" or self.membership.is_only_voter:
                 raise InternalError(f"PySyncObj sent an unexpected {message['type']} message to {peer}")
@@ -817,57 +894,66 @@ class Node:
         self._syncobj.outbox.clear()
 
     def _apply_membership(self) -> None:
-        """The log may have another list than before: in force from the entry on, and gone when it is cut away."""
-        before = self.membership.records
+        """Apply the log's current membership list to PySyncObj and the election state, if an append or truncation
+        changed it.
+        """
+        old_records = self.membership.records
         if not self._reload_membership():
             return
-        core, admitted = self._syncobj, self.membership.records
-        anew = {id for id, seat in before.items() if id in admitted and admitted[id].incarnation != seat.incarnation}
-        if core.role is Role.LEADER:
-            if core.peers != self.membership.peers:
+        syncobj, records = self._syncobj, self.membership.records
+        replaced = {
+            id for id, record in old_records.items() if id in records and records[id].incarnation != record.incarnation
+        }
+        if syncobj.role is Role.LEADER:
+            if syncobj.peers != self.membership.peers:
                 raise InternalError(
-                    f"PySyncObj lists {core.peers} as the other voters, but the log lists {self.membership.peers}"
+                    f"PySyncObj lists {syncobj.peers} as the other voters, but the log lists {self.membership.peers}"
                 )
             if self._leader.term:
-                self._leader.set_members(self.membership.peers, self.membership.non_voters, anew, self._now_s)
-        else:  # even if the names are the same: behind one there may be another
-            core.recreate(self.membership.peers, self.journal.commit_index, self._now_s)
+                self._leader.set_members(self.membership.peers, self.membership.non_voters, replaced, self._now_s)
+        else:  # even with the same names, a member may have a new data directory
+            syncobj.recreate(self.membership.peers, self.journal.commit_index, self._now_s)
         self.elections.set_voters(len(self.membership.voters), self._now_s)
 
     def _reload_membership(self) -> bool:
-        """Whether the log has another list. Whose directory is another one begins anew."""
-        before, members_before = self.membership.records, self.membership.members
+        """Reload the membership from the log, and return whether it changed.
+
+        This also discards the clock readings of replaced members, and records a removed member for
+        ``_notify_removed_member``.
+        """
+        old_records, old_members = self.membership.records, self.membership.members
         if not self.membership.reload():
             return False
-        now = self.membership.records
-        for id, seat in before.items():
-            if id not in now or now[id].incarnation != seat.incarnation:
+        records = self.membership.records
+        for id, record in old_records.items():
+            if id not in records or records[id].incarnation != record.incarnation:
                 self._peer_clocks_ms.pop(id, None)
-        for gone in set(members_before) - set(self.membership.members):
-            self._pending_removal = gone, self.membership.list_index
+        for removed in set(old_members) - set(self.membership.members):
+            self._pending_removal = removed, self.membership.list_index
         return True
 
     def _notify_removed_member(self) -> None:
-        """Who was removed is told when that is committed, so that it does not go on asking for votes."""
+        """Notify a removed member once its removal is committed, so that it stops requesting votes."""
         if self._pending_removal is not None and self._pending_removal[1] <= self.commit_queue.commit_index:
             name, index = self._pending_removal
             self._pending_removal = None
-            if (
-                self._syncobj.role is Role.LEADER and name not in self.membership.members
-            ):  # else another has its name now
+            if self._syncobj.role is Role.LEADER and name not in self.membership.members:  # unless the name was reused
                 self._outbox.append((name, m.Removed(self._syncobj.term, index)))
 
     def _known_leader(self) -> str | None:
-        """Who leads the present term, if it is another node and was heard."""
+        """Return the leader of the current term, if it is another node that has contacted this one."""
         return self._follower.leader_id if self._follower.term == self._syncobj.term else None
 
     def _update_role(self) -> None:
-        core, journal = self._syncobj, self.journal
-        term = core.term
-        match core.role:
+        """Derive the reported role, term and leader from PySyncObj, and record any change. Losing leadership fails
+        pending reads.
+        """
+        syncobj, journal = self._syncobj, self.journal
+        term = syncobj.term
+        match syncobj.role:
             case Role.LEADER:
-                ready = journal.term_at(self.commit_queue.commit_index) == term
-                role, leader_id = (Role.LEADER if ready else Role.CANDIDATE), (self.node_id if ready else None)
+                is_ready = journal.term_at(self.commit_queue.commit_index) == term
+                role, leader_id = (Role.LEADER if is_ready else Role.CANDIDATE), (self.node_id if is_ready else None)
             case Role.CANDIDATE:
                 role, leader_id = Role.CANDIDATE, None
             case _:
@@ -883,46 +969,49 @@ class Node:
         self._role_changes.append(RoleChange(role, term, leader_id))
 
     def take_role_changes(self) -> list[RoleChange]:
-        """What became of role, term and leader since the last call, in order."""
+        """Remove and return the role changes since the last call, in order."""
         changes, self._role_changes = self._role_changes, []
         return changes
 
-    # ---- what is committed, and the log behind it ---------------------------------------------------
+    # ---- snapshots and compaction -------------------------------------------------------------------
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether a member waits for a snapshot, and none is offered that goes with the log."""
+        """Whether a peer is waiting for a snapshot, and no usable one has been offered."""
         return self._leader.wants_snapshot
 
     def offer_snapshot(self, source: SnapshotSource | None) -> None:
-        """Send this to members that need entries which are compacted away. It must stay readable and unchanged until
-        another (or None) is offered and the turn after that has run."""
+        """Provide the snapshot for peers whose next entries were compacted.
+
+        It must stay readable and unchanged until the first turn after it is replaced with another source or None.
+        """
         self._check_healthy()
         self._leader.snapshot_source = source
         self._is_tick_requested = True
 
     def limit_log_size(self, log_bytes_max: int | None) -> None:
-        """What the log may keep for members that are behind while the disk is nearly full; None: it is not."""
+        """Limit the log that is retained for lagging peers while the disk is nearly full. None removes the limit."""
         self.journal.is_disk_low = log_bytes_max is not None
         self._keep_bytes = self._keep_bytes_max if log_bytes_max is None else min(log_bytes_max, self._keep_bytes_max)
 
     def compact(self, index: int) -> None:
-        """Entries ``<= index`` are in a durable checkpoint of the store: the log may drop them."""
+        """Allow the log to drop the entries up to ``index``, which must be in a durable checkpoint of the store."""
         self._check_healthy()
         if index > self.commit_queue.delivered_index:
             raise InternalError(f"cannot compact the log up to entry {index}: it has not been applied")
         self._now_s = self._clock.monotonic_s()
         if not self.journal.is_disk_low:
-            held_index = self._leader.get_compaction_limit(self._now_s)
-            index = index if held_index is None else min(index, held_index)
+            limit_index = self._leader.get_compaction_limit(self._now_s)
+            index = index if limit_index is None else min(index, limit_index)
         if self._syncobj.role is not Role.LEADER:
-            self._advance_last_applied()  # SyncObj must have counted as applied what goes, or it would stick there for ever
+            # PySyncObj would stall forever if entries were compacted before it applied them
+            self._advance_last_applied()
             self._refresh_state()
         if self.journal.compact(index, 0 if self._is_only_member else self._keep_bytes):
             self._leader.on_compacted()
 
     def close(self) -> None:
-        """Wait for a sync that runs, and close the files. What was not acknowledged may or may not be kept."""
+        """Wait for any sync in progress, and close the files. Unacknowledged entries may be lost."""
         if not self._closed:
             self._closed = True
             self._sync.close()
@@ -930,6 +1019,7 @@ class Node:
             self.journal.close()
 
     def _check_healthy(self) -> None:
+        """Raise if the node is closed or has failed."""
         if self._closed:
             raise InternalError("this Raft node is closed")
         if self.journal.failure is not None:

@@ -1,4 +1,4 @@
-"""The log of a node that does not run, read as it is: all that is whole, committed or not. Nothing is changed."""
+"""Read-only access to the log of a stopped node, including its uncommitted entries."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from tq.system import Disk
 
 
 class OfflineLogReader:
-    """
+    """The valid entries of a stopped node's log. Its methods raise OSError if the disk fails.
+
     Args:
-        snapshot: one that was about to be installed. A log that has diverged from it counts as empty, as at a start.
+        snapshot: a snapshot whose installation was interrupted. As at startup, a log that diverges from it counts as
+            empty.
 
     Attributes:
-        last_index, last_term: of the last entry; what is behind it is missing, or not whole.
-        is_whole: nothing behind it was ever synced, as far as the files tell.
-
-    Raises OSError.
+        last_index, last_term: identify the last valid entry.
+        is_intact: the files show no sign that a later entry was synced.
     """
 
     def __init__(self, disk: Disk, snapshot: SnapshotId | None = None) -> None:
@@ -44,16 +44,16 @@ class OfflineLogReader:
 
     @property
     def base_index(self) -> int:
-        """The first entry comes behind this one."""
+        """The index of the entry before the first one in the log."""
         return self._segments[0][1].header.base_index if self._segments else self.last_index
 
     def read_entries(self, above: int) -> Iterator[tuple[int, bytes]]:
-        """(index, what was proposed) behind entry ``above``; none if the log begins later. Raises OSError."""
+        """Yield (index, proposed data) for each entry after ``above``, or nothing if the log starts later than that."""
         for index, payload in self._read_payloads(max(above, FIRST_BASE_INDEX)):
             yield index, b"" if is_membership_entry(payload) else payload[1:]
 
     def read_membership(self) -> MembershipList | None:
-        """The last list of members. Raises DataDamaged, OSError."""
+        """Return the latest membership list, or None if there is none. Raises DataDamaged."""
         lists = []
         for path, scan in self._segments:
             for index in scan.membership_indexes:
@@ -66,7 +66,7 @@ class OfflineLogReader:
         return MembershipHistory(self._disk, load_members(self._disk), lists).current
 
     def _add_segment(self, path: str, *, is_last: bool) -> bool:
-        """Whether the log may go on behind it."""
+        """Scan the next segment, and return whether the log is intact up to its end."""
         file = self._disk.open(path)
         try:
             scan = scan_segment(file)
@@ -81,6 +81,7 @@ class OfflineLogReader:
             file.close()
 
     def _read_payloads(self, above: int) -> Iterator[tuple[int, bytes]]:
+        """Yield (index, raw payload) for each entry after ``above``."""
         if not self._segments or self._segments[0][1].header.base_index > above:
             return
         for path, scan in self._segments:
@@ -90,8 +91,8 @@ class OfflineLogReader:
             file = self._disk.open(path)
             try:
                 for index in range(max(above, scan.header.base_index) + 1, scan.last_index + 1):
-                    at = index - scan.header.base_index - 1
-                    start = scan.offsets[at] + RECORD_HEADER_BYTES
-                    yield index, file.read(start, ends[at] - start)
+                    position = index - scan.header.base_index - 1
+                    start = scan.offsets[position] + RECORD_HEADER_BYTES
+                    yield index, file.read(start, ends[position] - start)
             finally:
                 file.close()

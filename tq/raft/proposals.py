@@ -1,5 +1,7 @@
-"""What was proposed on this node and is not committed yet, in bounds. Whoever proposed it learns its end by what is
-handed out at the index it was given, and by the role."""
+"""The leader's bounded queue of uncommitted proposals.
+
+A proposer learns the outcome from the committed entry at the returned index, or from a role change.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +14,22 @@ from tq.raft.log.voter_lists import is_membership_entry
 
 
 class ProposalQueue:
-    """
+    """The proposals that are queued or are in the log but uncommitted.
+
     Attributes:
-        waiting: payloads for the next tick, in order.
+        queued: the payloads to append in the next tick, in order.
     """
 
     def __init__(self, journal: Journal) -> None:
         self.queued: list[bytes] = []
         self._journal = journal
-        self._uncommitted: deque[tuple[int, int]] = deque()  # index, bytes; in the log or waiting
+        self._uncommitted: deque[tuple[int, int]] = deque()  # (index, bytes) of each queued or uncommitted proposal
         self._uncommitted_bytes = 0
 
     def add(self, term: int, data: bytes, prefix: bytes) -> tuple[int, int]:
-        """Returns the (term, index) it will have. Raises Backpressure, InvalidRequest; nothing was taken then."""
+        """Queue ``prefix + data``, and return its future (term, index). Raises Backpressure or InvalidRequest without
+        queuing it.
+        """
         if is_membership_entry(prefix + data[:1]):
             raise InvalidRequest.of(
                 "entry", data[:8], "it must not start with the byte 0xFF, which marks membership lists"
@@ -32,17 +37,17 @@ class ProposalQueue:
         return self._add(term, data, prefix + data)
 
     def add_membership(self, term: int, payload: bytes) -> tuple[int, int]:
-        """A list of voters, as ``add``."""
+        """Queue a membership entry, and return its future (term, index)."""
         return self._add(term, payload, payload)
 
     @property
     def has_membership(self) -> bool:
-        """Whether a list of voters waits for the next tick."""
+        """Whether a membership entry is queued for the next tick."""
         return any(map(is_membership_entry, self.queued))
 
     @property
     def is_full(self) -> bool:
-        """``add_members`` would be refused."""
+        """Whether ``add_membership`` could raise Backpressure."""
         return (
             len(self._uncommitted) >= limits.RAFT_PROPOSALS_MAX
             or self._uncommitted_bytes + limits.KIB * limits.RAFT_VOTERS_MAX > limits.RAFT_PROPOSALS_BYTES_MAX
@@ -67,15 +72,18 @@ class ProposalQueue:
         return term, index
 
     def take_queued(self) -> list[bytes]:
-        waiting, self.queued = self.queued, []
-        return waiting
+        payloads, self.queued = self.queued, []
+        return payloads
 
     def on_committed(self, committed_index: int) -> None:
+        """Release the capacity of the proposals that are now committed."""
         while self._uncommitted and self._uncommitted[0][0] <= committed_index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
 
     def clear(self) -> None:
-        """Leadership went: what is in the log may yet be committed, what waits is lost."""
+        """Forget all proposals after losing leadership. Queued ones are dropped, but those in the log may still be
+        committed.
+        """
         self._uncommitted.clear()
         self._uncommitted_bytes = 0
         self.queued = []

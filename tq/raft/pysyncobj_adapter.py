@@ -1,16 +1,18 @@
-"""The only door to PySyncObj: an unmodified SyncObj, with our journal, our transport and our clock.
+"""The adapter that runs an unmodified PySyncObj with tq's journal, transport and clock.
 
-Four names that are not public are used; they are checked at import:
+No other module imports PySyncObj. The adapter uses four private names of the library, and checks at import that they
+exist:
 
-- ``pysyncobj.syncobj.createJournal`` is replaced while the constructor runs: the only way to hand it our journal;
-- ``pysyncobj.syncobj.monotonicTime`` is set to the node's own clock around each call and put back, so that other users
-  of the library in the process are untouched. Time stands still within a call, so no time budget of the
-  library cuts its work short;
-- ``_SyncObj__raftLastApplied`` is set once, after construction: the library takes everything as not applied;
-- ``_applyCommand`` queues a proposal as it stands. The public way pickles a method call.
+- ``pysyncobj.syncobj.createJournal`` is replaced while the constructor runs. There is no other way to supply a journal.
+- ``pysyncobj.syncobj.monotonicTime`` is replaced with the node's clock during each call and then restored, so other
+  users of the library in this process are unaffected. The clock does not advance during a call, so the library's time
+  budgets never interrupt its work.
+- ``_SyncObj__raftLastApplied`` is set once after construction, because the library assumes that nothing has been
+  applied.
+- ``_applyCommand`` queues a proposal unchanged. The public API would pickle a method call.
 
-No protocol method is overridden. A new version of the library is adopted by hand: ``VERSION`` and the file's
-hash in the tests change only after those and the simulation have passed on it.
+No protocol method is overridden. Upgrades of the library are manual: change ``VERSION`` and the file hash in the tests
+only after the tests and the simulation have passed with the new version.
 """
 
 from __future__ import annotations
@@ -30,18 +32,19 @@ from tq.raft.log.journal import Journal
 from tq.raft.log.records import RawEntry
 
 VERSION = "0.3.17"
-NO_OP = b"\x01"  # the type byte of entries that SyncObj neither unpickles nor applies; alone it is a leader's first
-_MEMBERSHIP = b"\x02"  # of entries in which SyncObj pickles a change of its members
-_DISABLED_TIMEOUT_S = 1e9  # its own time-outs must not fire: the node starts elections
-_CLOCK_OFFSET_S = 1.0  # it sets a deadline to 0 and asks whether it lies before now
-_SEND_PERIOD_S = 1e-6  # it sends once a period; every tick shall send
+# The type byte of entries that PySyncObj neither unpickles nor applies. A new leader's first entry is only this byte.
+NO_OP = b"\x01"
+_MEMBERSHIP = b"\x02"  # the type byte of PySyncObj's pickled membership changes
+_DISABLED_TIMEOUT_S = 1e9  # PySyncObj's timeouts must never fire, because the node starts elections
+_CLOCK_OFFSET_S = 1.0  # PySyncObj sets a deadline to 0 and expects it to be in the past
+_SEND_PERIOD_S = 1e-6  # PySyncObj sends once per period, and every tick should send
 _SINGLE_NODE_SEND_PERIOD_S = 1e-3
-_TICK_STEP_S = 2e-6  # so two ticks that send at the same time are told apart by more than a period
+_TICK_STEP_S = 2e-6  # keeps two ticks with the same timestamp more than one send period apart
 _LAST_APPLIED = "_SyncObj__raftLastApplied"
 
 
 class Role(enum.Enum):
-    """In the order of SyncObj's numbers."""
+    """A Raft role. The members are in the order of PySyncObj's state numbers."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -52,18 +55,19 @@ _ROLES = tuple(Role)
 
 
 def _check_library() -> None:
+    """Raise ImportError unless the installed PySyncObj has the expected version and private names."""
     if library.VERSION != VERSION:
         raise ImportError(
             f"tq requires pysyncobj {VERSION}, but {library.VERSION} is installed. Run `pip install "
             f"pysyncobj=={VERSION}`"
         )
-    found = (
+    has_private_names = (
         callable(getattr(library, "createJournal", None))
         and callable(getattr(library, "monotonicTime", None))
         and callable(getattr(library.SyncObj, "_applyCommand", None))
         and _LAST_APPLIED in library.SyncObj.__init__.__code__.co_names
     )
-    if not found:
+    if not has_private_names:
         raise ImportError(
             f"the installed pysyncobj {VERSION} has been modified and lacks internals that tq requires. Run `pip "
             f"install --force-reinstall pysyncobj=={VERSION}`"
@@ -74,7 +78,7 @@ _check_library()
 
 
 class SyncObjNode(Node):  # type: ignore[misc]
-    """As the library's own. It looks them up in sets and dictionaries without end, so the hash is made once."""
+    """A PySyncObj node whose hash is cached, because the library constantly looks nodes up in sets and dictionaries."""
 
     def __init__(self, id: str) -> None:
         super().__init__(id)
@@ -87,19 +91,24 @@ class SyncObjNode(Node):  # type: ignore[misc]
 
 
 OnAppend = Callable[[str, int, int, int], bool]
-"""(member, index and term of the entry before, how many entries): whether more may be sent to that member now."""
+"""A callback that sends entries. It takes the peer, the previous index, the previous term and the number of entries,
+and returns whether more entries may be sent to that peer now.
+"""
 
 
 class SyncObjAdapter:
-    """One SyncObj. All calls take the time, in seconds of the node's monotonic clock.
+    """A wrapper around one ``SyncObj`` instance. Every ``now_s`` is a time on the node's monotonic clock.
+
+    The ``feed_*`` methods translate tq's messages into the messages that PySyncObj expects.
 
     Args:
-        peers: the other voters. SyncObj takes all of them for connected until ``pause``.
-        on_append: called while SyncObj sends.
+        peers: the other voters. PySyncObj treats each as connected until ``pause`` is called for it.
+        fallback_s: how long a leader waits for responses from a majority before it steps down.
+        on_append: called whenever PySyncObj sends entries.
 
     Attributes:
-        outbox: (member, message) that SyncObj sent, besides appends; the caller empties it.
-        role, term, commit_index: as SyncObj has them.
+        outbox: the (peer, message) pairs that PySyncObj sent, except appends. The caller empties the list.
+        role, term, commit_index: PySyncObj's current values.
     """
 
     def __init__(
@@ -115,7 +124,7 @@ class SyncObjAdapter:
         self.recreate(peers, applied_index, now_s)
 
     def recreate(self, peers: list[str], applied_index: int, now_s: float) -> None:
-        """Another SyncObj, on the log as it is now; it follows."""
+        """Replace the ``SyncObj`` instance with a new one that starts as a follower on the current log."""
         if self._syncobj is not None:
             self.close()
         self.outbox.clear()
@@ -123,16 +132,17 @@ class SyncObjAdapter:
         self._now_s = now_s
         self._last_tick_s = 0.0
         self._nodes = {peer: SyncObjNode(peer) for peer in peers}
-        self._pending_membership: list[bytes] = []  # what stands in the log for SyncObj's changes that are queued
+        # the payloads to log instead of PySyncObj's queued membership changes
+        self._pending_membership: list[bytes] = []
         self._transport = _Transport(self.outbox, None if self._on_append is None else self._send_append)
         configuration = SyncObjConf(
             autoTick=False,
             appendEntriesPeriod=_SEND_PERIOD_S if peers else _SINGLE_NODE_SEND_PERIOD_S,
             dynamicMembershipChange=True,
-            appendEntriesUseBatch=True,  # False leaks two descriptors an object
+            appendEntriesUseBatch=True,  # False would leak two file descriptors per instance
             appendEntriesBatchSizeBytes=limits.APPEND_BATCH_BYTES,
             commandsQueueSize=0,
-            commandsWaitLeader=False,  # a queued proposal never outlives the tick
+            commandsWaitLeader=False,  # drops a queued proposal if this node is not the leader at the next tick
             raftMinTimeout=_DISABLED_TIMEOUT_S,
             raftMaxTimeout=2 * _DISABLED_TIMEOUT_S,
             connectionTimeout=2 * _DISABLED_TIMEOUT_S,
@@ -158,7 +168,7 @@ class SyncObjAdapter:
             self.resume(peer)
 
     def _refresh_state(self) -> None:
-        """After whatever may have moved them: they are read more often than that."""
+        """Cache the term and commit index, which are read far more often than they change."""
         self.term: int = self._syncobj.raftCurrentTerm
         self.commit_index: int = self._syncobj.raftCommitIndex
 
@@ -169,15 +179,15 @@ class SyncObjAdapter:
         self.role = _ROLES[new]
 
     def _send_append(self, peer: str, message: dict[str, Any]) -> bool:
-        """SyncObj sends entries, in the middle of a tick."""
+        """Pass an append that PySyncObj sends during a tick to ``on_append``, and return whether it may send more."""
         assert self._on_append is not None
         self.term, self.commit_index = message["term"], message["commit_index"]
         return self._on_append(peer, message["prevLogIdx"], message["prevLogTerm"], len(message["entries"]))
 
     def tick(self, now_s: float, *, should_send: bool = True) -> None:
-        """Commit, apply (nothing), send to members that lack something, append what is queued; in this order.
+        """Run one PySyncObj tick: advance the commit index, send missing entries, and then append queued proposals.
 
-        sends: if not, SyncObj takes it for the time when it last sent, and skips that part.
+        If ``should_send`` is false, the clock stays at the time of the last send, so PySyncObj skips sending.
         """
         if should_send:
             self._last_tick_s = max(now_s, self._last_tick_s + _TICK_STEP_S)
@@ -193,10 +203,11 @@ class SyncObjAdapter:
     def tick_leader(
         self, now_s: float, *, queued: int = 0, should_send: bool = True, send_immediately: bool = False
     ) -> bool:
-        """A tick of a leader with so many proposals in the queue. Returns whether it
-        leads still: then it has appended those.
+        """Run one tick as the leader, and return whether this node is still the leader.
 
-        is_lone: there is one, and it is sent as soon as it is appended. Others leave with the next tick.
+        Args:
+            queued: the number of queued proposals. If this node is still the leader, all of them were appended.
+            send_immediately: send the only queued proposal as soon as it is appended, instead of in the next tick.
         """
         expected_index = self._journal.last_index + queued
         configuration = self._syncobj.conf
@@ -214,7 +225,10 @@ class SyncObjAdapter:
         return True
 
     def campaign(self, now_s: float) -> None:
-        """Start an election in a new term, now. Never on a leader: the wish would stay and fire later."""
+        """Start an election in a new term immediately.
+
+        A leader must not call this, because PySyncObj would remember the request and start an election later.
+        """
         if self.role is Role.LEADER:
             raise InternalError("cannot start an election: this node is already the leader")
         leader = self._syncobj.getStatus()["leader"]
@@ -222,6 +236,7 @@ class SyncObjAdapter:
         self.tick(now_s)
 
     def _feed(self, member: SyncObjNode | None, message: dict[str, Any], now_s: float) -> None:
+        """Deliver a message to PySyncObj as if it had arrived from ``member`` at ``now_s``."""
         self._now_s = now_s
         clock = library.monotonicTime
         library.monotonicTime = self._clock
@@ -232,18 +247,20 @@ class SyncObjAdapter:
             self._refresh_state()
 
     def enqueue(self, payload: bytes) -> None:
-        """Have the next tick append ``payload``, if this node leads then; else the tick drops it."""
+        """Queue ``payload`` for the next tick, which appends it if this node is the leader and otherwise drops it."""
         if payload[:1] != NO_OP:
             raise InternalError(f"cannot propose an entry of type {payload[:1]!r}: PySyncObj would unpickle it")
         self._syncobj._applyCommand(payload, None)
 
     def change_voters(self, payload: bytes, *, add: str | None, remove: str | None) -> None:
-        """Have the next tick add or remove a voter, and append ``payload`` for it. SyncObj's own entry is pickled, and
-        never reaches the log."""
+        """Make the next tick add or remove a voter.
+
+        The log receives ``payload`` instead of PySyncObj's own pickled membership entry.
+        """
         self._pending_membership.append(payload)
         if add is not None:
             self._syncobj.conf.appendEntriesPeriod = _SEND_PERIOD_S
-            self._last_tick_s += _SINGLE_NODE_SEND_PERIOD_S  # alone it had sent lately, to nobody
+            self._last_tick_s += _SINGLE_NODE_SEND_PERIOD_S  # skip the rest of the longer single-node send period
             self._syncobj.addNodeToCluster(self._get_node(add))
         if remove is not None:
             self._syncobj.removeNodeFromCluster(self._get_node(remove))
@@ -256,56 +273,75 @@ class SyncObjAdapter:
 
     @property
     def peers(self) -> list[str]:
-        """The other voters, as SyncObj has them."""
+        """The other voters, according to PySyncObj."""
         return sorted(member.id for member in self._syncobj.otherNodes)
 
-    # ---- what members say, as SyncObj is to hear it ------------------------------------------------
+    # ---- messages from peers, translated for PySyncObj ---------------------------------------------
 
     def feed_vote_request(self, peer: str, term: int, last_index: int, last_term: int, now_s: float) -> None:
-        """A vote goes to the outbox if it is granted."""
+        """Deliver a RequestVote. If PySyncObj grants it, the vote appears in ``outbox``."""
         request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
         self._feed(self._get_node(peer), request, now_s)
 
     def advance_term(self, peer: str, term: int, now_s: float) -> None:
-        """Follow in ``term``: a vote request that cannot be granted, harmless in every role."""
+        """Become a follower in ``term``, by delivering a vote request that can never be granted. This is safe in any
+        role.
+        """
         self.feed_vote_request(peer, term, 0, -1, now_s)
 
     def feed_vote(self, peer: str, now_s: float) -> None:
-        """One vote for the current term. SyncObj counts and does not ask whose: feed each member's once."""
+        """Deliver one vote for the current term.
+
+        PySyncObj only counts votes, so the caller must filter out duplicates.
+        """
         self._feed(self._get_node(peer), {"type": "response_vote", "term": self.term}, now_s)
 
     def feed_heartbeat(self, peer: str, term: int, commit_index: int, now_s: float) -> None:
-        """``peer`` leads ``term``, and all up to ``commit_index`` is committed and here. SyncObj's own append, which
-        trusts and truncates, is never reached: it needs ``prevLogIdx``."""
+        """Report that ``peer`` is the leader of ``term``, and that this log has the entries committed up to
+        ``commit_index``.
+
+        The message has no ``prevLogIdx``. That bypasses PySyncObj's append logic, which truncates the log without
+        checking for a conflict.
+        """
         message = {"type": "append_entries", "term": term, "commit_index": commit_index}
         self._feed(self._get_node(peer), message, now_s)
 
     def feed_ack(self, peer: str, matched_index: int, now_s: float) -> None:
-        """All up to ``matched_index`` is durable at ``peer``. The cursor is pulled back to behind it."""
+        """Report that ``peer`` has synced the log up to ``matched_index``. This also resets its next index to the
+        following entry.
+        """
         self._feed_response(peer, matched_index + 1, now_s, success=True, reset=False)
 
     def feed_next_index(self, peer: str, next_index: int, now_s: float) -> None:
-        """Send to ``peer`` from ``next_index`` on. Counts as an answer of it, given at ``now_s``."""
+        """Set the next index to send to ``peer``. PySyncObj also counts this as a response received at ``now_s``."""
         self._feed_response(peer, next_index, now_s, success=False, reset=True)
 
     def feed_keepalive(self, peer: str, now_s: float) -> None:
-        """``peer`` answered at ``now_s``: for check-quorum."""
+        """Report that ``peer`` responded at ``now_s``, which counts toward the leader's quorum check."""
         self._feed_response(peer, 1, now_s, success=False, reset=False)
 
     def _feed_response(self, peer: str, next_index: int, now_s: float, *, success: bool, reset: bool) -> None:
+        """Deliver PySyncObj's form of an AppendEntries response."""
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": reset, "success": success}
         self._feed(self._get_node(peer), message, now_s)
 
     def try_transfer(self, peer: str) -> bool:
-        """Whether SyncObj hands over to ``peer``; it refuses unless that has everything. The caller tells ``peer``."""
+        """Return whether PySyncObj agrees to transfer leadership, which requires that ``peer`` has the whole log.
+
+        PySyncObj's own TimeoutNow message is discarded. The caller sends tq's message instead.
+        """
         self._syncobj.transferLeadership(self._get_node(peer))
-        handed = [at for at, (to, message) in enumerate(self.outbox) if message["type"] == "timeout_now" and to == peer]
-        for at in reversed(handed):
-            del self.outbox[at]
-        return bool(handed)
+        positions = [
+            position
+            for position, (recipient, message) in enumerate(self.outbox)
+            if message["type"] == "timeout_now" and recipient == peer
+        ]
+        for position in reversed(positions):
+            del self.outbox[position]
+        return bool(positions)
 
     def pause(self, peer: str) -> None:
-        """Send nothing to ``peer`` until ``resume``."""
+        """Stop sending entries to ``peer`` until ``resume`` is called."""
         self._transport._onNodeDisconnected(self._get_node(peer))
 
     def resume(self, peer: str) -> None:
@@ -316,8 +352,10 @@ class SyncObjAdapter:
 
 
 class _Transport(Transport):  # type: ignore[misc]
-    """Hands appends to the node and puts all else that SyncObj sends into the outbox. Messages come in
-    through ``Core``."""
+    """A PySyncObj transport that passes appends to a callback and puts all other messages in the outbox.
+
+    Incoming messages are delivered by ``SyncObjAdapter``.
+    """
 
     def __init__(
         self, outbox: list[tuple[str, dict[str, Any]]], on_append: Callable[[str, dict[str, Any]], bool] | None
@@ -339,12 +377,16 @@ class _Transport(Transport):  # type: ignore[misc]
         if "prevLogIdx" not in message:
             raise InternalError(f"PySyncObj tried to send a snapshot to {node.id}, but only tq may send snapshots")
         if not self._on_append(node.id, message):
-            self._onNodeDisconnected(node)  # ends SyncObj's loop over what that member lacks
+            self._onNodeDisconnected(node)  # ends PySyncObj's loop over this peer's missing entries
         return True
 
 
 class SyncObjLog:
-    """The journal as SyncObj sees it: a sequence of (payload, index, term) that begins with the base entry."""
+    """The journal in the form that PySyncObj expects: a sequence of (payload, index, term) that starts with the base
+    entry.
+
+    ``lists`` holds the membership payloads that replace PySyncObj's pickled membership entries, in order.
+    """
 
     def __init__(self, journal: Journal, lists: list[bytes] | None = None) -> None:
         self._journal = journal
@@ -359,7 +401,7 @@ class SyncObjLog:
     def __getitem__(self, item: slice) -> Sequence[SyncObjEntry]: ...
     def __getitem__(self, item: int | slice) -> SyncObjEntry | Sequence[SyncObjEntry]:
         journal = self._journal
-        if item == -1:  # what it asks for again and again
+        if item == -1:  # the most frequent lookup
             return journal.get_cached(journal.last_index) or _get_entry(journal, journal.last_index)
         if item == 0:
             return NO_OP, journal.base_index, journal.base_term
@@ -400,7 +442,7 @@ class SyncObjLog:
         pass
 
     def _destroy(self) -> None:
-        pass  # its owner closes it
+        pass  # the node closes the journal
 
     def clear(self) -> None:
         raise InternalError("PySyncObj tried to clear the log, but only tq may clear it")
@@ -413,17 +455,20 @@ class SyncObjLog:
 
 
 def count_batch_entries(journal: Journal, first: int, count: int) -> int:
-    """How many entries from ``first`` on go into one message: at least one, if there is one."""
+    """Return how many of the ``count`` entries starting at ``first`` fit in one message.
+
+    The first entry always fits.
+    """
     size = 0
-    for number in range(min(count, limits.PEER_BATCH_ENTRIES_MAX)):
-        size += journal.payload_bytes(first + number) if first + number > journal.base_index else 1
-        if size > limits.PEER_BATCH_BYTES and number:
-            return number
+    for included in range(min(count, limits.PEER_BATCH_ENTRIES_MAX)):
+        size += journal.payload_bytes(first + included) if first + included > journal.base_index else 1
+        if size > limits.PEER_BATCH_BYTES and included:
+            return included
     return min(count, limits.PEER_BATCH_ENTRIES_MAX)
 
 
 class StoredPayload:
-    """What SyncObj asks of a payload: its size and its first byte. Neither needs a read."""
+    """A stand-in for a payload on disk. PySyncObj needs only its length and type byte, so nothing is read."""
 
     __slots__ = ("_index", "_journal")
 
@@ -443,7 +488,7 @@ class StoredPayload:
 
 
 class StoredEntry:
-    """Stands for (payload, index, term) of an entry that is not in memory, and reads nothing."""
+    """A stand-in for the (payload, index, term) tuple of an entry that is not in memory. It never reads the disk."""
 
     __slots__ = ("_index", "_journal")
 
@@ -468,7 +513,10 @@ SyncObjEntry = RawEntry | StoredEntry
 
 
 class EntrySlice(Sequence[SyncObjEntry]):
-    """A stretch of the log that copies nothing. SyncObj asks for whole tails; it gets as much as one message holds."""
+    """A lazy view of consecutive log entries.
+
+    PySyncObj requests the whole tail of the log, but receives only as many entries as fit in one message.
+    """
 
     __slots__ = ("_count", "_first", "_journal")
 
@@ -495,6 +543,7 @@ class EntrySlice(Sequence[SyncObjEntry]):
 
 
 def _get_entry(journal: Journal, index: int) -> SyncObjEntry:
+    """Return the entry from memory, or a stand-in if it is only on disk."""
     if index == journal.base_index:
         return NO_OP, index, journal.base_term
     return journal.get_cached(index) or StoredEntry(journal, index)

@@ -1,4 +1,4 @@
-"""Linearizable reads: each waits until a majority has confirmed, after it came, that this node still leads."""
+"""Linearizable reads (ReadIndex). Each read waits until a majority confirms the leadership after the read arrived."""
 
 from __future__ import annotations
 
@@ -9,20 +9,24 @@ import attrs
 
 @attrs.frozen
 class ReadResult:
-    """``index``: the read may be answered once that is applied. None: this node no more leads, ask again."""
+    """The result of a read. It may be served once ``index`` is applied. If ``index`` is None, leadership was lost."""
 
     ticket: int
     index: int | None
 
 
 class ReadIndexQueue:
+    """The reads that are waiting for a heartbeat round, and the results that have not been collected."""
+
     def __init__(self) -> None:
         self._last_ticket = 0
         self._waiting: deque[tuple[int, int, int]] = deque()  # ticket, index, round
         self._results: list[ReadResult] = []
 
     def add(self, index: int, round_: int, confirmed_round: int) -> int:
-        """``index``: committed when the read came; ``round_``: that must be answered."""
+        """Register a read at commit index ``index``, and return its ticket. The read completes once ``round_`` is
+        confirmed.
+        """
         self._last_ticket += 1
         if round_ <= confirmed_round:
             self._results.append(ReadResult(self._last_ticket, index))
@@ -31,11 +35,13 @@ class ReadIndexQueue:
         return self._last_ticket
 
     def confirm(self, confirmed_round: int) -> None:
+        """Complete the reads of all rounds up to ``confirmed_round``."""
         while self._waiting and self._waiting[0][2] <= confirmed_round:
             ticket, index, _ = self._waiting.popleft()
             self._results.append(ReadResult(ticket, index))
 
     def fail_all(self) -> None:
+        """Fail all waiting reads, because this node is no longer the leader."""
         self._results += [ReadResult(ticket, None) for ticket, _, _ in self._waiting]
         self._waiting.clear()
 
@@ -44,5 +50,6 @@ class ReadIndexQueue:
         return bool(self._results)
 
     def take(self) -> list[ReadResult]:
-        ends, self._results = self._results, []
-        return ends
+        """Remove and return the results of completed reads."""
+        results, self._results = self._results, []
+        return results

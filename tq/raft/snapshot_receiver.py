@@ -1,7 +1,7 @@
-"""A follower's side of a snapshot: nothing is acknowledged before it is here, compared and durable.
+"""The follower's side of InstallSnapshot. A snapshot is acknowledged only when it is complete, verified and durable.
 
-What the log has already is not installed again: an entry of the same index and term means that all before it is the
-same, and what stands behind it may have been acknowledged.
+A snapshot is not installed if the log already has its last entry with the same term. All earlier entries then match
+too, and later entries may have been acknowledged.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from tq.raft.snapshots import IncomingSnapshot, SnapshotId
 
 
 class SnapshotReceiver:
-    """
+    """Stores incoming snapshot parts, and resets the log when the snapshot is complete.
+
     Attributes:
-        waiting: its snapshot is whole; the log must begin anew behind it, after a sync that runs.
+        final_part: the part that completed a snapshot, until the log is reset. The reset waits for any sync in
+            progress.
     """
 
     def __init__(self, journal: Journal, incoming: IncomingSnapshot | None) -> None:
@@ -25,12 +27,14 @@ class SnapshotReceiver:
         self._journal = journal
         self._incoming = incoming
 
-    def handle_part(self, part: SnapshotPart, following: Follower, wall_ms: int) -> SnapshotAck | None:
-        """Returns the answer, if there is one now. Raises OSError."""
+    def handle_part(self, part: SnapshotPart, follower: Follower, wall_ms: int) -> SnapshotAck | None:
+        """Store a part, and return the response, or None if the response must wait for a sync or the log reset. Raises
+        OSError.
+        """
         journal = self._journal
         if self.final_part is not None:
             return None
-        if following.has_entry(part.index, part.snapshot_term):
+        if follower.has_entry(part.index, part.snapshot_term):
             self.abandon()
             is_durable = journal.durable_index >= part.index and journal.durable_term >= part.term
             return _build_ack(part, part.size, wall_ms, done=True) if is_durable else None
@@ -46,21 +50,23 @@ class SnapshotReceiver:
         if offset < part.size:
             return _build_ack(part, offset, wall_ms, done=False)
         if part.voters:
-            journal.membership.store(unpack(part.voters))  # committed: it may be known early
+            journal.membership.store(unpack(part.voters))  # the list is committed, so it can be stored early
         if not self._incoming.finish():
             return _build_ack(part, 0, wall_ms, done=False)
         self.final_part = part
         return None
 
     def abandon(self) -> None:
-        """The log goes on without one: what came of one, or was refused, is past."""
+        """Close any partial snapshot and clear its rejection, because the log can continue without it."""
         incoming = self._incoming
         if incoming is not None and (incoming.progress is not None or incoming.rejection is not None):
             incoming.close()
             incoming.rejection = None
 
     def reset_log(self) -> bool:
-        """Whether the log was begun anew behind a snapshot."""
+        """Reset the log to start after a complete snapshot, unless a sync is in progress. Return whether the log was
+        reset.
+        """
         part = self.final_part
         if part is None or self._journal.is_syncing:
             return False

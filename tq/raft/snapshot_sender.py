@@ -1,11 +1,11 @@
-"""Sends a snapshot to one member, in parts: each answer says how much of it is there.
+"""The leader's side of InstallSnapshot, which sends a snapshot to one peer in parts.
 
-- The first message is empty: a question where to begin. Then some parts are under way at a time, so that the next
-  one is there when the last one is synced.
-- If nothing was sent for a heartbeat's time, the same question is put again. What came before it is answered before
-  it, so an answer to it that brings nothing new means that the parts on their way were lost or refused. Then one part
-  goes alone, until the member has taken it.
-- An answer that nobody asked for and that brings nothing new sends nothing, so that repeated answers do not multiply.
+- Each response reports how many bytes the peer has. The first message is a *probe*, an empty part that asks where to
+  start. Several parts are then in flight at a time, so that the next part has arrived when the previous one is synced.
+- After a heartbeat interval without sending, the leader probes again. The peer responds in order, so a probe response
+  without progress means that the parts in flight were lost or rejected. The leader then sends one part at a time until
+  the peer accepts one.
+- Any other response without progress triggers nothing, so duplicate responses do not multiply the traffic.
 """
 
 from __future__ import annotations
@@ -18,29 +18,31 @@ from tq.raft.snapshots import SnapshotId, SnapshotSource
 
 
 class SnapshotSender:
-    """
+    """The state of one snapshot transfer.
+
     Attributes:
-        grew_s: when the member last had more of it; at first, when it began.
-        restarts: how often the member had to begin again: what arrived was not what was promised.
+        last_progress_s: when the peer last reported more bytes, or when the transfer started.
+        restarts: how often the peer started again from offset 0, for example after a digest mismatch.
     """
 
-    def __init__(self, source: SnapshotSource, voters: MembershipList | None, now_s: float) -> None:
+    def __init__(self, source: SnapshotSource, membership: MembershipList | None, now_s: float) -> None:
         self.source = source
-        self._voters = b"" if voters is None else voter_lists.pack(voters)
+        self._voters = b"" if membership is None else voter_lists.pack(membership)
         self.last_progress_s = now_s
         self.restarts = 0
-        self._acked_bytes: int | None = None  # bytes that the member has; not known before the first answer
-        self._next_offset = 0  # where the next part begins
+        self._acked_bytes: int | None = None  # None until the first response
+        self._next_offset = 0
         self._window_parts = limits.SNAPSHOT_PARTS_MAX
         self._is_probing = False
         self._last_sent_s = float("-inf")
 
     @property
     def missing_bytes(self) -> int:
-        """What the member does not have yet, as far as it said."""
+        """The number of bytes that the peer has not acknowledged."""
         return self.source.id.size - (self._acked_bytes or 0)
 
     def handle_ack(self, snapshot_id: SnapshotId, offset: int, now_s: float) -> None:
+        """Record that the peer has ``offset`` bytes, and choose the next offset and the window size."""
         if snapshot_id != self.source.id or offset > snapshot_id.size:
             return
         if self._acked_bytes is not None and offset > self._acked_bytes:
@@ -59,10 +61,12 @@ class SnapshotSender:
         self._is_probing = False
 
     def next_part(self, term: int, wall_ms: int, now_s: float, resend_s: float, part_bytes: int) -> SnapshotPart | None:
-        """What to send now, if anything is due; there may be more. Raises OSError."""
+        """Return the next part or probe to send, or None if nothing is due. Call this until it returns None. Raises
+        OSError.
+        """
         snapshot = self.source.id
-        here, offset, data = self._acked_bytes, self._next_offset, b""
-        if here is not None and offset < min(snapshot.size, here + self._window_parts * part_bytes):
+        acked_bytes, offset, data = self._acked_bytes, self._next_offset, b""
+        if acked_bytes is not None and offset < min(snapshot.size, acked_bytes + self._window_parts * part_bytes):
             data = self.source.read(offset, part_bytes)
             self._next_offset = min(snapshot.size, offset + part_bytes)
         elif now_s < self._last_sent_s + resend_s:

@@ -1,23 +1,25 @@
-"""Snapshots between members: what one is, where an arriving one is kept, and when it is whole.
+"""Snapshot identifiers, snapshot sources, and the on-disk storage of an incoming snapshot.
 
-Theory
-- A snapshot is the state after entry ``index`` as one stream of bytes: what is in it is the store's business. Its size
-  and digest are known before the first byte is sent, so it is whole or it is not, whoever sent which part.
-- Parts are appended to a file that is named after all of this, and synced now and then: whoever comes back goes on
-  behind what was synced for sure, after a restart and with another leader too.
-- **Whole means: digest compared, synced, renamed, name synced.** From then on the installation must be finished: the
-  name is the mark. Then the log is begun anew behind ``index``, then the store takes the state, then the mark goes.
-  A start that finds the mark does what is left of it (``raft/log/recovery.py`` for the log, the broker for the store).
-- One that arrived damaged is removed and fetched again; nothing of it was acknowledged. One that rotted after it was
-  whole stops the node.
-- **One that has no room is refused, and the node goes on**: it answers with where it was, and the sender asks again
-  each heartbeat. That is safe because nothing rests on a part: no part is acknowledged as being here, none is trusted
-  before the digest of all of them. So a write or a sync that found the disk full takes the whole file with it (after a
-  failed sync nobody knows what it holds), and gives the room back to the log. Room is asked for twice the size: what
-  arrives, and the store that is made of it; to run out of it in the middle of an installation would stop the node.
+- A snapshot is the state after entry ``index``, as a byte stream whose format the store defines. Its size and digest
+  are known before the first byte is sent, so it can be verified even if its parts came from different leaders.
+- Parts are appended to a file whose name contains the whole snapshot id, and are synced periodically. A transfer
+  resumes from the last offset that is certainly synced, even after a restart or a leader change.
+- **A snapshot is complete once it is verified, synced and durably renamed.** The installation must then be finished:
+  the log is reset to start after ``index``, the store installs the state, and the file is removed. A node that finds
+  the file at startup performs the remaining steps (``recovery.py`` for the log, and the broker for the store).
+- A snapshot that arrives corrupt was never acknowledged, so it is deleted and transferred again. One that is corrupted
+  after it was complete stops the node.
+- **Without enough disk space, the node rejects parts and keeps running.** It responds with its current offset, and the
+  leader retries at each heartbeat. This is safe because no part is trusted before the whole digest is verified. If a
+  write or sync finds the disk full, the whole file is deleted, because its contents are unknown after a failed sync and
+  the log needs the space.
+- The node requires free space of twice the snapshot's size, for the file and for the store that is built from it.
+  Running out of space during the installation would stop the node.
 
-    snapshot/<index>-<term>-<size>-<digest>.part    arriving
-    snapshot/<index>-<term>-<size>-<digest>.whole   to be installed
+The file names are:
+
+    snapshot/<index>-<term>-<size>-<digest>.part    being received
+    snapshot/<index>-<term>-<size>-<digest>.whole   complete, and waiting to be installed
 """
 
 from __future__ import annotations
@@ -41,11 +43,12 @@ DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 @attrs.frozen
 class SnapshotId:
-    """
+    """The identity of a snapshot.
+
     Attributes:
-        index, term: of the last entry that is in it.
-        size: bytes.
-        digest: BLAKE2b-256 of them.
+        index, term: identify the last entry that the snapshot includes.
+        size: its length in bytes.
+        digest: the BLAKE2b-256 digest of its bytes.
     """
 
     index: int
@@ -59,23 +62,23 @@ class SnapshotId:
 
     @classmethod
     def from_name(cls, name: str) -> SnapshotId:
-        """Raises ValueError."""
+        """Parse the result of ``name``. Raises ValueError."""
         index, term, size, digest = name.split("-")
         return cls(int(index), int(term), int(size), bytes.fromhex(digest))
 
 
 class SnapshotSource(Protocol):
-    """One that can be sent. It must not change while it is offered."""
+    """A snapshot that can be sent to peers. It must not change while it is offered."""
 
     @property
     def id(self) -> SnapshotId: ...
     def read(self, offset: int, count: int) -> bytes:
-        """Raises OSError."""
+        """Return up to ``count`` bytes starting at ``offset``. Raises OSError."""
         ...
 
 
 class FileSource:
-    """A snapshot in a file of ``disk``."""
+    """A snapshot source that reads from a file."""
 
     def __init__(self, disk: Disk, path: str, snapshot_id: SnapshotId) -> None:
         self.id = snapshot_id
@@ -86,7 +89,7 @@ class FileSource:
         return self._file.read(offset, count)
 
     def is_intact(self) -> bool:
-        """Compare all of it with its digest. Raises OSError."""
+        """Read the whole file, and return whether it has the expected size and digest. Raises OSError."""
         return self._file.size() == self.id.size and compute_digest(self._file, self.id.size) == self.id.digest
 
     def close(self) -> None:
@@ -94,15 +97,15 @@ class FileSource:
 
 
 def compute_digest(file: File, size: int) -> bytes:
-    """Of its first ``size`` bytes, in bounded memory."""
+    """Return the digest of the file's first ``size`` bytes, using bounded memory."""
     digest = new_digest()
-    at = 0
-    while at < size:
-        part = file.read(at, min(limits.MIB, size - at))
-        if not part:
+    offset = 0
+    while offset < size:
+        chunk = file.read(offset, min(limits.MIB, size - offset))
+        if not chunk:
             break
-        digest.update(part)
-        at += len(part)
+        digest.update(chunk)
+        offset += len(chunk)
     return digest.digest()
 
 
@@ -111,7 +114,7 @@ def new_digest() -> hashlib.blake2b:
 
 
 def find_pending_id(disk: Disk) -> SnapshotId | None:
-    """Which one is to be installed, by its name alone: nothing of it is read."""
+    """Return the id of the complete snapshot that is waiting to be installed, or None. Only its file name is read."""
     names = [name for name in disk.list(DIRECTORY) if name.endswith(_COMPLETE_SUFFIX)]
     return SnapshotId.from_name(names[-1].removesuffix(_COMPLETE_SUFFIX)) if names else None
 
@@ -121,8 +124,11 @@ def complete_path(snapshot_id: SnapshotId) -> str:
 
 
 def open_pending_snapshot(disk: Disk) -> FileSource | None:
-    """The one that is whole and to be installed, if a crash came in between. The caller's store takes it (if it has
-    not) before the node is made. Raises DataDamaged, StorageFailed."""
+    """Open and verify a snapshot whose installation was interrupted, or return None if there is none.
+
+    The caller must install it in the store, unless that is already done, before creating the node. Raises DataDamaged
+    or StorageFailed.
+    """
     snapshot_id = find_pending_id(disk)
     if snapshot_id is None:
         return None
@@ -140,35 +146,34 @@ def open_pending_snapshot(disk: Disk) -> FileSource | None:
 
 
 class IncomingSnapshot:
-    """The place of one arriving snapshot.
-
-    Args:
-        whole: what ``pending_id`` found.
+    """The file that receives a snapshot.
 
     Attributes:
-        whole: it is durable and must be installed.
-        refusal: why the last part was not taken, for people; None: it was.
+        complete_id: the id of a durable snapshot that must be installed, or None.
+        rejection: a human-readable reason why the last part was rejected, or None.
     """
 
-    def __init__(self, disk: Disk, whole: SnapshotId | None = None) -> None:
+    def __init__(self, disk: Disk, complete_id: SnapshotId | None = None) -> None:
         self._disk = disk
         self._id: SnapshotId | None = None
         self._file: File | None = None
         self._digest = new_digest()
         self._size = 0
         self._unsynced_bytes = 0
-        self.complete_id = whole
+        self.complete_id = complete_id
         self.rejection: str | None = None
 
     @property
     def path(self) -> str:
-        """Of the whole one."""
+        """The path of the complete snapshot."""
         assert self.complete_id is not None
         return complete_path(self.complete_id)
 
     def write_part(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
-        """Keep a part if it is the next and there is room. Returns where to go on. OSErrors but a full disk's pass: the
-        node stops for good."""
+        """Append a part if it is the next one and the disk has space, and return the next offset to send.
+
+        A full disk restarts the transfer. Any other OSError propagates and stops the node.
+        """
         try:
             return self._write_part(snapshot_id, offset, data)
         except OSError as error:
@@ -180,7 +185,7 @@ class IncomingSnapshot:
 
     @property
     def progress(self) -> tuple[int, int] | None:
-        """(bytes that are here, of how many) of the one that is taken now."""
+        """The received and total bytes of the snapshot being received, or None."""
         return None if self._id is None else (self._size, self._id.size)
 
     def _write_part(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
@@ -203,17 +208,20 @@ class IncomingSnapshot:
         return self._size
 
     def _check_free_space(self, snapshot_id: SnapshotId) -> bool:
+        """Return whether the disk can hold the rest of the snapshot and the store built from it, and update
+        ``rejection``.
+        """
         need_bytes, free_bytes = 2 * snapshot_id.size - self._size, self._disk.free_bytes()
-        is_room = free_bytes >= need_bytes
+        has_space = free_bytes >= need_bytes
         self.rejection = (
             None
-            if is_room
+            if has_space
             else (
                 f"a snapshot of {snapshot_id.size} bytes needs {need_bytes} bytes of disk space, but only {free_bytes} "
                 "are free"
             )
         )
-        return is_room
+        return has_space
 
     def _remove(self, snapshot_id: SnapshotId) -> None:
         self.close()
@@ -222,23 +230,26 @@ class IncomingSnapshot:
             self._disk.remove(path)
 
     def finish(self) -> bool:
-        """All bytes are there. Whether they are the right ones; else they are removed, to be fetched again."""
+        """Verify the fully received snapshot, and return whether it is intact.
+
+        An intact snapshot is durably marked as complete. A corrupt one is deleted, so that it is sent again.
+        """
         snapshot_id, file = self._id, self._file
         assert snapshot_id is not None
         assert file is not None
         path = f"{DIRECTORY}/{snapshot_id.name}{_PARTIAL_SUFFIX}"
-        is_good = self._digest.digest() == snapshot_id.digest
+        is_intact = self._digest.digest() == snapshot_id.digest
         self.close()
-        if is_good:
+        if is_intact:
             self.complete_id = snapshot_id
             self._disk.rename(path, self.path)
         else:
             self._disk.remove(path)
         self._disk.sync_directory(DIRECTORY)
-        return is_good
+        return is_intact
 
     def on_installed(self) -> None:
-        """Log and store have it: the mark goes, and those of older ones. Another may be arriving."""
+        """Delete the installed snapshot and any older ones. A newer partial snapshot is kept."""
         assert self.complete_id is not None
         for name in self._disk.list(DIRECTORY):
             if (
@@ -250,34 +261,41 @@ class IncomingSnapshot:
         self.complete_id = None
 
     def close(self) -> None:
-        """Close the file. What is there stays, for whoever goes on."""
+        """Close the partial file, and keep it so that the transfer can resume."""
         if self._file is not None:
             self._file.close()
         self._id, self._file, self._size = None, None, 0
 
     def _open(self, snapshot_id: SnapshotId) -> None:
+        """Open or create the partial file of a snapshot, and delete those of other snapshots.
+
+        An existing file is truncated to the length that was certainly synced, and the digest of that prefix is
+        recomputed.
+        """
         self.close()
         self._disk.make_directory(DIRECTORY)
         self._disk.sync_directory()
-        wanted = snapshot_id.name + _PARTIAL_SUFFIX
+        file_name = snapshot_id.name + _PARTIAL_SUFFIX
         for name in self._disk.list(DIRECTORY):
-            if name.endswith(_PARTIAL_SUFFIX) and name != wanted:
+            if name.endswith(_PARTIAL_SUFFIX) and name != file_name:
                 self._disk.remove(f"{DIRECTORY}/{name}")
-        path = f"{DIRECTORY}/{wanted}"
+        path = f"{DIRECTORY}/{file_name}"
         is_new = not self._disk.exists(path)
         file = self._disk.open(path, create=is_new)
         if is_new:
             self._disk.sync_directory(DIRECTORY)
-        length = file.size()
-        size = (
-            0 if length > snapshot_id.size else max(0, length - limits.SNAPSHOT_SYNC_BYTES - limits.SNAPSHOT_PART_BYTES)
+        file_size = file.size()
+        synced_size = (
+            0
+            if file_size > snapshot_id.size
+            else max(0, file_size - limits.SNAPSHOT_SYNC_BYTES - limits.SNAPSHOT_PART_BYTES)
         )
-        if size < length:
-            file.truncate(size)
+        if synced_size < file_size:
+            file.truncate(synced_size)
         self._digest = new_digest()
-        at = 0
-        while at < size:
-            part = file.read(at, min(limits.MIB, size - at))
-            self._digest.update(part)
-            at += len(part)
-        self._id, self._file, self._size, self._unsynced_bytes = snapshot_id, file, size, 0
+        offset = 0
+        while offset < synced_size:
+            chunk = file.read(offset, min(limits.MIB, synced_size - offset))
+            self._digest.update(chunk)
+            offset += len(chunk)
+        self._id, self._file, self._size, self._unsynced_bytes = snapshot_id, file, synced_size, 0

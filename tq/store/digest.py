@@ -1,8 +1,11 @@
-"""The fingerprint of a state: equal on all nodes that have applied the same entries, whatever keeps the tables and
-whenever it was checkpointed. What belongs to one node, or to the store's own housekeeping, has no part in it.
+"""Computes a digest of the replicated state.
 
-It is BLAKE2b-256 over, for each table, the bytes 0, 0, table (a row's key is never empty) and its rows in the order of
-their keys: key length u16, value length u32, key, value, all numbers big-endian.
+The digest is equal on all nodes that have applied the same entries, regardless of the store implementation and of when
+checkpoints were written. Node-local rows and the store's own metadata are excluded.
+
+It is a BLAKE2b-256 hash. Each table contributes the bytes 0, 0 and its number, which cannot start a row because keys
+are never empty. Its rows follow in key order, each as a u16 key length, a u32 value length, the key and the value. All
+numbers are big-endian.
 """
 
 from __future__ import annotations
@@ -20,19 +23,19 @@ from tq.store.txn import Pair, ReadTxn
 
 DIGEST_BYTES: Final = 32
 SCAN_ROWS: Final = 200
-SCAN_ROWS_LARGE: Final = 4  # of tables whose rows can have megabytes: bounds the memory
+SCAN_ROWS_LARGE: Final = 4  # for tables whose rows can have megabytes, to limit memory use
 LARGE_TABLES: Final = frozenset({Table.SPECS, Table.RESULTS})
 
 _ROW: Final = struct.Struct(">HI")
 
 
 def is_replicated_row(table: Table, key: bytes) -> bool:
-    """Whether the row is the same on every node that has applied the same entries."""
+    """Return whether the row is the same on every node that has applied the same entries."""
     return table is not Table.META or not (key in (APPLIED_INDEX, STORE_FORMAT_KEY) or key.startswith(LOCAL_PREFIX))
 
 
 def state_digest(txn: ReadTxn) -> bytes:
-    """32 bytes that are equal exactly where the state is. Reads everything."""
+    """Return the 32-byte digest of the replicated state. This reads every row."""
     hasher, pack = hashlib.blake2b(digest_size=DIGEST_BYTES), _ROW.pack
     for table in Table:
         hasher.update(bytes((0, 0, table)))
@@ -45,7 +48,7 @@ def state_digest(txn: ReadTxn) -> bytes:
 
 
 def state_rows(txn: ReadTxn, table: Table) -> Iterator[list[Pair]]:
-    """A few at a time. Raises DataDamaged."""
+    """Yield a table's replicated rows in small batches. Raises DataDamaged if the keys are out of order."""
     limit = SCAN_ROWS_LARGE if table in LARGE_TABLES else SCAN_ROWS
     start = b""
     while rows := txn.scan(table, start, None, limit):

@@ -46,13 +46,11 @@ LOG_TIME: Final = b"machine.log_time_ms"  # META: u64
 SETTINGS: Final = b"machine.settings"  # META: CBOR, the fields of Settings in order
 CLUSTER: Final = b"machine.cluster"  # META: CBOR [cluster id, name]
 FORMAT: Final = b"machine.format"  # META: u64, the highest format of an entry applied; absent: 1
-QUEUE_SETTINGS: Final = (
-    b"machine.queue."  # META: and the queue's number u32: CBOR, `tq/statemachine/queues/queue_settings.py`
-)
-SWEEP: Final = b"machine.sweep"  # META: CBOR, `tq/statemachine/queues/interning_gc.py`; absent: none is under way
-API_KEY: Final = b"machine.key."  # META: and the key's id: CBOR, `tq/statemachine/access/keyring.py`
-AUDIT: Final = b"machine.audit."  # META: and a number u64 that rises: CBOR, `tq/statemachine/access/audit.py`
-RETAINED: Final = b"machine.retained."  # META: and a state u8: key of ENDED, how far retention has passed over tasks
+QUEUE_SETTINGS: Final = b"machine.queue."  # META, followed by the queue's number u32: CBOR, see queue_settings.py
+SWEEP: Final = b"machine.sweep"  # META: CBOR, see interning_gc.py; absent unless a sweep is in progress
+API_KEY: Final = b"machine.key."  # META, followed by the API key's id: CBOR, see keyring.py
+AUDIT: Final = b"machine.audit."  # META, followed by a sequence number u64: CBOR, see audit.py
+RETAINED: Final = b"machine.retained."  # META, followed by a state u8: the ENDED key that retention has reached
 
 KIND_QUEUE: Final = b"q"
 KIND_TYPE: Final = b"t"
@@ -91,18 +89,18 @@ DRAIN_MARK: Final = b"\x02"
 
 
 def unpack_u64(value: bytes | None) -> int:
-    """0 where there is nothing."""
+    """Decode a counter. A missing row counts as 0."""
     return 0 if value is None else int(U64.unpack(value)[0])
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The least key above all that begin with ``prefix``; None where there is none."""
-    short = prefix.rstrip(b"\xff")
-    return short[:-1] + bytes((short[-1] + 1,)) if short else None
+    """Return the smallest key above all keys that start with ``prefix``, or None if there is no such key."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None
 
 
 def hash_key(key: str) -> bytes:
-    """A user's key, in fixed length."""
+    """Return a fixed-length hash of a user-chosen key."""
     return blake2b(key.encode(), digest_size=HASH_BYTES).digest()
 
 
@@ -119,6 +117,7 @@ def unique(key_hash: bytes, id: bytes) -> bytes:
 
 
 def unique_ttl(id: bytes = b"") -> bytes:
+    """Return the key of a task's time-limited uniqueness, or the prefix of all such keys."""
     return b"w" + id
 
 
@@ -130,12 +129,12 @@ def skip_cause(id: bytes) -> bytes:
     return b"q" + id
 
 
-def child(parent: bytes, kind: int, place: bytes, id: bytes, on: int) -> bytes:
-    return CHILD.pack(b"c", parent, kind, place, id, on)
+def child(parent: bytes, kind: int, position: bytes, id: bytes, on: int) -> bytes:
+    return CHILD.pack(b"c", parent, kind, position, id, on)
 
 
 def children(parent: bytes, kind: int) -> bytes:
-    """What the keys of its children begin with, before their places."""
+    """Return the prefix of the keys of a parent's dependents of one kind."""
     return b"c" + parent + bytes((kind,))
 
 
@@ -144,26 +143,34 @@ def inputs(id: bytes) -> bytes:
 
 
 def followed(id: bytes) -> bytes:
+    """Return the key that stores the task to which task ``id`` has delegated its result."""
     return b"j\2" + id
 
 
 def awaited(id: bytes) -> bytes:
+    """Return the key that stores what a suspended task is waiting for."""
     return b"j\4" + id
 
 
 def freed(parent: bytes) -> bytes:
+    """Return the key that stores when the last consumer released the result of ``parent``.
+
+    Consumer keys start with it.
+    """
     return b"j\1" + parent
 
 
 KEPT_FOR: Final = b"\1"
-"""Of a row behind a task that has named whom it is kept for."""
+"""The value of a ``dependent`` row that records the task for which its parent is retained."""
 
 
 def dependent(parent: bytes, id: bytes = b"") -> bytes:
+    """Return the key that records that task ``id`` depends on ``parent``, or the prefix of all dependents."""
     return b"j\3" + parent + id
 
 
 def input_consumer(parent: bytes, id: bytes) -> bytes:
+    """Return the key that records that task ``id`` takes the result of ``parent`` as an input."""
     return b"j\1" + parent + id
 
 
@@ -171,17 +178,19 @@ def key_limit(id: bytes) -> bytes:
     return b"lg" + id
 
 
-def limit_head(limit: bytes, pair: bytes = b"", place: bytes = b"") -> bytes:
-    """pair, place: as in READY."""
-    return b"lh" + limit + pair + place
+def limit_head(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
+    """Return a key or prefix for the head tasks of a keyed limit. ``pair`` and ``position`` are the two halves of a
+    READY key.
+    """
+    return b"lh" + limit + pair + position
 
 
 def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
     return b"lr" + limit + id
 
 
-def limit_parked(limit: bytes, pair: bytes = b"", place: bytes = b"") -> bytes:
-    return b"la" + limit + pair + place
+def limit_parked(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
+    return b"la" + limit + pair + position
 
 
 def debounced(queue: str, type_: str, key: str) -> bytes:
@@ -193,27 +202,29 @@ def replaced(id: bytes) -> bytes:
 
 
 def successor(run: bytes) -> bytes:
+    """Return the key that stores the task that has replaced a run of debounced tasks."""
     return b"ln" + run
 
 
 def late(queue: int) -> bytes:
+    """Return the key of a queue's priority aging counter."""
     return b"lc" + U32.pack(queue)
 
 
-def subqueue(id: bytes, pair: bytes = b"", place: bytes = b"") -> bytes:
-    return b"lw" + id + pair + place
+def subqueue(id: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
+    return b"lw" + id + pair + position
 
 
-def limit_order(limit: bytes, place: bytes = b"") -> bytes:
-    return b"o" + limit + place
+def limit_order(limit: bytes, position: bytes = b"") -> bytes:
+    return b"o" + limit + position
 
 
 KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"o")
-"""What the rows of tasks with limits begin with, while these live."""
+"""The prefixes of the rows that unfinished tasks with keyed limits occupy."""
 
 
 def fair_mark(queue: int | None = None) -> bytes:
-    """None: what those of all queues begin with."""
+    """Return the key of a queue's fairness marker, or the prefix of all markers if ``queue`` is None."""
     return b"fq" if queue is None else b"fq" + U32.pack(queue)
 
 
@@ -222,8 +233,10 @@ def fair_round(queue: int, priority: int) -> bytes:
 
 
 def fair_last(queue: int, priority: int | None = None, key: str | None = None) -> bytes:
-    """Of a key; less: what those of a queue, or of a priority, begin with. A round has the same beginning, and nothing
-    behind it."""
+    """Return the key of a fairness key's last turn, or the prefix for a priority or a whole queue.
+
+    The prefix for a priority is also the key of that priority's round.
+    """
     if priority is None:
         return b"fk" + U32.pack(queue)
     return fair_round(queue, priority) + (b"" if key is None else hash_key(key))
@@ -233,12 +246,13 @@ def queue_rate(queue: int) -> bytes:
     return b"r" + U32.pack(queue)
 
 
-def propagation(place: bytes) -> bytes:
-    return PROPAGATION_PREFIX + place
+def propagation(position: bytes) -> bytes:
+    """Return the key of a state change that still has to be propagated to dependent tasks."""
+    return PROPAGATION_PREFIX + position
 
 
 def cron_id(name: str) -> bytes:
-    """In the keys of a schedule's rows."""
+    """Return the fixed-length id that identifies a schedule in keys."""
     return blake2b(name.encode(), digest_size=16).digest()
 
 
@@ -251,7 +265,7 @@ def declared_by(session: bytes) -> bytes:
 
 
 def declared(cron: bytes, plan: bytes = b"") -> bytes:
-    """A plan of a schedule; what the keys of all begin with."""
+    """Return the key of one declared plan of a schedule, or the prefix of all its plans."""
     return b"tp" + cron + plan
 
 
@@ -260,12 +274,12 @@ def group(id: bytes) -> bytes:
 
 
 def members(group: bytes) -> bytes:
-    """What the keys of its members begin with, before their places."""
+    """Return the prefix of the keys of a group's members."""
     return b"h" + group
 
 
-def group_work(place: bytes) -> bytes:
-    return GROUP_WORK + place
+def group_work(position: bytes) -> bytes:
+    return GROUP_WORK + position
 
 
 def name_by_number(kind: bytes, number: int) -> bytes:
@@ -280,7 +294,7 @@ def number_by_name(kind: bytes, name: str) -> bytes:
 
 
 def unpack_name_number(key: bytes) -> int:
-    """Of ``name_of_number``."""
+    """Return the number in a key from ``name_by_number``."""
     return int(U32.unpack_from(key, 1)[0])
 
 
@@ -289,7 +303,7 @@ def pack_number(number: int, sweep: int) -> bytes:
 
 
 def unpack_number(value: bytes) -> tuple[int, int]:
-    """The number of a name, and the last sweep that kept it; 0: none did."""
+    """Return an interned name's number, and the last sweep that retained the name or 0."""
     return int.from_bytes(value[:4], "big"), int.from_bytes(value[4:], "big")
 
 
@@ -298,7 +312,7 @@ def timer(kind: int, time_ms: int, id: bytes) -> bytes:
 
 
 def timers_until(kind: int, time_ms: int) -> tuple[bytes, bytes]:
-    """Range of the timers of ``kind`` that are due at ``time_ms``."""
+    """Return the key range of the timers of ``kind`` that are due at ``time_ms``."""
     return bytes((kind,)), struct.pack(">BQ", kind, time_ms + 1)
 
 
@@ -327,22 +341,22 @@ def step_log_row(id: bytes, number: int) -> bytes:
 
 
 def undo(id: bytes, number: int) -> bytes:
-    """Of the row with this number."""
+    """Return the key of the compensation for step log row ``number``."""
     return id + U32.pack(_UNDO_BASE | number)
 
 
 def rejected_undo(id: bytes, number: int) -> bytes:
-    """In the place of the undo with this number."""
+    """Return the key that replaces a compensation whose submission was rejected."""
     return id + U32.pack(_REJECTED_UNDO_BASE | number)
 
 
 def unpack_step_number(key: bytes) -> int:
-    """Of a row, or of its undo, refused or not."""
+    """Return the row number in the key of a step log row, a compensation or a rejected compensation."""
     return int.from_bytes(key[-4:], "big") & ~_REJECTED_UNDO_BASE
 
 
 SUSPENDED_BAND: Final = 3
-"""Of waiting tasks that have begun: they take no room in their queue."""
+"""The count band of suspended tasks, which do not count toward their queue's length."""
 
 
 def count_state(queue: int, state: int, band: int) -> bytes:

@@ -1,15 +1,17 @@
-"""A copy of an LMDB file while it is written to: the pages of one checkpoint, without gaps, as a stream.
+"""Streams a compacted copy of the last LMDB checkpoint while the store is in use.
 
-Theory. LMDB copies itself (``mdb_env_copy`` with compaction): it walks the trees of one read transaction and numbers
-the pages anew. It does so in C without the interpreter's lock, so the loop goes on beside it, and what comes out is a
-store's file: whoever receives it needs only to put it in its place. It goes through a pipe, so that whoever takes it
-sees its size and digest, and may stop at any time: LMDB gets an error from the pipe and returns at once.
+LMDB makes the copy itself (``mdb_env_copy`` with compaction), by walking the trees of one read transaction and
+renumbering the pages. That runs in C without the GIL, so the event loop continues. The output is a complete store file,
+which the receiver only has to move into place. It passes through a pipe, so the reader can compute its size and digest
+and can stop at any time, which makes LMDB fail and return immediately.
 
-The map must not move and the transaction must not end while LMDB walks. So ``end`` waits until it has stopped; it does
-not wait for whoever reads.
+The memory map must not move and the transaction must not end during the copy. ``abort`` therefore waits for LMDB to
+stop, but it does not wait for the reader.
 
-Rejected: a stream of rows (the interpreter's lock is held for seconds per million rows, here and again where it
-is loaded); copying the file as it is (its pages change, and LMDB would lock out the open write transaction).
+Rejected alternatives:
+
+- Streaming rows. That holds the GIL for seconds per million rows, on both nodes.
+- Copying the file directly. Its pages change, and LMDB would lock out the open write transaction.
 """
 
 from __future__ import annotations
@@ -35,25 +37,26 @@ UNSUPPORTED_BUILD = (
 
 
 class LmdbCopy:
-    """Plays ``StoreCopy``. The store's thread makes and ends it; one other thread may ``read``.
+    """The LMDB implementation of ``StoreCopy``. The store's thread creates and aborts it, and one other thread may read
+    it.
 
     Attributes:
-        applied_index: of the checkpoint that is copied.
-        end_ms: when the store ends it.
+        applied_index: the index of the checkpoint being copied.
+        deadline_ms: the monotonic time after which the store aborts the copy.
     """
 
     def __init__(
-        self, environment: lmdb.Environment, txn: Any, applied_index: int, end_ms: int, path: str,
-        fail: Callable[[lmdb.Error], NoReturn], forget: Callable[[LmdbCopy], None],
+        self, environment: lmdb.Environment, txn: Any, applied_index: int, deadline_ms: int, path: str,
+        fail: Callable[[lmdb.Error], NoReturn], on_close: Callable[[LmdbCopy], None],
     ) -> None:  # fmt: skip
         self.applied_index = applied_index
-        self.deadline_ms = end_ms
+        self.deadline_ms = deadline_ms
         self._environment = environment
         self._txn = txn
         self._path = path
         self._fail = fail
-        self._on_close = forget
-        self._lock = threading.Lock()  # held while the pipe's end is used: its number may be another file's afterwards
+        self._on_close = on_close
+        self._lock = threading.Lock()  # guards the pipe, whose descriptor can be reused once it is closed
         self._is_aborted = False
         self._pipe = -1
         self._thread: threading.Thread | None = None
@@ -71,19 +74,19 @@ class LmdbCopy:
                 return data
             assert self._thread is not None
             self._thread.join()
-            error, is_whole = self._error, self._is_complete
-        if isinstance(error, lmdb.IncompatibleError):  # what was counted is not what was walked
+            error, is_complete = self._error, self._is_complete
+        if isinstance(error, lmdb.IncompatibleError):  # LMDB walked fewer pages than it had counted
             raise CopyFailed(f"cannot copy {self._path}: it contains unreferenced pages ({error})")
         if error is not None:
             self._fail(error)
-        if not is_whole:
+        if not is_complete:
             raise CopyFailed(
                 f"the copy of {self._path} is incomplete: {UNSUPPORTED_BUILD if _is_unpatched() else 'lmdb failed'}"
             )
         return b""
 
     def abort(self) -> None:
-        """Called by the store, and by ``close``."""
+        """Stop the copy and end its read transaction. This may be called more than once."""
         with self._lock:
             if self._is_aborted:
                 return
@@ -98,19 +101,20 @@ class LmdbCopy:
         self._on_close(self)
 
     def _start(self) -> None:
-        with ExitStack() as undo:
+        """Create the pipe, and start the thread that writes the copy to it."""
+        with ExitStack() as cleanup:
             pipe, write_end = os.pipe2(os.O_CLOEXEC)
-            undo.callback(os.close, pipe)
-            undo.callback(os.close, write_end)
-            with suppress(OSError):  # a wish: a larger pipe may need a privilege
+            cleanup.callback(os.close, pipe)
+            cleanup.callback(os.close, write_end)
+            with suppress(OSError):  # best effort, because a larger pipe can require privileges
                 fcntl.fcntl(write_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-            pump = threading.Thread(target=self._copy, args=(write_end,), name="tq-store-copy", daemon=True)
+            thread = threading.Thread(target=self._copy, args=(write_end,), name="tq-store-copy", daemon=True)
             try:
-                pump.start()
+                thread.start()
             except RuntimeError as error:
                 raise CopyFailed(f"cannot copy {self._path}: {error}") from error
-            undo.pop_all()
-        self._pipe, self._thread = pipe, pump
+            cleanup.pop_all()
+        self._pipe, self._thread = pipe, thread
 
     def _copy(self, write_end: int) -> None:
         try:
@@ -119,16 +123,17 @@ class LmdbCopy:
         except lmdb.Error as error:
             self._error = error
         except TypeError:
-            return  # it takes no transaction: whoever reads is told
+            return  # this build of lmdb accepts no transaction, which read reports
         finally:
             os.close(write_end)
 
 
 def _is_unpatched() -> bool:
+    """Return whether lmdb was built without the patch that allows copying from a given transaction."""
     return not lmdb.version(subpatch=True)[3]
 
 
 def check_build() -> None:
-    """Raises Unsupported if this build of lmdb cannot copy a store that is in use."""
+    """Raise Unsupported if this build of lmdb cannot copy an open store."""
     if _is_unpatched():
         raise Unsupported(f"a cluster node must be able to send snapshots, but {UNSUPPORTED_BUILD}")

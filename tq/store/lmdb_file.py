@@ -1,6 +1,4 @@
-"""The file of the LMDB store: how it is made, opened and looked at, and what is said of a damaged one. The theory is in
-``lmdb_store.py``.
-"""
+"""Creates, opens and validates the LMDB data file. ``lmdb_store.py`` explains why each step is needed."""
 
 from __future__ import annotations
 
@@ -19,10 +17,10 @@ FILE_NAME: Final = "data.mdb"
 LOCK_NAME: Final = "lock.mdb"
 UNFINISHED_SUFFIX: Final = ".new"
 INTAKE_SUFFIX: Final = ".next"
-MAP_GROWTH_BYTES_MAX: Final = 16 << 30  # the map doubles, up to this much at once
-READERS_FOREIGN_MAX: Final = 16  # of other processes, such as `python -m lmdb copy`
+MAP_GROWTH_BYTES_MAX: Final = 16 << 30  # the map doubles, but grows by at most this much at a time
+READERS_FOREIGN_MAX: Final = 16  # reader slots for other processes, such as `python -m lmdb copy`
 
-# The meta pages, 0 and 1, as far as the length of the file depends on them (LMDB 0.9, data version 1).
+# The fields of meta pages 0 and 1 that determine the file's length (LMDB 0.9, data version 1).
 META_BYTES: Final = 152
 META_MAGIC_AT: Final = slice(16, 20)
 META_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
@@ -35,8 +33,8 @@ CORRUPTION_ERRORS: Final = (
     lmdb.InvalidError,
     lmdb.VersionMismatchError,
     lmdb.IncompatibleError,
-    lmdb.NotFoundError,  # of a table: each was made with the file
-    lmdb.BadTxnError,  # an earlier error of the transaction; after a full map it is told apart
+    lmdb.NotFoundError,  # a table is missing, although all are created with the file
+    lmdb.BadTxnError,  # follows an earlier error; LmdbStore.fail handles a full map separately
 )
 
 
@@ -59,7 +57,7 @@ def open_environment(real_directory: str, map_bytes: int) -> lmdb.Environment:
 
 
 def create_store(disk: RealDisk, directory: str, map_bytes: int) -> None:
-    """Make an empty store that is there in whole or not at all, whenever the power goes."""
+    """Create an empty store atomically, so that a power loss leaves either a complete store or none."""
     unfinished = directory + UNFINISHED_SUFFIX
     for name in disk.list(unfinished):
         disk.remove(f"{unfinished}/{name}")
@@ -88,7 +86,10 @@ def open_file(disk: RealDisk, path: str) -> RealFile:
 
 
 def extend_file(file: RealFile, path: str) -> None:
-    """See the theory: a short file must be reported, not end the process."""
+    """Extend the file to the length that its meta pages declare, because reading beyond its end would raise SIGBUS.
+
+    Raises DataDamaged if the header is invalid or any missing page is in use.
+    """
     size = file.size()
     head = file.read(0, META_BYTES)
     page_bytes = int.from_bytes(head[META_PAGE_SIZE_AT], sys.byteorder)
@@ -96,17 +97,21 @@ def extend_file(file: RealFile, path: str) -> None:
     if any(len(meta) < META_BYTES or meta[META_MAGIC_AT] != META_MAGIC for meta in metas):
         raise build_corruption_error(path, "the file has no valid LMDB header")
     last_page = max(int.from_bytes(meta[META_LAST_PAGE_AT], sys.byteorder) for meta in metas)
-    need = (last_page + 1) * page_bytes
-    if need <= size:
+    required_bytes = (last_page + 1) * page_bytes
+    if required_bytes <= size:
         return
     problem = find_structure_problem(path)
-    if problem is not None or need > size + MAP_GROWTH_BYTES_MAX:
-        raise build_corruption_error(path, f"the file has {size} bytes, but its header requires {need} ({problem})")
-    file.truncate(need)
+    if problem is not None or required_bytes > size + MAP_GROWTH_BYTES_MAX:
+        raise build_corruption_error(
+            path, f"the file has {size} bytes, but its header requires {required_bytes} ({problem})"
+        )
+    file.truncate(required_bytes)
 
 
 def find_structure_problem(path: str) -> str | None:
-    """What is wrong with a store that nobody writes to, in its file or directory. Reads all of it."""
+    """Verify a whole store that is not being written, and return its first problem or None. ``path`` is its file or
+    directory.
+    """
     try:
         problems: list[str] = lmdb.verify.verify(path)  # type: ignore[no-untyped-call]  # it has no stub
     except lmdb.verify.VerifyError as error:
@@ -114,9 +119,9 @@ def find_structure_problem(path: str) -> str | None:
     return problems[0] if problems else None
 
 
-def build_corruption_error(path: str, what: str) -> DataDamaged:
+def build_corruption_error(path: str, problem: str) -> DataDamaged:
     return DataDamaged(
-        f"the store {path} is corrupt: {what}. To inspect it, run `python -m lmdb verify DIRECTORY` on a copy of its "
+        f"the store {path} is corrupt: {problem}. To inspect it, run `python -m lmdb verify DIRECTORY` on a copy of its "
         "directory. If the journal in raft/ still starts at entry 1, move the store's directory aside and restart "
         "the broker, which rebuilds the store from the journal. Otherwise, run `tq cluster rebuild` on a cluster "
         "node, or restore a backup on a single node"
@@ -124,6 +129,7 @@ def build_corruption_error(path: str, what: str) -> DataDamaged:
 
 
 def translate_error(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed:
+    """Convert an LMDB error to DataDamaged if it indicates corruption, or else to StorageFailed."""
     if isinstance(error, CORRUPTION_ERRORS):
         return build_corruption_error(path, str(error))
     return StorageFailed(f"cannot access the store {path}: {error}")

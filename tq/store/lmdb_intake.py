@@ -1,7 +1,7 @@
-"""The file of a state that arrives from another node, until the store takes it into use.
+"""Receives a snapshot as an LMDB file, until the store adopts it.
 
-It is a file as ``LmdbCopy`` sends it. Before it is used, length and format are looked at, and what belongs to the node
-it comes from is replaced by what belongs to this one.
+The file is the output of ``LmdbCopy``. Its length, format and index are validated, and the sender's node-local rows are
+replaced with this node's.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from tq.store.tables import Table
 from tq.store.txn import Pair
 from tq.system import RealDisk, RealFile
 
-SYNC_BYTES = 16 * limits.MIB  # so that the last sync is no long one
+SYNC_BYTES = 16 * limits.MIB  # sync this often, so that the final sync is short
 
 
 class LmdbIntake:
-    """Plays ``StoreIntake``. ``local``: rows of META that this node keeps."""
+    """The LMDB implementation of ``StoreIntake``. ``local_rows`` are the META rows that this node keeps."""
 
-    def __init__(self, disk: RealDisk, directory: str, map_bytes: int, local: list[Pair]) -> None:
+    def __init__(self, disk: RealDisk, directory: str, map_bytes: int, local_rows: list[Pair]) -> None:
         self._disk = disk
         self._directory = directory
         self._map_bytes = map_bytes
-        self._local_rows = local
+        self._local_rows = local_rows
         self._path = f"{directory}/{lmdb_file.FILE_NAME}"
         self._file: RealFile | None = None
         self._unsynced_bytes = 0
@@ -42,39 +42,40 @@ class LmdbIntake:
 
     def finish(self, applied_index: int) -> None:
         file = self._file if self._file is not None else self._create()
-        real = self._disk.real_path(self._path)
-        lmdb_file.extend_file(file, real)
+        real_path = self._disk.real_path(self._path)
+        lmdb_file.extend_file(file, real_path)
         file.sync()
         file.close()
         self._file = None
         try:
             environment = lmdb_file.open_environment(self._disk.real_path(self._directory), self._map_bytes)
             try:
-                self._validate_and_localize(environment, applied_index, real)
+                self._validate_and_localize(environment, applied_index, real_path)
             finally:
                 environment.close()
         except lmdb.Error as error:
-            raise lmdb_file.translate_error(error, real) from error
+            raise lmdb_file.translate_error(error, real_path) from error
 
-    def _validate_and_localize(self, environment: lmdb.Environment, applied_index: int, real: str) -> None:
+    def _validate_and_localize(self, environment: lmdb.Environment, applied_index: int, real_path: str) -> None:
+        """Check the snapshot's format and index, and replace the sender's node-local rows with this node's."""
         databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
         meta = databases[Table.META]
         with environment.begin(write=True) as txn:
-            number = int.from_bytes(txn.get(STORE_FORMAT_KEY, db=meta) or b"", "big")
-            if number != STORE_FORMAT:
+            store_format = int.from_bytes(txn.get(STORE_FORMAT_KEY, db=meta) or b"", "big")
+            if store_format != STORE_FORMAT:
                 raise Unsupported(
-                    f"the snapshot has store format {number}, but this version supports only format {STORE_FORMAT}. "
+                    f"the snapshot has store format {store_format}, but this version supports only format {STORE_FORMAT}. "
                     "Run the version of tq that wrote it on all nodes"
                 )
-            found = unpack_index(txn.get(APPLIED_INDEX, db=meta))
-            if found != applied_index:
+            snapshot_index = unpack_index(txn.get(APPLIED_INDEX, db=meta))
+            if snapshot_index != applied_index:
                 raise lmdb_file.build_corruption_error(
-                    real, f"the snapshot is at log index {found}, expected {applied_index}"
+                    real_path, f"the snapshot is at log index {snapshot_index}, expected {applied_index}"
                 )
             cursor = txn.cursor(meta)
-            foreign = cursor.set_range(LOCAL_PREFIX)
-            while foreign and bytes(cursor.key()).startswith(LOCAL_PREFIX):
-                foreign = cursor.delete()
+            has_row = cursor.set_range(LOCAL_PREFIX)
+            while has_row and bytes(cursor.key()).startswith(LOCAL_PREFIX):
+                has_row = cursor.delete()
             for key, value in self._local_rows:
                 txn.put(key, value, db=meta)
 
@@ -88,7 +89,7 @@ class LmdbIntake:
             self._disk.remove(self._directory)
 
     def move_into(self, directory: str) -> None:
-        """Replace the file in ``directory``, which nobody has open. Raises OSError."""
+        """Replace the data file in ``directory``, whose store must be closed. Raises OSError."""
         disk = self._disk
         lock = f"{directory}/{lmdb_file.LOCK_NAME}"
         if disk.exists(lock):
@@ -98,6 +99,6 @@ class LmdbIntake:
         self.drop()
 
     def _create(self) -> RealFile:
-        self.drop()  # what a crash left of another
+        self.drop()  # remove the leftovers of an interrupted intake
         self._disk.make_directory(self._directory)
         return self._disk.open(self._path, create=True)

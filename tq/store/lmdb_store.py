@@ -1,29 +1,32 @@
-"""The store on disk: LMDB, one environment, one named database per table.
+"""The on-disk store: one LMDB environment with one named database per table.
 
-Theory. LMDB is copy-on-write: a commit writes the changed pages to free places, syncs them, and then writes one of two
-meta pages, synced too. So after a power loss the file shows the last commit that ended, or the one that was under way,
-whole. That holds only with sync on and without writemap, so both are fixed here. What LMDB does not do for us:
+LMDB is copy-on-write. A commit writes the changed pages to free locations, syncs them, and then writes and syncs one of
+two meta pages. After a power loss, the file therefore contains a complete commit. That requires syncing to be on and
+``writemap`` to be off, so neither is configurable. This module handles what LMDB does not:
 
-- It never syncs the directory, and an environment cut off in its first moments does not open. So a new one is made
-  under another name, synced, and then renamed. Each open syncs file and directory before it speaks of a checkpoint:
-  the process before us may have been killed between a write and its sync.
-- A file that is shorter than its meta page says makes the first read end the process (SIGBUS). LMDB itself leaves it so
-  when the last pages of a commit were freed again in the same one. So each checkpoint lengthens the file, and one that
-  is short at open (the power went in between, or bytes are gone) is verified page by page before it is lengthened.
-- The map must be large enough. It costs address space only and grows when no transaction is open: at checkpoints,
-  while less than ``MAP_HEADROOM_BYTES`` is left, and in ``grow()``.
-- A state that arrives from another node is made beside, synced, looked at, and renamed over the file while nothing is
-  open. The lock file is removed before: the table in it is about the old file.
-- Errors of a damaged page may come out of any call. They close the store: DataDamaged. Any other error of LMDB in a
-  write means that the disk is full or broken: StorageFailed, and closed too. Neither is retried. There are no
-  checksums: a page with wrong bytes is found by its shape, here, by LMDB, or by one of LMDB's assertions, which end the
-  process (SIGABRT), or not at all. What a scan finds must lie in its range, so that a loop over a damaged table ends.
+- LMDB never syncs the directory, and cannot open an environment whose creation was interrupted. A new store is
+  therefore created under another name, synced and renamed. Every open syncs the file and directory before it reports a
+  checkpoint, because the previous process may have died between a write and its sync.
+- Reading a file that is shorter than its meta page declares kills the process with SIGBUS. LMDB itself leaves such a
+  file when a commit frees its own last pages. Each checkpoint therefore extends the file. A file that is short at
+  startup, because of a power loss or lost data, is verified page by page before it is extended.
+- The memory map must be large enough, and can grow only while no transaction is open. It costs only address space. It
+  grows in ``grow``, and at a checkpoint when less than ``MAP_HEADROOM_BYTES`` is left.
+- A snapshot from another node is written to a separate directory, synced, validated, and renamed over the closed
+  store's file. The lock file is removed first, because its reader table describes the old file.
+- Any call can encounter a corrupt page, which raises DataDamaged. Any other write error means that the disk is full or
+  broken, and raises StorageFailed. Both close the store and are never retried.
+- LMDB has no checksums. Corruption is detected only if it breaks a page's structure, sometimes through an assertion
+  that aborts the process. Scans check that their results are within the requested range, so a loop over a corrupt table
+  terminates.
 
-Each table has one cursor for point reads and writes, kept for the life of the transaction: faster than the
-transaction's own methods by a third. Scans use it too, since they end before anyone else can move it.
+Each table has one cursor that lasts as long as the transaction, which is a third faster than the transaction's own
+methods. Scans can share it, because they finish before any other call moves it.
 
-Rejected: one database with table numbers in the key (locality of a table is lost, all cursors share one tree);
-``meminit=False`` (nothing gained, and old memory would get into the file).
+Rejected alternatives:
+
+- One database with table numbers in the keys. Tables would lose locality, and all cursors would share one tree.
+- ``meminit=False``. It gains nothing, and would leak old memory contents into the file.
 """
 
 from __future__ import annotations
@@ -59,20 +62,20 @@ from tq.store.txn import Pair
 from tq.system import Clock, RealDisk, RealFile
 
 READER_CHECK_MS: Final = limits.MINUTE_MS
-ROW_OVERHEAD_BYTES: Final = 32  # of a change, for the estimate of dirty bytes
+ROW_OVERHEAD_BYTES: Final = 32  # per change, for the estimate of dirty bytes
 MAP_GROWTH_BYTES_MAX: Final = lmdb_file.MAP_GROWTH_BYTES_MAX
 _value_of: Final = itemgetter(1)
 
 
 class LmdbTxn:
-    """The write transaction. ``renew`` binds it to the next one; methods of cursors
-    are kept, bound, by table number."""
+    """The store's write transaction. It caches the bound methods of each table's cursor, indexed by table number."""
 
     def __init__(self, owner: LmdbStore) -> None:
         self._owner = owner
         self.dirty_bytes = 0
 
     def rebind(self, txn: Any, databases: list[Any]) -> None:
+        """Attach this object to a new LMDB transaction."""
         cursors = [txn.cursor(database) for database in databases]
         self._inner = txn
         self._databases = databases
@@ -129,7 +132,7 @@ class LmdbTxn:
         try:
             if limit <= 0:
                 return rows
-            # Stand on the last key below stop.
+            # Position the cursor on the last key below stop.
             at_or_above = stop is not None and cursor.set_range(stop)
             if not (cursor.prev() if at_or_above else cursor.last()):
                 return rows
@@ -185,13 +188,13 @@ class LmdbTxn:
 
     def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
         cursor = self._cursors[table]
-        here, set_key, delete = cursor.key, cursor.set_key, cursor.delete
+        current_key, set_key, delete = cursor.key, cursor.set_key, cursor.delete
         deleted = 0
         key = b""
         try:
             for key in keys:
-                # A cursor that has deleted stands on the next row: of a run of rows only the first is searched for.
-                if here() == key != b"" or set_key(key):
+                # A deletion moves the cursor to the next row, so consecutive keys need only one search.
+                if current_key() == key != b"" or set_key(key):
                     delete()
                     deleted += 1
         except lmdb.Error as error:
@@ -201,7 +204,7 @@ class LmdbTxn:
 
 
 class LmdbStore:
-    """``open`` it; plays ``Store``. The data directory must be locked by the caller."""
+    """The LMDB implementation of ``Store``. Create it with ``open``, after locking the data directory."""
 
     def __init__(self, disk: RealDisk, directory: str, clock: Clock, map_bytes: int) -> None:
         self._disk = disk
@@ -211,7 +214,7 @@ class LmdbStore:
         self._map_bytes = map_bytes
         self._closed = False
         self._failure: str | None = None
-        self._is_map_full = False  # the transaction is: LMDB takes no more of it
+        self._is_map_full = False  # LMDB then rejects all use of the transaction
         self._readers: list[LmdbCopy] = []
         self._readers_ended = 0
         self._reader_check_ms = 0
@@ -230,11 +233,14 @@ class LmdbStore:
         map_bytes: int = limits.MAP_BYTES_INITIAL,
         needs_copy_support: bool = False,
     ) -> LmdbStore:
-        """Open the store in ``directory`` below the data directory, made if it is not there.
-        is_copied: other nodes may need its state.
+        """Open or create the store in ``directory``, which is relative to the data directory.
 
-        Raises DataDamaged (the file is no store, or fails its checks), StorageFailed (the disk does not let us),
-        Unsupported (written by a newer version; or lmdb cannot copy it).
+        ``needs_copy_support`` means that other nodes may need a snapshot of this store.
+
+        Raises:
+            DataDamaged: the file is corrupt or is not a store.
+            StorageFailed: the disk failed.
+            Unsupported: the store has a newer format, or the installed lmdb cannot copy it.
         """
         if needs_copy_support:
             lmdb_copy.check_build()
@@ -299,10 +305,10 @@ class LmdbStore:
             self._begin()
             raise StoreFull from error
         except lmdb.Error as error:
-            is_full = self._disk.free_bytes() < limits.MIB  # LMDB calls a write that was cut short an I/O error
-            why = "the disk is full" if is_full else error
+            is_disk_full = self._disk.free_bytes() < limits.MIB  # LMDB reports a short write as an I/O error
+            reason = "the disk is full" if is_disk_full else error
             raise self._record_failure(
-                StorageFailed(f"cannot write the checkpoint at index {applied_index} to {self._path}: {why}")
+                StorageFailed(f"cannot write the checkpoint at index {applied_index} to {self._path}: {reason}")
             ) from error
         self._index = applied_index
         self._checkpoints += 1
@@ -313,7 +319,7 @@ class LmdbStore:
 
     def rollback(self) -> None:
         self._check_open()
-        self._abort_readers(until_ms=None)  # else the abort waits for as long as a copy takes
+        self._abort_readers(until_ms=None)  # otherwise, the abort would wait for running copies
         self._inner.abort()
         self._begin()
 
@@ -326,13 +332,13 @@ class LmdbStore:
 
     def copy(self, limit_ms: int) -> LmdbCopy:
         txn = self._begin_reading()
-        end_ms = self._clock.monotonic_ms() + limit_ms
-        copy = LmdbCopy(self._environment, txn, self._index, end_ms, self._path, self.fail, self._remove_reader)
+        deadline_ms = self._clock.monotonic_ms() + limit_ms
+        copy = LmdbCopy(self._environment, txn, self._index, deadline_ms, self._path, self.fail, self._remove_reader)
         self._readers.append(copy)
         return copy
 
     def _begin_reading(self) -> lmdb.Transaction:
-        """Raises Backpressure."""
+        """Start a read transaction. Raises Backpressure if no reader slot is free."""
         self._check_open()
         if len(self._readers) >= READERS_MAX:
             raise Backpressure(
@@ -351,8 +357,8 @@ class LmdbStore:
 
     def intake(self) -> LmdbIntake:
         self._check_open()
-        local = self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX)
-        return LmdbIntake(self._disk, self._directory + lmdb_file.INTAKE_SUFFIX, self._map_bytes, local)
+        local_rows = self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX)
+        return LmdbIntake(self._disk, self._directory + lmdb_file.INTAKE_SUFFIX, self._map_bytes, local_rows)
 
     def adopt(self, intake: StoreIntake) -> None:
         assert isinstance(intake, LmdbIntake)
@@ -361,7 +367,7 @@ class LmdbStore:
         self._inner.abort()
         self._environment.close()
         self._file.close()
-        self._closed = True  # until it is open again
+        self._closed = True  # stays set if the replacement fails
         try:
             intake.move_into(self._directory)
         except OSError as error:
@@ -397,14 +403,14 @@ class LmdbStore:
         self._environment.close()
         self._file.close()
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
     def fail(self, error: lmdb.Error) -> NoReturn:
-        """Turn what a read or write met into what the caller handles; all but a full map closes the store."""
+        """Raise the tq error for an LMDB error. Every error except a full map makes the store unusable."""
         if isinstance(error, lmdb.MapFullError) or (self._is_map_full and isinstance(error, lmdb.BadTxnError)):
             self._is_map_full = True
             raise StoreFull from error
-        if self._failure is not None:  # this error only follows from it
+        if self._failure is not None:  # this error is a consequence of the earlier one
             raise StorageFailed(self._failure) from error
         raise self._record_failure(lmdb_file.translate_error(error, self._path)) from error
 
@@ -415,7 +421,7 @@ class LmdbStore:
             )
 
     def _record_failure(self, failure: DataDamaged | StorageFailed) -> DataDamaged | StorageFailed:
-        """Nothing is read or written from now on."""
+        """Mark the store as permanently failed, and return ``failure`` for the caller to raise."""
         self._failure = failure.message
         return failure
 
@@ -428,30 +434,30 @@ class LmdbStore:
         self._is_map_full = False
 
     def _check_format(self) -> None:
-        found = self._txn.get(Table.META, STORE_FORMAT_KEY)
-        if found is None:
+        stored_format = self._txn.get(Table.META, STORE_FORMAT_KEY)
+        if stored_format is None:
             raise lmdb_file.build_corruption_error(self._path, "the format number is missing")
-        if (number := int.from_bytes(found, "big")) != STORE_FORMAT:
+        if (number := int.from_bytes(stored_format, "big")) != STORE_FORMAT:
             raise Unsupported(
                 f"{self._path} has store format {number}, but this version supports only format {STORE_FORMAT}. Run "
                 "the version of tq that wrote it"
             )
 
     def _ensure_capacity(self) -> None:
-        """Behind a commit: the file as long as it says it is, and the map ahead of it.
+        """After a commit, extend the file to its declared length and grow the map if its headroom is low.
 
-        Growth ends copies, so while one is made it waits for a later checkpoint or a StoreFull.
+        Growing aborts copies. While a copy is running, growth waits for a later checkpoint or for StoreFull.
         """
         info = self._environment.info()
-        need = (info["last_pgno"] + 1) * self._page_bytes
+        required_bytes = (info["last_pgno"] + 1) * self._page_bytes
         try:
-            if self._file.size() < need:
-                self._file.truncate(need)
+            if self._file.size() < required_bytes:
+                self._file.truncate(required_bytes)
         except OSError as error:
             raise self._record_failure(
-                StorageFailed(f"cannot extend the store {self._path} to {need} bytes: {error.strerror}")
+                StorageFailed(f"cannot extend the store {self._path} to {required_bytes} bytes: {error.strerror}")
             ) from error
-        while self._environment.info()["map_size"] - need < limits.MAP_HEADROOM_BYTES and not self._readers:
+        while self._environment.info()["map_size"] - required_bytes < limits.MAP_HEADROOM_BYTES and not self._readers:
             self.grow()
 
     def _resize(self, map_bytes: int) -> None:
@@ -466,7 +472,7 @@ class LmdbStore:
         self._begin()
 
     def _abort_readers(self, until_ms: int | None) -> None:
-        """End those whose time is up; all, with None."""
+        """Abort the copies whose deadline is at or before ``until_ms``, or all copies if it is None."""
         for reader in list(self._readers):
             if until_ms is None or reader.deadline_ms <= until_ms:
                 self._readers.remove(reader)
@@ -474,8 +480,9 @@ class LmdbStore:
                 reader.abort()
 
     def _clear_stale_readers(self) -> None:
-        """A process that was killed while it read would keep pages from being used
-        again until nobody has the file open."""
+        """Periodically release the reader slots of killed processes, which would otherwise prevent pages from being
+        reused.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._reader_check_ms:
             self._reader_check_ms = now_ms + READER_CHECK_MS

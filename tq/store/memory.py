@@ -1,8 +1,8 @@
-"""The store in memory: for tests, the simulator and users' in-memory broker. Power loss is ``power_loss()``.
+"""The in-memory store, for tests, the simulator and the in-memory broker.
 
-Each table is a dict, so point reads and writes cost what a dict costs, and a sorted list of its keys that is brought
-up to date only when somebody scans: a row that comes and goes between two scans never reaches it. ``undo`` keeps, for
-each key touched since the last checkpoint, what was there before.
+Each table is a dictionary with a sorted list of its keys. The list is updated only when the table is scanned, so a row
+that is added and deleted between two scans never reaches it. An undo log keeps the previous value of each key that has
+changed since the last checkpoint.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ _ROW = Struct(">BHI")
 
 
 class _Rows:
-    """One table. ``order`` has the keys of ``data``, less ``fresh``, plus ``stale``."""
+    """One table. ``order`` holds the keys of ``data``, without the ``fresh`` keys and with the ``stale`` (deleted)
+    ones.
+    """
 
     __slots__ = ("data", "fresh", "order", "stale", "undo")
 
@@ -55,6 +57,7 @@ class _Rows:
         self.undo: dict[bytes, bytes | None] = {}
 
     def sorted_keys(self) -> SortedList:
+        """Bring the sorted key list up to date, and return it."""
         if self.stale:
             if len(self.stale) * 8 > len(self.order):
                 self.order = SortedList(self.data)
@@ -69,7 +72,7 @@ class _Rows:
         return self.order
 
     def copy_checkpoint(self) -> dict[bytes, bytes]:
-        """A copy of the rows of the last checkpoint."""
+        """Return a copy of the rows as of the last checkpoint."""
         rows = dict(self.data)
         for key, value in self.undo.items():
             if value is None:
@@ -79,6 +82,7 @@ class _Rows:
         return rows
 
     def rollback(self) -> None:
+        """Restore the rows of the last checkpoint."""
         for key, value in self.undo.items():
             old = self.data.get(key)
             if value is None:
@@ -91,6 +95,7 @@ class _Rows:
         self.undo.clear()
 
     def insert(self, key: bytes) -> None:
+        """Record that a new key must be added to the sorted list. The caller stores its value."""
         if key in self.stale:
             self.stale.remove(key)
         else:
@@ -105,7 +110,7 @@ class _Rows:
 
 
 class _FailedTables(list[_Rows]):
-    """Of a store that has failed: nothing is read or written from now on."""
+    """Replaces the tables of a failed store, so that every access raises StorageFailed."""
 
     def __getitem__(self, _table: Any) -> NoReturn:
         raise StorageFailed("the store is closed because of an earlier error")
@@ -123,22 +128,22 @@ class _MemoryReads:
 
     def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
         data = self._tables[table].data
-        found = {}
+        rows = {}
         for key in keys:
             value = data.get(key)
             if value is not None:
-                found[key] = value
+                rows[key] = value
             elif not key:
                 raise BadKey(table, key)
-        return found
+        return rows
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
         rows = self._tables[table]
         order = rows.sorted_keys()
-        at = order.bisect_left(start)
-        if at == len(order):
+        position = order.bisect_left(start)
+        if position == len(order):
             return None
-        key = order[at]
+        key = order[position]
         return (key, rows.data[key]) if key < stop else None
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
@@ -162,7 +167,7 @@ class _MemoryReads:
 
 
 class MemoryTxn(_MemoryReads):
-    """The write transaction."""
+    """The in-memory store's write transaction."""
 
     def __init__(self, tables: list[_Rows]) -> None:
         super().__init__(tables)
@@ -208,6 +213,7 @@ class MemoryTxn(_MemoryReads):
         return sum([self.delete(table, key) for key in keys])
 
     def _count_put(self) -> None:
+        """Count a write toward the injected capacity limit, and raise StoreFull once it is reached."""
         assert self.puts_until_full is not None
         if self.puts_until_full == 0:
             raise StoreFull
@@ -215,16 +221,16 @@ class MemoryTxn(_MemoryReads):
 
 
 class MemoryCopy:
-    """Plays ``StoreCopy``: an index, and all rows that are not this node's own, behind a checksum of both."""
+    """The in-memory implementation of ``StoreCopy``. It streams a checksum, the index and all replicated rows."""
 
     def __init__(
-        self, tables: list[_Rows], applied_index: int, end_ms: int | None, forget: Callable[[MemoryCopy], None]
+        self, tables: list[_Rows], applied_index: int, deadline_ms: int | None, on_close: Callable[[MemoryCopy], None]
     ) -> None:
         self.applied_index = applied_index
-        self.deadline_ms = end_ms
+        self.deadline_ms = deadline_ms
         self.is_aborted = False
         self._txn = _MemoryReads(tables)
-        self._on_close = forget
+        self._on_close = on_close
         self._chunks: list[bytes] | None = None
 
     def read(self) -> bytes:
@@ -235,7 +241,7 @@ class MemoryCopy:
         return self._chunks.pop() if self._chunks else b""
 
     def _serialize(self) -> list[bytes]:
-        """The last piece first."""
+        """Return the chunks of the copy in reverse order, for ``read`` to pop."""
         parts = [pack_index(self.applied_index)]
         for table in Table:
             for rows in state_rows(self._txn, table):
@@ -250,11 +256,11 @@ class MemoryCopy:
 
 
 class MemoryIntake:
-    """Plays ``StoreIntake``."""
+    """The in-memory implementation of ``StoreIntake``."""
 
-    def __init__(self, local: list[Pair]) -> None:
+    def __init__(self, local_rows: list[Pair]) -> None:
         self._chunks: list[bytes] = []
-        self._local_rows = local
+        self._local_rows = local_rows
         self.state: MemoryStore | None = None
 
     def write(self, data: bytes) -> None:
@@ -262,16 +268,16 @@ class MemoryIntake:
 
     def finish(self, applied_index: int) -> None:
         data = b"".join(self._chunks)
-        check, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
-        if check != blake2b(body, digest_size=_CHECKSUM_BYTES).digest() or unpack_index(body[:8]) != applied_index:
+        checksum, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
+        if checksum != blake2b(body, digest_size=_CHECKSUM_BYTES).digest() or unpack_index(body[:8]) != applied_index:
             raise DataDamaged(f"the snapshot is corrupt or is not at log index {applied_index}")
         state = MemoryStore()
-        at = 8
-        while at < len(body):
-            table, key_bytes, value_bytes = _ROW.unpack_from(body, at)
-            middle = at + _ROW.size + key_bytes
-            state.txn.put(Table(table), body[at + _ROW.size : middle], body[middle : middle + value_bytes])
-            at = middle + value_bytes
+        position = 8
+        while position < len(body):
+            table, key_bytes, value_bytes = _ROW.unpack_from(body, position)
+            key_end = position + _ROW.size + key_bytes
+            state.txn.put(Table(table), body[position + _ROW.size : key_end], body[key_end : key_end + value_bytes])
+            position = key_end + value_bytes
         state.txn.put_many(Table.META, self._local_rows)
         state.checkpoint(applied_index)
         self.state = state
@@ -282,10 +288,12 @@ class MemoryIntake:
 
 
 class MemoryStore:
-    """Plays ``Store``. ``between`` is called twice in a checkpoint, where the power may go: before it is durable and
-    after; a simulated disk's ``step`` fits. Without a ``clock`` readers have no time limit.
+    """The in-memory implementation of ``Store``, with fault injection.
 
-    Faults to set: ``full_after(puts)`` (StoreFull until ``grow``), ``fail_checkpoint()`` (StorageFailed).
+    Args:
+        crash_point: called just before and just after a checkpoint becomes durable, so that it can simulate a power
+            loss. A simulated disk's ``step`` method fits.
+        clock: enforces the time limit of copies. Without it, they never expire.
     """
 
     def __init__(self, crash_point: Callable[[], None] | None = None, clock: Clock | None = None) -> None:
@@ -297,7 +305,7 @@ class MemoryStore:
         self._checkpoints = 0
         self._readers: list[MemoryCopy] = []
         self._readers_ended = 0
-        self._should_fail_checkpoint = False  # the next checkpoint will
+        self._should_fail_checkpoint = False
         self._failed = False
         self._closed = False
         self._txn.put(Table.META, STORE_FORMAT_KEY, STORE_FORMAT.to_bytes(4, "big"))
@@ -305,7 +313,7 @@ class MemoryStore:
 
     @property
     def tables(self) -> list[_Rows]:
-        """For whoever adopts it."""
+        """The tables, for a store that adopts this one's state."""
         return self._tables
 
     @property
@@ -341,6 +349,7 @@ class MemoryStore:
             self._crash_point()
 
     def _commit(self) -> None:
+        """Make the current state the checkpoint by clearing the undo logs."""
         for rows in self._tables:
             rows.undo.clear()
         self._txn.dirty_bytes = 0
@@ -367,9 +376,9 @@ class MemoryStore:
             raise Backpressure(
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
             )
-        end_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
+        deadline_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
         copy = MemoryCopy(
-            [_Rows(rows.copy_checkpoint()) for rows in self._tables], self._index, end_ms, self._remove_reader
+            [_Rows(rows.copy_checkpoint()) for rows in self._tables], self._index, deadline_ms, self._remove_reader
         )
         self._readers.append(copy)
         return copy
@@ -437,17 +446,19 @@ class MemoryStore:
         if self._failed or self._closed:
             raise StorageFailed(f"the store is closed{' because of an earlier error' if self._failed else ''}")
 
-    # ---- what a test may do to it -----------------------------------------------------------------
+    # ---- fault injection --------------------------------------------------------------------------
 
     def power_loss(self) -> None:
-        """The node dies and opens it again: the last checkpoint is what is left."""
+        """Simulate a power loss and a restart, which leave only the last checkpoint."""
         self._abort_all_readers()
         self._discard_changes()
         self._txn.set_tables(self._tables)
         self._should_fail_checkpoint = self._failed = self._closed = False
 
     def full_after(self, puts: int) -> None:
+        """Raise StoreFull after this many more writes, until ``grow`` is called."""
         self._txn.puts_until_full = puts
 
     def fail_checkpoint(self) -> None:
+        """Make the next checkpoint raise StorageFailed."""
         self._should_fail_checkpoint = True

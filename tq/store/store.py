@@ -1,17 +1,17 @@
-"""What a store is, beside its transaction: checkpoints, copies, growth. Two exist: ``LmdbStore`` and ``MemoryStore``.
+"""The interface of a store, which ``LmdbStore`` and ``MemoryStore`` implement.
 
-Theory. The journal is the write-ahead log; the store is the state that applying it has made. One write transaction
-stays open over many entries and is seen at once by its own thread; a **checkpoint** makes all of it durable together
-with the index of the last entry applied. A restart goes on from there and applies the rest of the journal again. So
-the store may lose what came after its last checkpoint, at any moment, and nothing else; and a reply never waits for it.
+The journal is the write-ahead log, and the store holds the state that results from applying it. One write transaction
+stays open across many entries, and its changes are immediately visible to its thread. A **checkpoint** makes them
+durable together with the index of the last applied entry. A restart applies the journal again from there. The store may
+therefore lose any changes after its last checkpoint, but nothing else, and no response waits for a checkpoint.
 
-Rules:
-- ``store.txn`` is one object for the life of the store; checkpoint and rollback renew what is behind it.
-- All calls come from one thread, but for ``read`` of a copy.
-- A ``StoreFull`` leaves the transaction unusable: the caller does ``rollback()``, ``grow()`` and applies again from
-  ``checkpointed_index``. A ``StorageFailed`` or ``DataDamaged`` closes the store for good.
-- A copy is of the last checkpoint. It holds back the reuse of pages, so it has a time limit, and a store that must grow
-  or roll back ends it sooner: then ``read`` raises ``ReaderEnded``, and another is to be made.
+- ``store.txn`` is the same object for the store's lifetime. Checkpoints and rollbacks replace the underlying
+  transaction.
+- All calls come from one thread, except where a copy or an intake states otherwise.
+- After ``StoreFull``, the transaction is unusable. The caller must call ``rollback()`` and ``grow()``, and then reapply
+  the entries after ``checkpointed_index``. ``StorageFailed`` and ``DataDamaged`` close the store permanently.
+- A copy contains the last checkpoint. It prevents pages from being reused, so it has a time limit. Growth or a rollback
+  can abort it earlier. Its ``read`` then raises ``CopyAborted``, and the caller starts another copy.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ from tq.store.tables import Table
 from tq.store.txn import Txn
 
 APPLIED_INDEX: Final = b"applied_index"  # META: the last entry in the checkpoint, 8 bytes, big-endian
-STORE_FORMAT_KEY: Final = b"store.format"  # META: the number below, 4 bytes, big-endian
+STORE_FORMAT_KEY: Final = b"store.format"  # META: STORE_FORMAT, 4 bytes, big-endian
 STORE_FORMAT: Final = 1
 LOCAL_PREFIX: Final = (
-    b"local."  # META: keys that belong to one node; no part of the digest, and kept when another state is adopted
+    b"local."  # META: node-local keys, which the digest excludes and a snapshot installation preserves
 )
 LOCAL_ROWS_MAX: Final = 1_000
-KEY_BYTES_MAX: Final = 511  # LMDB's own bound
+KEY_BYTES_MAX: Final = 511  # LMDB's limit
 READERS_MAX: Final = 32
 
 
 class StoreFull(Exception):
-    """The map has no page left for this change. Roll back, grow, apply again."""
+    """The memory map is full. Roll back, grow the store, and apply the entries again."""
 
 
 class CopyAborted(Exception):
-    """The copy was over its time, or the store had to grow. Make another."""
+    """A copy exceeded its time limit, or the store had to grow, roll back or close. Start another copy."""
 
 
 class CopyFailed(Exception):
-    """No copy can be made of this store as it is. It is of use otherwise."""
+    """The store cannot be copied in its current state. It remains usable otherwise."""
 
 
 class BadKey(ValueError):
-    """An empty key, or one of more than ``KEY_BYTES_MAX`` bytes to be written: a bug in who packs keys."""
+    """A key is empty or longer than ``KEY_BYTES_MAX``, which is a bug in the code that built it."""
 
     def __init__(self, table: Table, key: bytes) -> None:
         super().__init__(f"a key in table {table.name} has {len(key)} bytes, but must have 1 to {KEY_BYTES_MAX}")
@@ -55,112 +55,119 @@ class BadKey(ValueError):
 
 @frozen
 class StoreStatistics:
-    """Sizes in bytes. ``file_bytes`` never shrinks; what is not in use of it will be used again."""
+    """The store's sizes and counters. ``file_bytes`` never shrinks, but unused pages are reused."""
 
     map_bytes: int
     file_bytes: int
     used_bytes: int
     dirty_bytes: int
-    rows: dict[str, int]  # table name -> pairs, of the open transaction
+    rows: dict[str, int]  # the row count of each table, including uncommitted changes
     checkpointed_index: int
     checkpoints: int  # since the store was opened
     checkpoint_ms_last: float
     checkpoint_ms_max: float
     readers: int
-    readers_ended: int  # cut off by their limit or by growth
+    readers_ended: int  # copies that the store aborted
 
 
 class StoreCopy(Protocol):
-    """The state of one checkpoint as a stream, for ``Store.intake`` of another store of the same kind."""
+    """A byte stream of one checkpoint, for ``Store.intake`` of another store of the same kind."""
 
     @property
     def applied_index(self) -> int: ...
     def read(self) -> bytes:
-        """The next bytes, empty at the end. One other thread may call it.
+        """Return the next bytes, or no bytes at the end. One thread other than the store's may call this.
 
-        Raises ReaderEnded (over its time, or the store had to grow: make another), CopyFailed, DataDamaged.
+        Raises CopyAborted, CopyFailed or DataDamaged.
         """
         ...
 
     def close(self) -> None:
-        """In the store's thread, at any time: a ``read`` that is waiting ends at once. Safe to call twice."""
+        """End the copy, interrupting any blocked ``read``. Call this on the store's thread. It may be called twice."""
         ...
 
 
 class StoreIntake(Protocol):
-    """The place of a state that arrives, beside the store. One other thread may write and finish it."""
+    """The staging area for an incoming snapshot. One thread other than the store's may write and finish it."""
 
     def write(self, data: bytes) -> None:
-        """Raises OSError."""
+        """Append the next bytes of the snapshot. Raises OSError."""
         ...
 
     def finish(self, applied_index: int) -> None:
-        """All of it is here: make it durable, and see that it is a state of that index.
+        """Make the complete snapshot durable, and check that it holds the state at ``applied_index``.
 
-        Raises DataDamaged, Unsupported (format), StorageFailed, OSError.
+        Raises DataDamaged, Unsupported (for another store format), StorageFailed or OSError.
         """
         ...
 
     def drop(self) -> None:
-        """It is not wanted any more. Raises OSError."""
+        """Discard the snapshot. Raises OSError."""
         ...
 
 
 class Store(Protocol):
+    """The state machine's tables, with checkpoints and snapshots. Once it is closed, its operations raise
+    StorageFailed.
+    """
+
     @property
     def txn(self) -> Txn:
-        """The open write transaction; the same object always."""
+        """The open write transaction, which is always the same object."""
         ...
 
     @property
     def checkpointed_index(self) -> int:
-        """The last entry whose effect is durable; 0 in a new store."""
+        """The last log entry whose effects are durable, or 0 in a new store."""
         ...
 
     @property
     def dirty_bytes(self) -> int:
-        """About how much the next checkpoint has to write."""
+        """An estimate of how much the next checkpoint must write."""
         ...
 
     def checkpoint(self, applied_index: int) -> None:
-        """Make all changes durable, together with ``applied_index``, which never falls. Nothing is written if
-        nothing changed. Grows the map when its headroom is short.
+        """Make all changes durable together with ``applied_index``, which must not decrease.
 
-        Raises StoreFull (as a put does) and StorageFailed (the disk is full or broken: stop the node).
+        Nothing is written if nothing has changed. The memory map grows if its headroom is low.
+
+        Raises:
+            StoreFull: the map is full.
+            StorageFailed: the disk is full or broken, and the node must stop.
         """
         ...
 
     def rollback(self) -> None:
-        """Drop every change since the last checkpoint. A copy that is under way may end."""
+        """Discard every change since the last checkpoint. This may abort running copies."""
         ...
 
     def grow(self) -> None:
-        """Make the map larger, after a rollback: to be used between ``rollback()`` and the first change."""
+        """Enlarge the memory map. Call this after ``rollback`` and before the next change."""
         ...
 
     def copy(self, limit_ms: int) -> StoreCopy:
-        """The last checkpoint, to be sent to another node: ``close`` it. Raises
-        Backpressure with READERS_MAX of them open."""
+        """Start a copy of the last checkpoint, which the caller must close. Raises Backpressure if ``READERS_MAX`` are
+        open.
+        """
         ...
 
     def intake(self) -> StoreIntake:
-        """A place for a state that replaces this one."""
+        """Create a staging area for a snapshot that will replace this store's state."""
         ...
 
     def adopt(self, intake: StoreIntake) -> None:
-        """Be the state that ``intake`` has finished, atomically and durably: after a crash there is the old one or the
-        new. Readers end; ``txn`` stays the same object. What belongs to this node (LOCAL_PREFIX) is kept.
+        """Atomically and durably replace the state with a finished intake. Raises StorageFailed.
 
-        Raises StorageFailed.
+        Running copies are aborted, ``txn`` remains the same object, and node-local rows (``LOCAL_PREFIX``) are kept.
         """
         ...
 
     def statistics(self) -> StoreStatistics:
-        """Raises StorageFailed when the store is closed, as all above does."""
+        """Return the current sizes and counters."""
         ...
 
     def close(self) -> None:
-        """Drop what was not checkpointed and let go of everything. Safe to call twice."""
+        """Discard the changes since the last checkpoint, and release all resources. This may be called twice."""
         ...
 
 

@@ -1,8 +1,7 @@
-"""What a transaction of the store can do: the type that the state machine sees. See tq/store/lmdb_store.py and
-tq/store/memory.py for the two that exist; tests/integration/conformance runs one suite on both.
+"""The transaction interface through which the state machine reads and writes the store.
 
-All tables are ordered by bytes. Scans return lists, bounded by ``limit``: nothing is lazy, so a caller may
-change the table while it walks the result.
+``lmdb_store.py`` and ``memory.py`` implement it, and one conformance suite tests both. Tables are ordered by key bytes.
+Scans return lists of at most ``limit`` rows, so a caller may change a table while iterating over the result.
 """
 
 from __future__ import annotations
@@ -19,33 +18,35 @@ class ReadTxn(Protocol):
     def get(self, table: Table, key: bytes) -> bytes | None: ...
 
     def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The pairs that exist, of ``keys``."""
+        """Return the values of those ``keys`` that exist."""
         ...
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
-        """The first pair with ``start <= key < stop``."""
+        """Return the first row with ``start <= key < stop``, or None."""
         ...
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """Up to ``limit`` pairs with ``start <= key < stop``, rising (``stop`` None: to the end of the table)."""
+        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. If ``stop`` is None, there is no
+        upper limit.
+        """
         ...
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
-        """The same range, falling: the highest keys first."""
+        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order."""
         ...
 
     def count(self, table: Table) -> int: ...
 
 
 class Txn(ReadTxn, Protocol):
-    """Also writes. Changes are seen at once by this transaction, and durable at the next checkpoint."""
+    """A read-write transaction. It sees its own changes immediately, and they become durable at the next checkpoint."""
 
     def put(self, table: Table, key: bytes, value: bytes) -> None: ...
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None: ...
     def delete(self, table: Table, key: bytes) -> bool:
-        """Whether it was there."""
+        """Delete a row, and return whether it existed."""
         ...
 
     def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
-        """How many of ``keys`` were there. Quickest if they stand side by side, in order."""
+        """Delete rows, and return how many existed. This is fastest for adjacent keys in ascending order."""
         ...

@@ -72,7 +72,7 @@ def test_defaults_may_be_left_off(message: Message, frame: str) -> None:
         decode(message.TYPE, cbor.dumps(fields))
 
 
-# ---- what is wrong ---------------------------------------------------------------------------------
+# ---- invalid messages ------------------------------------------------------------------------------
 
 NAN = float("nan")
 LONG = "n" * 129
@@ -292,7 +292,7 @@ def test_bodies_that_are_not_ours(body: bytes) -> None:
             decode(type_, body)
 
 
-# ---- anything --------------------------------------------------------------------------------------
+# ---- random input ----------------------------------------------------------------------------------
 
 
 def _valid_or_typed(type_: int, body: bytes) -> None:
@@ -371,7 +371,7 @@ def test_a_request_of_millions_of_values_is_not_read(monkeypatch: pytest.MonkeyP
     """That would hold the broker for seconds."""
     read = []
     monkeypatch.setattr(codec, "loads_shaped", read.append)
-    with pytest.raises(ProtocolError, match="more than 100,000 values"):
+    with pytest.raises(ProtocolError, match="more than 100,000"):
         codec.decode(type_, cbor.dumps([1, [[]] * 1_000_000]))
     assert read == []
 

@@ -260,7 +260,7 @@ def test_a_reply_that_is_too_large_leaves_the_request_in_flight() -> None:
     assert isinstance(pair.tell(error(1, BrokerUnavailable("too large"))), m.ErrorReply)
 
 
-# ---- what is refused, and what is fatal ------------------------------------------------------------
+# ---- rejections and fatal errors -------------------------------------------------------------------
 
 
 def test_one_bad_request_does_not_end_the_others() -> None:

@@ -52,7 +52,7 @@ class ScriptedPeers:
     def now_s(self, now_s: float) -> None:
         self.clock.now_s = now_s
 
-    # ---- in ----------------------------------------------------------------------------------------
+    # ---- input -------------------------------------------------------------------------------------
 
     def receive(self, peer: str, *said: Message) -> None:
         for message in said:
@@ -69,7 +69,7 @@ class ScriptedPeers:
         self.now_s += for_s
         self.tick()
 
-    # ---- out ---------------------------------------------------------------------------------------
+    # ---- output ------------------------------------------------------------------------------------
 
     def sent(self) -> list[tuple[str, Message]]:
         return [(peer, messages.decode(data)) for peer, data in self.node.take_messages()]
@@ -83,7 +83,7 @@ class ScriptedPeers:
         assert isinstance(message, kind), message
         return message
 
-    # ---- stories -----------------------------------------------------------------------------------
+    # ---- scenarios ---------------------------------------------------------------------------------
 
     def replicate(self, *terms: int, leader: str = "n2", term: int = 1, commit: int = 1) -> None:
         """Have ``leader`` send entries of ``terms`` behind what is there."""

@@ -265,7 +265,7 @@ def test_only_its_leader_can_make_it_campaign_at_once(desk):
     assert desk.sent_of_type(RequestVote) == [(peer, RequestVote(2, 2, 1, True)) for peer in desk.peers]
 
 
-# ---- a leader whose process ended ------------------------------------------------------------------------
+# ---- fast failover ---------------------------------------------------------------------------------------
 
 
 def following(size: int = 3, leader: str = "n2") -> ScriptedPeers:

@@ -27,7 +27,7 @@ def carrying(desk: ScriptedPeers, peer: str = "n2") -> list[Append]:
     return [message for message in appends(desk, peer) if message.entries]
 
 
-# ---- what counts as committed ---------------------------------------------------------------------------
+# ---- commit rules ---------------------------------------------------------------------------------------
 
 
 def test_entries_leave_in_the_tick_that_appends_them_and_before_they_are_synced(desk):
@@ -153,7 +153,7 @@ def test_what_waits_when_leadership_goes_is_never_appended(desk):
     assert desk.journal.last_index == 3
 
 
-# ---- what is sent ---------------------------------------------------------------------------------------
+# ---- replication ----------------------------------------------------------------------------------------
 
 
 def test_what_is_under_way_is_not_sent_again_when_something_before_it_is_acknowledged(desk):
@@ -515,7 +515,7 @@ def test_a_vote_that_arrives_twice_makes_no_second_leadership(desk):
     assert desk.journal.last_index == 2
 
 
-# ---- members that do not vote -----------------------------------------------------------------------------
+# ---- non-voters -------------------------------------------------------------------------------------------
 
 
 def test_who_has_the_end_of_the_log_as_it_was_a_moment_ago_keeps_up():

@@ -52,7 +52,7 @@ class Bytes:
         return self.data[offset : offset + count]
 
 
-# ---- the place of an arriving one -------------------------------------------------------------------------
+# ---- storing an incoming snapshot -------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -238,7 +238,7 @@ def test_digests_need_no_more_memory_than_a_part(disk):
     assert compute_digest(file, len(DATA) * 300) == id_of(DATA * 300).digest
 
 
-# ---- the log behind it ------------------------------------------------------------------------------------
+# ---- the log after a snapshot -----------------------------------------------------------------------------
 
 
 def with_log(disk: SimDisk, count: int, term: int = 2):
@@ -651,7 +651,7 @@ def test_a_probe_below_the_log_is_answered(disk):
     assert desk.only_sent(Reject).matched_index == 1
 
 
-# ---- a node with one to install ---------------------------------------------------------------------------
+# ---- pending installations --------------------------------------------------------------------------------
 
 
 def test_a_second_one_may_be_whole_while_a_sync_holds_up_its_log():

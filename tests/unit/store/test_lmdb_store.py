@@ -133,7 +133,7 @@ def test_a_directory_that_cannot_be_written_is_told(data: Path) -> None:
         LmdbStore.open(RealDisk(str(data)), "store", VirtualClock())
 
 
-# ---- a damaged file -----------------------------------------------------------------------------------
+# ---- a corrupt file -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("pages", [2, 5, 20, -3, -1])

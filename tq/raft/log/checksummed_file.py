@@ -1,4 +1,4 @@
-"""Small files that are replaced as a whole, and know whether they are whole: magic, CRC-32C, body."""
+"""Small files that are replaced atomically. The format is a 4-byte magic value, a CRC-32C of the body, and the body."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def add_checksum(magic: bytes, body: bytes) -> bytes:
 
 
 def verify_checksum(magic: bytes, data: bytes) -> bytes:
-    """The body. Raises ValueError."""
+    """Validate the magic value and the checksum, and return the body. Raises ValueError."""
     if data[:4] != magic or int.from_bytes(data[4:HEADER_BYTES]) != crc32c(data[HEADER_BYTES:]):
         raise ValueError("checksum mismatch")
     return data[HEADER_BYTES:]
 
 
 def read(disk: Disk, name: str) -> bytes | None:
-    """None: there is none. Raises OSError."""
+    """Return the file's contents, or None if it does not exist. Raises OSError."""
     if not disk.exists(name):
         return None
     file = disk.open(name)
@@ -37,7 +37,7 @@ def read(disk: Disk, name: str) -> bytes | None:
 
 
 def replace(disk: Disk, name: str, data: bytes) -> None:
-    """Durable when this returns; a stop in between leaves the old file. Raises OSError."""
+    """Atomically and durably replace the file. Raises OSError."""
     temporary = name + TEMPORARY_SUFFIX
     if disk.exists(temporary):
         disk.remove(temporary)

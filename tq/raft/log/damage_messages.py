@@ -1,4 +1,4 @@
-"""What operators are told when data of a node are lost, damaged or too old: one text for each case, and what to do."""
+"""Operator messages about lost, corrupt, outdated or foreign data directories, each with its remedy."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from collections.abc import Sequence
 from typing import Final
 
 REBUILD_COMMAND: Final = "`tq cluster rebuild`"
-"""What gets a node of several back that lost its data."""
+"""The command that recovers a cluster node after it has lost its data."""
 
 KEEP_DIRECTORY_ADVICE: Final = (
     "Keep its data directory until you have verified that the other nodes lost no data, because it may hold tasks "
     "that they lack"
 )
-"""Who is refused, or stops because the others contradict it, may be the last that has them."""
+"""Advice for a node that is rejected or contradicted by the other nodes. It may hold the only copy of some tasks."""
 
 # These two phrases are part of the peer protocol; see ``is_other_cluster``.
 _OTHER_CLUSTER: Final = "belongs to another cluster than"
 _OTHER_DATA: Final = "has data of another cluster"
 
 
-def describe_corruption(path: str, offset: int, what: str) -> str:
+def describe_corruption(path: str, offset: int, problem: str) -> str:
     return (
-        f"corrupt data in {path} at offset {offset}: {what}. The node cannot start, because it may have lost writes "
+        f"corrupt data in {path} at offset {offset}: {problem}. The node cannot start, because it may have lost writes "
         f"that it acknowledged. On a single node, restore a backup. In a cluster, run {REBUILD_COMMAND} on this node while "
         "the other nodes keep running. Never start it from an older copy of its data directory"
     )
@@ -58,7 +58,10 @@ def describe_empty_directory(node_id: str) -> str:
 
 
 def describe_removed_node(node_id: str) -> str:
-    """Said for good only: the node that hears it gives up its data directory."""
+    """Describe a committed removal.
+
+    Use this only when the removal is final, because the node then gives up its data.
+    """
     return (
         f"{node_id} was removed from the cluster. To add it again, restart its broker and run `tq cluster add "
         f"{node_id}`"
@@ -76,13 +79,13 @@ def describe_foreign_data(node_id: str) -> str:
     )
 
 
-def is_other_cluster(node_id: str, peer: str, refusal: str) -> bool:
+def is_other_cluster(node_id: str, peer: str, reason: str) -> bool:
     """Return whether ``peer`` rejected the node because they belong to different clusters.
 
     This is the only rejection that is recognized by its text. Released versions send no code for it, and a new code
     cannot be added, because a single node of version 0.3.0 exits on any code that it receives.
     """
-    return f"{refusal}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
+    return f"{reason}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
 
 
 def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
@@ -130,8 +133,9 @@ def describe_missing_peers(node_id: str) -> str:
     )
 
 
-def describe_rejected_single_voter(refusal: str) -> str:
-    return f"this node's log lists it as the only voter, but another node of its cluster rejected it: {refusal}"
+def describe_rejected_single_voter(reason: str) -> str:
+    """Describe why a node that is the only voter in its own log must stop. ``reason`` is a peer's rejection."""
+    return f"this node's log lists it as the only voter, but another node of its cluster rejected it: {reason}"
 
 
 def describe_outdated_copy(node_id: str) -> str:

@@ -1,25 +1,32 @@
-"""The log on disk: entries, term and vote; nothing is reported durable that a power loss could take.
+"""The Raft log on disk, with the current term and vote.
 
-Theory
-- ``append`` and ``set_term`` change memory alone. ``begin_sync`` takes all of it as one SyncJob; ``job.run()`` does
-  the disk's work (on the loop or on a thread) and ``end_sync`` takes note. One job at a time: **group commit**.
-- A job writes term and vote first, then the entries, and syncs each. So the log never holds a term that the
-  term files do not know.
-- Entries stand in segments. A job that finds the active segment full starts a new one: written beside, synced,
-  renamed, directory synced. All older segments are synced whole, so only the last can have a torn tail.
-- At open, what no record names as synced is written over itself, and synced, before it counts as durable: after a
-  failed sync the page cache shows bytes that the platter may not hold.
-- A failed write or sync is never retried. The journal refuses everything from then on (StorageFailed).
-- A bad record is damage (DataDamaged) when anything shows that it was synced: a good record behind it, the store's
-  applied index, or a segment behind it. Else it is a torn tail and is cut. See records.py.
-- ``compact`` removes whole segments below an index. The header of the first one left names the base entry.
+Nothing is reported as durable until it would survive a power loss.
 
-In memory: 4 bytes an entry (its offset), the last few MiB of payloads, and what is not synced yet. Other payloads
-are read back when asked for.
+- ``append`` and ``set_term`` change only memory. ``begin_sync`` collects all pending changes in one ``SyncJob``,
+  ``job.run()`` does the I/O on the event loop or on a thread, and ``end_sync`` records the result. Only one job runs at
+  a time, which gives **group commit**.
+- A job writes and syncs the term and vote before the entries. The log therefore never contains a term above the stored
+  term.
+- Entries are stored in segment files. When the active segment is full, a job creates the next one under a temporary
+  name, syncs and renames it, and syncs the directory. All older segments are fully synced, so only the last one can
+  have a torn tail.
+- At startup, records that are not known to be synced are rewritten in place and synced. After a failed sync, the page
+  cache can show bytes that are not on the disk.
+- A failed write or sync is never retried. Every later operation raises StorageFailed.
+- An invalid record is corruption (DataDamaged) if a later record, a later segment or the store's applied index shows
+  that it was synced. Otherwise, it is a torn tail and is truncated. See ``records.py``.
+- ``compact`` removes whole segments. The header of the first remaining segment identifies the base entry.
 
-Rejected: writing as entries are appended (a write each, and holes in the order of writes and syncs); truncating in
-place at open and no more (trusts the page cache); copying the last segment at open (a full disk has no room for it); a
-sync per append.
+The journal keeps in memory a 4-byte offset per entry, the last few MiB of payloads, and all unsynced entries. It reads
+other payloads on demand.
+
+Rejected alternatives:
+
+- Writing each entry as it is appended. That costs one write per entry, and leaves gaps in the order of writes and
+  syncs.
+- Only truncating the last segment at startup. That trusts the page cache.
+- Copying the last segment at startup. A full disk has no space for the copy.
+- One sync per append.
 """
 
 from __future__ import annotations
@@ -54,19 +61,19 @@ from tq.raft.log.term_store import TermStore
 from tq.raft.log.voter_lists import MembershipHistory, is_membership_entry
 from tq.system import Disk, Random
 
-LOW_DISK_SEGMENT_BYTES = 4 * limits.MIB  # of a journal that is to leave room
-FIRST_BASE_INDEX = 1  # what SyncObj takes the first entry of an empty log to be
+LOW_DISK_SEGMENT_BYTES = 4 * limits.MIB  # the segment size while the disk is nearly full
+FIRST_BASE_INDEX = 1  # the index that PySyncObj gives to the first entry of an empty log
 
 
 class SyncJob:
-    """What one sync makes durable. ``run`` is the only part that may run on another thread."""
+    """The changes that one sync makes durable. Only ``run`` may be called on another thread."""
 
     __slots__ = ("_disk", "_terms", "data", "is_new_segment", "last_index", "record_lengths", "segment", "term_vote")
 
-    def __init__(self, disk: Disk, terms: TermStore, upto: int) -> None:
+    def __init__(self, disk: Disk, terms: TermStore, last_index: int) -> None:
         self._disk = disk
         self._terms = terms
-        self.last_index = upto
+        self.last_index = last_index
         self.term_vote: tuple[int, str | None] | None = None
         self.segment: Segment | None = None
         self.is_new_segment = False
@@ -74,7 +81,7 @@ class SyncJob:
         self.record_lengths: list[int] = []
 
     def run(self) -> None:
-        """Write and sync; durable when this returns. Raises OSError, after which nothing may be retried."""
+        """Write and sync the changes. Raises OSError, which must not be retried."""
         if self.term_vote is not None:
             self._terms.write(*self.term_vote)
         segment = self.segment
@@ -94,30 +101,29 @@ class JournalStatistics:
 
 
 class Journal:
-    """Use ``recovery.open_journal``. Indices count from the base entry, which has no payload of ours.
+    """The Raft log, term and vote of one node. Open it with ``recovery.open_journal``.
 
     Attributes:
-        base_index, base_term: of the entry before the first; it has no payload of ours.
-        last_index, last_term: of the log, synced or not.
-        durable_index: all up to it is synced.
-        commit_index: the highest that ``set_commit`` or a stored record named; stored with later records, never
-            above ``durable_index``.
-        term, vote: as set.
-        durable_term, durable_vote: as synced.
-        members: who votes, as the log has it.
-        spares_disk: segments are small, so that the log can be cut soon. Set by whoever watches the disk.
-        failure: why it refuses everything, or None.
+        base_index, base_term: identify the *base entry*, which precedes the first stored entry and has no payload.
+        last_index, last_term: identify the last entry, which may be unsynced.
+        durable_index: the last synced entry.
+        commit_index: the highest known commit index. Later records store it, capped at ``durable_index``.
+        term, vote: the current term and vote, which may be unsynced.
+        durable_term, durable_vote: the synced term and vote.
+        membership: the membership lists in the log.
+        is_disk_low: use small segments, so that compaction frees space sooner. The disk monitor sets this.
+        failure: why the journal rejects all operations, or None.
     """
 
     def __init__(
-        self, disk: Disk, random: Random, terms: TermStore, segments: list[Segment], runs: list[tuple[int, int]],
+        self, disk: Disk, random: Random, terms: TermStore, segments: list[Segment], term_runs: list[tuple[int, int]],
         commit_index: int, segment_bytes: int, tail_bytes_max: int,
     ) -> None:  # fmt: skip
         self._disk = disk
         self._random = random
         self._terms = terms
         self._segments = segments
-        self._term_runs = runs  # (first index, term); the first is the base entry
+        self._term_runs = term_runs  # (first index, term) for each term, starting with the base entry
         self._segment_bytes = segment_bytes
         self._tail_bytes_max = tail_bytes_max
         self._tail: dict[int, RawEntry] = {}
@@ -129,17 +135,17 @@ class Journal:
         self.failure: str | None = None
         self.membership = MembershipHistory(disk, None, [])
         self.is_disk_low = False
-        self.base_index, self.base_term = runs[0]
+        self.base_index, self.base_term = term_runs[0]
         self.last_index = self.durable_index = segments[-1].last_index
-        self.last_term = runs[-1][1]
+        self.last_term = term_runs[-1][1]
         self.commit_index = commit_index
         self.term = self.durable_term = terms.current.term
         self.vote = self.durable_vote = terms.current.vote
 
-    # ---- what stands in it ------------------------------------------------------------------------
+    # ---- reading ----------------------------------------------------------------------------------
 
     def term_at(self, index: int) -> int:
-        """Of the base entry or any after it."""
+        """Return the term of entry ``index``, which may be the base entry."""
         if index == self.last_index:
             return self.last_term
         if not self.base_index <= index <= self.last_index:
@@ -148,15 +154,15 @@ class Journal:
 
     @property
     def last_term_start_index(self) -> int:
-        """The first entry that is here of the last term, or the base entry."""
+        """The index of the first stored entry of the last term. This can be the base entry."""
         return self._term_runs[-1][0]
 
     def get_cached(self, index: int) -> RawEntry | None:
-        """The entry, if it needs no read."""
+        """Return the entry if it is in memory, or else None."""
         return self._tail.get(index)
 
     def read_payload(self, index: int) -> bytes:
-        """Read back if need be. Raises DataDamaged, StorageFailed."""
+        """Return an entry's payload, reading it from disk if necessary. Raises DataDamaged or StorageFailed."""
         entry = self._tail.get(index)
         if entry is not None:
             return entry[0]
@@ -174,18 +180,22 @@ class Journal:
         return data[RECORD_HEADER_BYTES:]
 
     def read_payloads(self, first: int, count: int) -> list[bytes]:
-        """Several, with one read for those of a segment. Raises DataDamaged, StorageFailed."""
-        found: list[bytes] = []
-        while len(found) < count:
-            index = first + len(found)
+        """Return ``count`` payloads starting at index ``first``, with one read per segment. Raises DataDamaged or
+        StorageFailed.
+        """
+        payloads: list[bytes] = []
+        while len(payloads) < count:
+            index = first + len(payloads)
             if index in self._tail:
-                found.append(self._tail[index][0])
+                payloads.append(self._tail[index][0])
             else:
-                found += self._read_from_segment(index, first + count)
-        return found
+                payloads += self._read_from_segment(index, first + count)
+        return payloads
 
     def _read_from_segment(self, index: int, end: int) -> list[bytes]:
-        """Payloads from ``index`` on, below ``end``, that stand in one segment and not in memory."""
+        """Read consecutive payloads from ``index``, stopping before ``end``, the next segment or the first cached
+        entry.
+        """
         segment = self._find_segment(index)
         last = index
         while last + 1 < end and last + 1 <= segment.last_index and last + 1 not in self._tail:
@@ -195,19 +205,25 @@ class Journal:
             data = memoryview(segment.file.read(start, stop - start))
         except OSError as error:
             raise self._fail("read", segment.path, error) from error
-        found: list[bytes] = []
-        for number in range(index, last + 1):
-            at, behind = (place - start for place in segment.span(number))
-            record = decode_record(segment.header, data[at:behind])
-            if record is None or record.index != number or RECORD_HEADER_BYTES + record.length != behind - at:
+        payloads: list[bytes] = []
+        for entry_index in range(index, last + 1):
+            record_start, record_end = (offset - start for offset in segment.span(entry_index))
+            record = decode_record(segment.header, data[record_start:record_end])
+            if (
+                record is None
+                or record.index != entry_index
+                or RECORD_HEADER_BYTES + record.length != record_end - record_start
+            ):
                 raise DataDamaged(
-                    describe_corruption(segment.path, start + at, f"the record of entry {number} is corrupt")
+                    describe_corruption(
+                        segment.path, start + record_start, f"the record of entry {entry_index} is corrupt"
+                    )
                 )
-            found.append(bytes(data[at + RECORD_HEADER_BYTES : behind]))
-        return found
+            payloads.append(bytes(data[record_start + RECORD_HEADER_BYTES : record_end]))
+        return payloads
 
     def payload_bytes(self, index: int) -> int:
-        """Its size, without a read."""
+        """Return the size of an entry's payload without reading it."""
         entry = self._tail.get(index)
         if entry is not None:
             return len(entry[0])
@@ -218,13 +234,15 @@ class Journal:
         return end - start - RECORD_HEADER_BYTES
 
     def bytes_after(self, index: int) -> int:
-        """The size of what is durable behind entry ``index``, as far as it is here."""
-        found = 0
+        """Return the size on disk of the synced entries after ``index``."""
+        total_bytes = 0
         for segment in reversed(self._segments):
             if index >= segment.last_index:
                 break
-            found += segment.end - (segment.span(index + 1)[0] if index > segment.header.base_index else HEADER_BYTES)
-        return found
+            total_bytes += segment.end - (
+                segment.span(index + 1)[0] if index > segment.header.base_index else HEADER_BYTES
+            )
+        return total_bytes
 
     def _find_segment(self, index: int) -> Segment:
         for segment in reversed(self._segments):
@@ -237,10 +255,10 @@ class Journal:
             sum(segment.end for segment in self._segments), len(self._segments), self._tail_bytes
         )  # fmt: skip
 
-    # ---- changes, in memory until synced -----------------------------------------------------------
+    # ---- changes, which stay in memory until a sync ------------------------------------------------
 
     def append(self, payload: bytes, index: int, term: int) -> None:
-        """Put the next entry behind the last."""
+        """Append the next entry in memory. The next sync makes it durable."""
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if index != self.last_index + 1 or term < self.last_term:
@@ -261,7 +279,7 @@ class Journal:
         self.last_index = index
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Terms never go back, and a vote in a term is never changed."""
+        """Set the term and vote in memory. The term must not decrease, and a vote cannot change within its term."""
         if term < self.term or (term == self.term and self.vote is not None and vote != self.vote):
             raise InternalError(f"cannot change term {self.term} with vote {self.vote} to term {term} with vote {vote}")
         self.term, self.vote = term, vote
@@ -270,7 +288,7 @@ class Journal:
     def set_commit(self, index: int) -> None:
         self.commit_index = max(self.commit_index, index)
 
-    # ---- making it durable -------------------------------------------------------------------------
+    # ---- syncing -----------------------------------------------------------------------------------
 
     @property
     def needs_sync(self) -> bool:
@@ -281,7 +299,7 @@ class Journal:
         return self._job is not None
 
     def begin_sync(self) -> SyncJob:
-        """All that waits, as one job. ``end_sync`` must follow before the next."""
+        """Return a job that syncs all pending changes. Call ``end_sync`` before starting another job."""
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if self._job is not None:
@@ -303,14 +321,15 @@ class Journal:
         return job
 
     def _prepare_segment(self, last: Segment) -> Segment:
+        """Describe the segment that follows ``last``. The sync job creates its file."""
         base_index = last.last_index
         header = SegmentHeader(base_index, self.term_at(base_index), self._random.bytes(SALT_BYTES))
         return Segment(
             segment_path(base_index), last.file, header, array("I"), HEADER_BYTES
-        )  # the job opens its own file
+        )  # the job replaces last.file with the new file
 
     def end_sync(self, job: SyncJob, error: OSError | None) -> None:
-        """Take note of how ``job.run`` ended. Raises StorageFailed if it did with an error."""
+        """Record the outcome of ``job.run``. Raises StorageFailed if ``error`` is not None."""
         if job is not self._job:
             raise InternalError("cannot finish a sync that is not in progress")
         self._job = None
@@ -321,11 +340,11 @@ class Journal:
         if segment is not None:
             if job.is_new_segment:
                 self._segments.append(segment)
-            at = segment.end
+            offset = segment.end
             for length in job.record_lengths:
-                segment.offsets.append(at)
-                at += length
-            segment.end = at
+                segment.offsets.append(offset)
+                offset += length
+            segment.end = offset
         self.durable_index = job.last_index
         if job.term_vote is not None:
             self.durable_term, self.durable_vote = job.term_vote
@@ -333,7 +352,7 @@ class Journal:
         self._trim_tail()
 
     def sync(self) -> None:
-        """Make all that waits durable now, on this thread."""
+        """Sync all pending changes on the calling thread."""
         if self.needs_sync:
             job = self.begin_sync()
             failure: OSError | None = None
@@ -344,6 +363,7 @@ class Journal:
             self.end_sync(job, failure)
 
     def _trim_tail(self) -> None:
+        """Evict the oldest synced entries from memory until the cache is within its limit."""
         while self._tail_bytes > self._tail_bytes_max and self._tail_first_index <= self.durable_index:
             entry = self._tail.pop(self._tail_first_index, None)
             if entry is not None:
@@ -351,18 +371,20 @@ class Journal:
             self._tail_first_index += 1
 
     def _fail(self, action: str, path: str, error: OSError) -> StorageFailed:
+        """Mark the journal as permanently failed, and return the error to raise."""
         self.failure = (
             f"cannot {action} {path}: {error.strerror or error}. The node is stopping so that it acknowledges no "
             "further writes. Check the disk, then restart the broker"
         )
         return StorageFailed(self.failure, detail={"path": path, "errno": error.errno})
 
-    # ---- cutting it ---------------------------------------------------------------------------------
+    # ---- truncation and compaction ------------------------------------------------------------------
 
     def truncate_from(self, index: int) -> None:
-        """Drop ``index`` and all behind it, durably: entries that another leader's will replace.
+        """Durably remove entry ``index`` and all later entries, which conflict with the leader's log.
 
-        The cut is synced before anything is appended. Else a power loss could leave an old record behind new ones.
+        The truncation is synced before anything is appended. Otherwise, a power loss could leave an old record after
+        new ones.
         """
         if self.failure is not None:
             raise StorageFailed(self.failure)
@@ -374,8 +396,8 @@ class Journal:
                 f"last {self.last_index})"
             )
         self._pending = [entry for entry in self._pending if entry[1] < index]
-        for gone in range(max(index, self._tail_first_index), self.last_index + 1):
-            entry = self._tail.pop(gone, None)
+        for removed_index in range(max(index, self._tail_first_index), self.last_index + 1):
+            entry = self._tail.pop(removed_index, None)
             if entry is not None:
                 self._tail_bytes -= len(entry[0])
         self._tail_first_index = min(self._tail_first_index, index)
@@ -391,6 +413,7 @@ class Journal:
         self.durable_index = min(self.durable_index, index - 1)
 
     def _truncate_files(self, index: int) -> None:
+        """Remove entry ``index`` and all later entries from the segment files."""
         while len(self._segments) > 1 and self._segments[-1].header.base_index >= index:
             segment = self._segments[-1]
             segment.file.close()
@@ -406,9 +429,9 @@ class Journal:
             del segment.offsets[position:]
 
     def compact(self, index: int, keep_bytes: int = 0) -> int:
-        """Remove the segments whose entries are all ``<= index``; returns how many went.
+        """Remove the segments that contain only entries up to ``index``, and return how many were removed.
 
-        ``index`` must be in a durable checkpoint. The last segment always stays, and at least ``keep_bytes`` do.
+        ``index`` must be covered by a durable checkpoint. The last segment and at least ``keep_bytes`` of log are kept.
         """
         if self.failure is not None:
             raise StorageFailed(self.failure)
@@ -425,7 +448,7 @@ class Journal:
                 self.membership.persist_up_to(self._segments[1].header.base_index)
                 segment.file.close()
                 self._disk.remove(segment.path)
-                self._disk.sync_directory(DIRECTORY)  # one at a time: a power loss leaves no gap
+                self._disk.sync_directory(DIRECTORY)  # after each removal, so that a power loss leaves no gap
             except OSError as error:
                 raise self._fail("remove", segment.path, error) from error
             del self._segments[0]
@@ -437,6 +460,7 @@ class Journal:
         return removed
 
     def _trim_below_base(self) -> None:
+        """Discard the terms and cached entries that precede the new base entry."""
         base = self.base_index
         runs = [run for run in self._term_runs if run[0] > base]
         self._term_runs = [(base, self.base_term), *runs]
@@ -447,9 +471,10 @@ class Journal:
             self._tail_first_index += 1
 
     def reset(self, index: int, term: int) -> None:
-        """Begin anew behind the entry ``index``, durably: a snapshot that is durable holds all up to it.
+        """Durably replace the log with an empty one that starts after entry ``index``, which a durable snapshot covers.
 
-        A crash in between leaves part of the old log, or none; ``recovery`` finishes this, by the snapshot's mark.
+        A crash during the reset leaves part of the old log, or no log. ``recovery.py`` then finds the snapshot and
+        finishes the reset.
         """
         if self.failure is not None:
             raise StorageFailed(self.failure)
@@ -461,7 +486,7 @@ class Journal:
                 f"current term {self.term})"
             )
         try:
-            if self._is_term_dirty:  # the log never knows a term that the term files do not
+            if self._is_term_dirty:  # the log must never contain a term above the stored term
                 self._terms.write(self.term, self.vote)
                 self.durable_term, self.durable_vote, self._is_term_dirty = self.term, self.vote, False
             remove_segments(self._disk, self._segments)
@@ -477,7 +502,7 @@ class Journal:
         self.base_term = self.last_term = term
 
     def close(self) -> None:
-        """Close the files. What is not synced stays so: nobody was told of it."""
+        """Close the files without syncing. Unsynced entries were never acknowledged, so they may be lost."""
         self.failure = "the journal is closed"
         for segment in self._segments:
             segment.file.close()

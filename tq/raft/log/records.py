@@ -1,31 +1,35 @@
-"""The bytes of a journal segment: a header, then records, one behind the other. All numbers are little-endian.
+"""The byte format of a journal segment: a header followed by records. All numbers are little-endian.
 
-Theory. What a reader of a damaged segment must decide is whether a bad record was ever promised to anybody. Bytes
-behind the last sync were promised to nobody, and a power loss may leave them whole, torn, or with holes: a good
-record may stand behind a bad one. So each record says up to which index the journal was synced when it was
-written (``durable``). A bad record is damage if a good one behind it says that it was synced; else it is the torn
-tail of the last write, and is cut.
+Recovery must decide whether an invalid record was ever acknowledged. Bytes after the last sync were not acknowledged,
+and a power loss can leave them intact, torn or with holes, so a valid record can follow an invalid one. Each record
+therefore stores the journal's durable index at the time of writing. An invalid record is corrupt if a later valid
+record shows that it was synced. Otherwise, it is the torn tail of the last write and is truncated.
 
-``mark`` and the start value of the checksum come from a random salt of the segment. So bytes that a user put
-into a task can never be taken for a record while the reader looks for good ones behind a bad one.
+The record ``mark`` and the checksum seed are derived from the segment's random salt. Bytes in a user's task therefore
+cannot be mistaken for a record while recovery searches for valid records after an invalid one.
 
-The commit index rides in the records (``commit``): it is at most ``durable``, hence below the record's own index,
-and is lost together with the record. So it cannot run ahead of the log, whatever the disk does.
+Each record also stores the commit index. That is at most the durable index, which is below the record's own index, and
+it is lost together with the record. It therefore cannot be ahead of the log, whatever the disk does.
 
-Rejected: a bad checksum with anything behind it is damage (refuses an honest power loss); is always a torn tail
-(cuts acknowledged entries). A file of its own for the commit index (one more sync, and it can run ahead).
+Rejected alternatives:
+
+- Treating any invalid record with data after it as corruption. That would reject the log after an ordinary power loss.
+- Treating every invalid record as a torn tail. That would truncate acknowledged entries.
+- A separate file for the commit index. It needs another sync and can be ahead of the log.
+
+The layout, with offsets and lengths in bytes, is:
 
     segment header, 40 bytes            record, 44 bytes and the payload
      0  8  magic "tqjrnl" 0 1            0  4  mark: the first half of the salt
-     8  8  base index                    4  4  CRC-32C, seeded, of all that follows
-    16  8  base term                     8  4  length of the payload, at least 1
+     8  8  base index                    4  4  seeded CRC-32C of the rest
+    16  8  base term                     8  4  payload length, at least 1
     24  8  salt                         12  8  index
     32  4  CRC-32C of bytes 0..31       20  8  term
-    36  4  zero                         28  8  durable
-                                        36  8  commit
+    36  4  zero                         28  8  durable index
+                                        36  8  commit index
                                         44     payload
 
-The base is the entry before the first record: of the segment before, or compacted away.
+The base entry precedes the segment's first record. It is in the previous segment or has been compacted.
 """
 
 from __future__ import annotations
@@ -45,24 +49,24 @@ _HEADER = struct.Struct("<8sQQ8sII")
 _HEADER_CHECKED_BYTES = 32
 _RECORD = struct.Struct("<4sIIQQQQ")
 _BODY = struct.Struct("<IQQQQ")
-_CHECKSUM_START = 8  # the checksum covers the record from here
+_CHECKSUM_START = 8  # the offset from which the checksum covers a record
 HEADER_BYTES = _HEADER.size
 RECORD_HEADER_BYTES = _RECORD.size
 SALT_BYTES = 8
 MARK_BYTES = 4
-MEMBERSHIP_PREFIX = b"\x01\xff"  # begins an entry that holds a list of voters, see members.py
-PAYLOAD_BYTES_MAX = limits.ENTRY_BYTES_MAX + 1  # and the byte that SyncObj looks at
+MEMBERSHIP_PREFIX = b"\x01\xff"  # starts a membership entry; see voter_lists.py
+PAYLOAD_BYTES_MAX = limits.ENTRY_BYTES_MAX + 1  # including PySyncObj's type byte
 WINDOW_BYTES = 1 * limits.MIB
 
 assert HEADER_BYTES == 40
 assert RECORD_HEADER_BYTES == 44
 
 RawEntry = tuple[bytes, int, int]
-"""Payload, index, term: the order in which SyncObj has them."""
+"""An entry as PySyncObj represents it: (payload, index, term)."""
 
 
 class BadHeader(ValueError):
-    """The first bytes of a segment are not a header of ours."""
+    """A file does not start with a valid segment header."""
 
 
 @attrs.frozen
@@ -73,11 +77,12 @@ class SegmentHeader:
 
     @property
     def mark(self) -> bytes:
+        """The bytes that start every record of this segment."""
         return self.salt[:MARK_BYTES]
 
     @property
     def seed(self) -> int:
-        """What the checksums of this segment's records start from."""
+        """The initial checksum value for the records of this segment."""
         return crc32c(self.salt)
 
     def encode(self) -> bytes:
@@ -86,23 +91,25 @@ class SegmentHeader:
 
     @classmethod
     def decode(cls, data: bytes) -> SegmentHeader:
-        """Raises BadHeader."""
+        """Parse a header. Raises BadHeader."""
         if len(data) < HEADER_BYTES:
             raise BadHeader(f"the file has {len(data)} bytes, fewer than the {HEADER_BYTES} of a segment header")
-        magic, base_index, base_term, salt, check, zero = _HEADER.unpack_from(data)
+        magic, base_index, base_term, salt, checksum, zero = _HEADER.unpack_from(data)
         if magic != MAGIC:
             raise BadHeader("the file is not a journal segment in a supported format")
-        if check != crc32c(data[:_HEADER_CHECKED_BYTES]) or zero != 0:
+        if checksum != crc32c(data[:_HEADER_CHECKED_BYTES]) or zero != 0:
             raise BadHeader("the segment header has a checksum mismatch")
         return cls(base_index, base_term, salt)
 
 
-def encode_records(header: SegmentHeader, entries: Iterable[RawEntry], durable: int, commit: int) -> list[bytes]:
-    """The parts to write for ``entries``; their bytes are RECORD_BYTES and the payload each."""
+def encode_records(
+    header: SegmentHeader, entries: Iterable[RawEntry], durable_index: int, commit_index: int
+) -> list[bytes]:
+    """Return the byte strings to write for ``entries``: a record header and a payload for each."""
     seed, mark = header.seed, header.mark
     parts: list[bytes] = []
     for payload, index, term in entries:
-        body = _BODY.pack(len(payload), index, term, durable, commit)
+        body = _BODY.pack(len(payload), index, term, durable_index, commit_index)
         parts.append(mark + crc32c(payload, crc32c(body, seed)).to_bytes(4, "little") + body)
         parts.append(payload)
     return parts
@@ -110,6 +117,8 @@ def encode_records(header: SegmentHeader, entries: Iterable[RawEntry], durable: 
 
 @attrs.frozen
 class Record:
+    """The header fields of a valid record."""
+
     length: int
     index: int
     term: int
@@ -118,30 +127,30 @@ class Record:
 
 
 def decode_record(header: SegmentHeader, data: memoryview) -> Record | None:
-    """The record at the start of ``data``, or None if no good one is there."""
+    """Return the record at the start of ``data``, or None if it is incomplete or invalid."""
     if len(data) < RECORD_HEADER_BYTES:
         return None
-    mark, check, length, index, term, durable, commit = _RECORD.unpack_from(data)
+    mark, checksum, length, index, term, durable_index, commit_index = _RECORD.unpack_from(data)
     if mark != header.mark or not 1 <= length <= PAYLOAD_BYTES_MAX or len(data) < RECORD_HEADER_BYTES + length:
         return None
-    if check != crc32c(data[_CHECKSUM_START : RECORD_HEADER_BYTES + length], header.seed):
+    if checksum != crc32c(data[_CHECKSUM_START : RECORD_HEADER_BYTES + length], header.seed):
         return None
-    return Record(length, index, term, durable, commit)
+    return Record(length, index, term, durable_index, commit_index)
 
 
 @attrs.define
 class SegmentScan:
-    """What a reader found in a segment.
+    """The result of reading a segment up to its first invalid record.
 
     Attributes:
-        offsets: where each good record begins; the first has index ``header.base_index + 1``.
-        terms: (first index, term) where the term changes.
-        end: behind the last good record.
-        size: of the file. More than ``end`` means that the bytes between are no good record.
-        members: indices of entries that hold a list of voters.
-        commit: the highest commit index a record names, or 0. (The base says nothing: a segment may begin behind an
-            entry that was synced and not committed.)
-        durable: up to which index the log was synced, as a record names it, or the base.
+        offsets: the start of each valid record. The first record has index ``header.base_index + 1``.
+        terms: (first index, term) for each change of term.
+        end: the offset after the last valid record.
+        size: the file size. If it exceeds ``end``, the record at ``end`` is invalid.
+        commit_index: the highest commit index in any record, or 0. The base index does not count, because the base
+            entry may have been synced without being committed.
+        durable_index: the highest durable index in any record, or else the base index.
+        membership_indexes: the indexes of the membership entries.
     """
 
     header: SegmentHeader
@@ -159,29 +168,32 @@ class SegmentScan:
 
     @property
     def last_term(self) -> int:
-        """Of the last entry; of the base, if there is none."""
+        """The term of the last entry, or of the base entry if the segment is empty."""
         return self.terms[-1][1] if self.terms else self.header.base_term
 
 
 def scan_segment(file: File) -> SegmentScan:
-    """Read and check a segment up to the first record that is not good. Raises BadHeader, OSError."""
+    """Validate a segment up to its first invalid record, reading it in windows. Raises BadHeader or OSError."""
     size = file.size()
     header = SegmentHeader.decode(file.read(0, HEADER_BYTES))
     scan = SegmentScan(header, array("I"), [], HEADER_BYTES, size, 0, header.base_index)
     index, term = header.base_index, header.base_term
     window = memoryview(b"")
-    window_at = 0
+    window_start = 0
     while scan.end < size:
-        at = scan.end - window_at
-        record = decode_record(header, window[at:])
+        offset = scan.end - window_start
+        record = decode_record(header, window[offset:])
         if record is None:
-            needed = RECORD_HEADER_BYTES
-            if len(window) - at >= RECORD_HEADER_BYTES:
-                needed += int.from_bytes(window[at + 8 : at + 12], "little")
-            if len(window) - at >= min(needed, size - scan.end) or needed > RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX:
+            needed_bytes = RECORD_HEADER_BYTES
+            if len(window) - offset >= RECORD_HEADER_BYTES:
+                needed_bytes += int.from_bytes(window[offset + 8 : offset + 12], "little")
+            if (
+                len(window) - offset >= min(needed_bytes, size - scan.end)
+                or needed_bytes > RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX
+            ):
                 return scan
-            window_at = scan.end
-            window = memoryview(file.read(window_at, max(WINDOW_BYTES, needed)))
+            window_start = scan.end
+            window = memoryview(file.read(window_start, max(WINDOW_BYTES, needed_bytes)))
             continue
         if record.index != index + 1 or record.term < term or not record.commit_index <= record.durable_index <= index:
             return scan
@@ -189,7 +201,10 @@ def scan_segment(file: File) -> SegmentScan:
         if record.term != term:
             term = record.term
             scan.terms.append((index, term))
-        if record.length > 1 and window[at + RECORD_HEADER_BYTES : at + RECORD_HEADER_BYTES + 2] == MEMBERSHIP_PREFIX:
+        if (
+            record.length > 1
+            and window[offset + RECORD_HEADER_BYTES : offset + RECORD_HEADER_BYTES + 2] == MEMBERSHIP_PREFIX
+        ):
             scan.membership_indexes.append(index)
         scan.offsets.append(scan.end)
         scan.commit_index = max(scan.commit_index, record.commit_index)
@@ -199,14 +214,14 @@ def scan_segment(file: File) -> SegmentScan:
 
 
 def find_synced_index_after(file: File, scan: SegmentScan) -> int:
-    """The highest index that good records behind ``scan.end`` say was synced; 0 if there is no good one."""
-    rest = file.read(scan.end, scan.size - scan.end)
-    view = memoryview(rest)
+    """Return the highest durable index in any valid record after ``scan.end``, or 0 if there is none."""
+    tail = file.read(scan.end, scan.size - scan.end)
+    view = memoryview(tail)
     highest = 0
-    at = rest.find(scan.header.mark)
-    while at >= 0:
-        record = decode_record(scan.header, view[at:])
+    offset = tail.find(scan.header.mark)
+    while offset >= 0:
+        record = decode_record(scan.header, view[offset:])
         if record is not None:
             highest = max(highest, record.durable_index)
-        at = rest.find(scan.header.mark, at + 1)
+        offset = tail.find(scan.header.mark, offset + 1)
     return highest

@@ -1,11 +1,11 @@
-"""What stands on the disk becomes a journal again, or the node does not start.
+"""Opens the journal at startup, repairing a torn tail and rejecting corruption.
 
-Damaged or torn: a bad record in the last segment is the torn tail of a write that was never synced, unless a good
-record behind it says that it was, or the store has applied it. Everywhere else a bad record is damage.
+An invalid record in the last segment is the torn tail of an unsynced write, unless a later valid record shows that it
+was synced or the store has applied it. An invalid record anywhere else is corruption, and the node does not start.
 
-The last segment may hold bytes that only the page cache has (its sync failed, or the process died before it). So
-what is not known to be durable is written over itself and synced before it counts. Nothing here needs room on the disk:
-a node that has filled it must be able to start, or nobody can remove anything.
+The last segment may contain bytes that exist only in the page cache, because their sync failed or the process died
+first. Records that are not known to be durable are therefore rewritten in place and synced. Recovery needs no free disk
+space, because a node with a full disk must start before an operator can delete tasks.
 """
 
 from __future__ import annotations
@@ -30,11 +30,14 @@ from tq.raft.log.voter_lists import load as load_members
 from tq.system import Disk, File, Random
 
 RESTORED_TERM = 1
-"""Of the entry that a restored log begins behind."""
+"""The term of the base entry of a restored log."""
 
 
 def has_journal(disk: Disk) -> bool:
-    """An empty folder is none: the disk that belongs there may not be mounted."""
+    """Return whether the journal directory has any files.
+
+    An empty directory may be the mount point of a missing disk.
+    """
     return disk.exists(DIRECTORY) and bool(disk.list(DIRECTORY))
 
 
@@ -47,16 +50,16 @@ def open_journal(
     tail_bytes_max: int = limits.JOURNAL_TAIL_BYTES_MAX,
     snapshot: tuple[int, int] | None = None,
 ) -> Journal:
-    """Open the journal below ``raft/``, or make it if the disk is empty.
+    """Open the journal in ``raft/``, or create it if the data directory is empty.
 
     Args:
-        floor_index: the store's checkpointed index: entries up to it were committed, and those behind it are needed.
-        snapshot: index and term of one whose installation was cut short. If the log does not begin behind it yet, it
-            is begun anew: the snapshot has all that was committed of it.
+        applied_index: the store's checkpointed index. Entries up to it are committed, and the log must reach it.
+        snapshot: the (index, term) of a snapshot whose installation was interrupted. If the log does not continue from
+            it, the log is reset. That is safe because the snapshot contains all committed entries of the old log.
 
     Raises:
-        DataDamaged: what was synced is not there, or not whole.
-        StorageFailed: the disk failed, or is full.
+        DataDamaged: synced data is missing or corrupt.
+        StorageFailed: the disk failed or is full.
     """
     try:
         if snapshot is not None:
@@ -68,6 +71,9 @@ def open_journal(
 
 
 def _reset_to_snapshot(disk: Disk, random: Random, index: int, term: int) -> None:
+    """Finish an interrupted snapshot installation, by resetting the log unless it already continues
+    from the snapshot.
+    """
     names = disk.list(DIRECTORY)
     paths = [f"{DIRECTORY}/{name}" for name in names if name.endswith(SEGMENT_SUFFIX)]
     terms = TermStore.open(disk, DIRECTORY)
@@ -90,8 +96,9 @@ def _reset_to_snapshot(disk: Disk, random: Random, index: int, term: int) -> Non
 
 
 def create_restored_journal(disk: Disk, random: Random, index: int) -> None:
-    """An empty log behind entry ``index``, for a state that was restored: what it held before
-    is of another cluster. Raises OSError."""
+    """Create an empty log that starts after entry ``index``, for a store that was restored from a backup. Raises
+    OSError.
+    """
     disk.make_directory(DIRECTORY)
     disk.sync_directory()
     terms = TermStore.create(disk, DIRECTORY)
@@ -102,23 +109,26 @@ def create_restored_journal(disk: Disk, random: Random, index: int) -> None:
 
 
 def is_log_past_snapshot(disk: Disk, paths: list[str], index: int, term: int) -> bool:
-    """Whether the log in the segments ``paths`` has that entry, or begins behind a later one: then it is newer than a
-    snapshot of it, and what stands behind it may have been acknowledged. Else it counts no more."""
-    before = [path for path in paths if path <= segment_path(index)]
-    if not before:
+    """Return whether the segments in ``paths`` contain the snapshot's last entry, or start after it.
+
+    Such a log must be kept, because its later entries may have been acknowledged. Any other log is obsolete.
+    """
+    earlier_paths = [path for path in paths if path <= segment_path(index)]
+    if not earlier_paths:
         return bool(paths)
-    file = disk.open(before[-1])
+    file = disk.open(earlier_paths[-1])
     try:
         scan = scan_segment(file)
     except BadHeader:
         return False
     finally:
         file.close()
-    terms = [scan.header.base_term, *(known for first, known in scan.terms if first <= index)]
+    terms = [scan.header.base_term, *(run_term for first_index, run_term in scan.terms if first_index <= index)]
     return scan.last_index >= index and terms[-1] == term
 
 
-def _open(disk: Disk, random: Random, floor_index: int, segment_bytes: int, tail_bytes_max: int) -> Journal:
+def _open(disk: Disk, random: Random, applied_index: int, segment_bytes: int, tail_bytes_max: int) -> Journal:
+    """Load and validate the segments, the term files and the membership lists."""
     disk.make_directory(DIRECTORY)
     disk.sync_directory()
     names = disk.list(DIRECTORY)
@@ -128,30 +138,31 @@ def _open(disk: Disk, random: Random, floor_index: int, segment_bytes: int, tail
     paths = [f"{DIRECTORY}/{name}" for name in names if name.endswith(SEGMENT_SUFFIX)]
     terms = TermStore.open(disk, DIRECTORY) if any(name.startswith("term-") for name in names) else None
     if not paths:
-        return _create(disk, random, floor_index, terms, segment_bytes, tail_bytes_max)
-    segments, scans = _load(disk, paths, floor_index)
+        return _create(disk, random, applied_index, terms, segment_bytes, tail_bytes_max)
+    segments, scans = _load(disk, paths, applied_index)
     if terms is None:
         raise DataDamaged(
             describe_corruption(DIRECTORY, 0, "both files that store the term and vote are missing or corrupt")
         )
-    runs = [(scans[0].header.base_index, scans[0].header.base_term)]
+    term_runs = [(scans[0].header.base_index, scans[0].header.base_term)]
     for scan in scans:
-        runs += scan.terms
-    if runs[-1][1] > terms.current.term:
-        text = f"the log has entries of term {runs[-1][1]}, but the stored term is {terms.current.term}"
-        raise DataDamaged(describe_corruption(f"{DIRECTORY}/term-a", 0, text))
+        term_runs += scan.terms
+    if term_runs[-1][1] > terms.current.term:
+        problem = f"the log has entries of term {term_runs[-1][1]}, but the stored term is {terms.current.term}"
+        raise DataDamaged(describe_corruption(f"{DIRECTORY}/term-a", 0, problem))
     commit_index = max(
-        scans[0].header.base_index, max(scan.commit_index for scan in scans), floor_index
-    )  # below: compacted
-    journal = Journal(disk, random, terms, segments, runs, commit_index, segment_bytes, tail_bytes_max)
-    entries = [index for scan in scans for index in scan.membership_indexes]
+        scans[0].header.base_index, max(scan.commit_index for scan in scans), applied_index
+    )  # compacted entries are committed
+    journal = Journal(disk, random, terms, segments, term_runs, commit_index, segment_bytes, tail_bytes_max)
+    membership_indexes = [index for scan in scans for index in scan.membership_indexes]
     journal.membership = MembershipHistory(
-        disk, load_members(disk), [read_membership(journal, index) for index in entries]
+        disk, load_members(disk), [read_membership(journal, index) for index in membership_indexes]
     )
     return journal
 
 
 def read_membership(journal: Journal, index: int) -> MembershipList:
+    """Return the membership list in entry ``index``. Raises DataDamaged."""
     try:
         return decode(journal.read_payload(index), index)
     except ValueError as error:
@@ -161,27 +172,29 @@ def read_membership(journal: Journal, index: int) -> MembershipList:
 
 
 def _create(
-    disk: Disk, random: Random, floor_index: int, terms: TermStore | None, segment_bytes: int, tail_bytes_max: int
+    disk: Disk, random: Random, applied_index: int, terms: TermStore | None, segment_bytes: int, tail_bytes_max: int
 ) -> Journal:
-    if floor_index > 0 or (terms is not None and terms.current.term > 0):
+    """Create an empty journal. Raises DataDamaged if the store or the term files show that one existed before."""
+    if applied_index > 0 or (terms is not None and terms.current.term > 0):
         raise DataDamaged(
             describe_corruption(
-                DIRECTORY, 0, f"the journal has no segments, but the store has applied entry {floor_index}"
+                DIRECTORY, 0, f"the journal has no segments, but the store has applied entry {applied_index}"
             )
         )
     if terms is None:
         terms = TermStore.create(disk, DIRECTORY)
-        disk.sync_directory(DIRECTORY)  # before the segment: where one is, term and vote must be
+        disk.sync_directory(DIRECTORY)  # the term files must be durable before any segment exists
     segment = new_segment(disk, random, FIRST_BASE_INDEX, 0)
-    runs = [(FIRST_BASE_INDEX, 0)]
-    journal = Journal(disk, random, terms, [segment], runs, FIRST_BASE_INDEX, segment_bytes, tail_bytes_max)
-    journal.membership = MembershipHistory(
-        disk, load_members(disk), []
-    )  # a node that was added begins with the list that has it
+    term_runs = [(FIRST_BASE_INDEX, 0)]
+    journal = Journal(disk, random, terms, [segment], term_runs, FIRST_BASE_INDEX, segment_bytes, tail_bytes_max)
+    journal.membership = MembershipHistory(disk, load_members(disk), [])  # an added node already has a list
     return journal
 
 
-def _load(disk: Disk, paths: list[str], floor_index: int) -> tuple[list[Segment], list[SegmentScan]]:
+def _load(disk: Disk, paths: list[str], applied_index: int) -> tuple[list[Segment], list[SegmentScan]]:
+    """Scan the segments, check that they form one log that covers the store's applied index, and
+    resync the last one.
+    """
     segments: list[Segment] = []
     scans: list[SegmentScan] = []
     for path in paths:
@@ -198,30 +211,30 @@ def _load(disk: Disk, paths: list[str], floor_index: int) -> tuple[list[Segment]
                 )
             )
         if scans and (header.base_index, header.base_term) != (scans[-1].last_index, scans[-1].last_term):
-            text = (
+            problem = (
                 f"the segment starts after entry {header.base_index}, but the previous segment ends at entry "
                 f"{scans[-1].last_index}"
             )
-            raise DataDamaged(describe_corruption(path, 0, text))
+            raise DataDamaged(describe_corruption(path, 0, problem))
         if scan.end < scan.size:
-            _validate_tail(file, scan, path, floor_index, is_last=path == paths[-1])
+            _validate_tail(file, scan, path, applied_index, is_last=path == paths[-1])
         segments.append(Segment(path, file, header, scan.offsets, scan.end))
         scans.append(scan)
-    first, last = scans[0].header.base_index, scans[-1].last_index
-    if last < floor_index:
-        text = f"the log ends at entry {last}, but the store has applied entry {floor_index}"
-        raise DataDamaged(describe_corruption(paths[-1], scans[-1].end, text))
-    if first > max(floor_index, FIRST_BASE_INDEX):
-        text = f"the log starts after entry {first}, but the store has applied only entry {floor_index}"
-        raise DataDamaged(describe_corruption(paths[0], 0, text))
-    resync_segment(disk, segments[-1], max(floor_index, scans[-1].durable_index))
+    base_index, last_index = scans[0].header.base_index, scans[-1].last_index
+    if last_index < applied_index:
+        problem = f"the log ends at entry {last_index}, but the store has applied entry {applied_index}"
+        raise DataDamaged(describe_corruption(paths[-1], scans[-1].end, problem))
+    if base_index > max(applied_index, FIRST_BASE_INDEX):
+        problem = f"the log starts after entry {base_index}, but the store has applied only entry {applied_index}"
+        raise DataDamaged(describe_corruption(paths[0], 0, problem))
+    resync_segment(disk, segments[-1], max(applied_index, scans[-1].durable_index))
     return segments, scans
 
 
-def _validate_tail(file: File, scan: SegmentScan, path: str, floor_index: int, *, is_last: bool) -> None:
-    """Raise DataDamaged unless the bytes behind ``scan.end`` may be a write that was never synced."""
+def _validate_tail(file: File, scan: SegmentScan, path: str, applied_index: int, *, is_last: bool) -> None:
+    """Raise DataDamaged unless the bytes after ``scan.end`` can be an unsynced write."""
     index = scan.last_index + 1
-    if not is_last or index <= floor_index or index <= find_synced_index_after(file, scan):
+    if not is_last or index <= applied_index or index <= find_synced_index_after(file, scan):
         raise DataDamaged(
             describe_corruption(path, scan.end, f"entry {index} was synced, but its record is now invalid")
         )

@@ -1,4 +1,4 @@
-"""Files of the journal: their names, how one comes to be, and what is said of a damaged one."""
+"""Creates, removes and repairs the journal's segment files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TEMPORARY_SUFFIX = ".tmp"
 
 
 class Segment:
-    """One file of entries ``base_index + 1 ..`` and where each begins."""
+    """One segment file, with the offset of each record. ``end`` is the offset after the last record."""
 
     __slots__ = ("end", "file", "header", "offsets", "path")
 
@@ -30,13 +30,14 @@ class Segment:
         return self.header.base_index + len(self.offsets)
 
     def span(self, index: int) -> tuple[int, int]:
-        """Where the record of ``index`` begins and ends."""
+        """Return the start and end offsets of the record of entry ``index``."""
         position = index - self.header.base_index - 1
         end = self.offsets[position + 1] if position + 1 < len(self.offsets) else self.end
         return self.offsets[position], end
 
 
 def create_segment(disk: Disk, path: str, header: bytes) -> File:
+    """Atomically and durably create a segment file that contains only ``header``, and return the open file."""
     temporary = path + TEMPORARY_SUFFIX
     file = disk.open(temporary, create=True)
     file.append(header)
@@ -47,14 +48,14 @@ def create_segment(disk: Disk, path: str, header: bytes) -> File:
 
 
 def new_segment(disk: Disk, random: Random, base_index: int, base_term: int) -> Segment:
-    """An empty one, durable."""
+    """Durably create an empty segment that starts after the given base entry."""
     header = SegmentHeader(base_index, base_term, random.bytes(SALT_BYTES))
     path = segment_path(base_index)
     return Segment(path, create_segment(disk, path, header.encode()), header, array("I"), HEADER_BYTES)
 
 
 def remove_segments(disk: Disk, segments: list[Segment]) -> None:
-    """From the last to the first, so that what a crash leaves has no gap."""
+    """Remove segments from last to first, so that a crash leaves no gap in the log."""
     for segment in reversed(segments):
         segment.file.close()
         disk.remove(segment.path)
@@ -62,20 +63,20 @@ def remove_segments(disk: Disk, segments: list[Segment]) -> None:
 
 
 def resync_segment(disk: Disk, segment: Segment, durable_index: int) -> None:
-    """Make all of a segment durable that is good, and cut the rest.
+    """Truncate a segment's torn tail, and make all of its valid records durable.
 
-    What stands behind ``durable_index`` may be in the page cache alone, for good if its sync
-    failed. So it is written once more, over itself: that takes no room, and a power loss in between
-    leaves each byte as it is to be, or as it was.
+    Records after ``durable_index`` may exist only in the page cache. If their sync failed, the kernel will never write
+    them, so they are rewritten in place. That needs no free space, and a power loss leaves each byte either correct or
+    unchanged.
     """
     file = segment.file
     if file.size() > segment.end:
         file.truncate(segment.end)
-    at = segment.end if durable_index >= segment.last_index else segment.span(durable_index + 1)[0]
-    while at < segment.end:
-        part = file.read(at, min(limits.MIB, segment.end - at))
-        file.write(at, part)
-        at += len(part)
+    offset = segment.end if durable_index >= segment.last_index else segment.span(durable_index + 1)[0]
+    while offset < segment.end:
+        chunk = file.read(offset, min(limits.MIB, segment.end - offset))
+        file.write(offset, chunk)
+        offset += len(chunk)
     file.sync()
     disk.sync_directory(DIRECTORY)
 

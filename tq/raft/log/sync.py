@@ -1,11 +1,13 @@
-"""Where the journal's sync runs: on the loop, on a thread, or by the measured speed of the disk.
+"""Strategies that run the journal's sync on the event loop, on a thread, or on either depending on the disk's speed.
 
-On a fast disk a sync takes 0.3 ms and a hop to a thread half of that: **inline** wins. On a slow one the loop must
-go on (signs of life, reads), so a **thread** syncs and tells the loop when it is done. **auto** is inline until the
-last syncs are slow as a rule (their median), or long now and then (their p99); it comes back at half of that, so that
-it does not flutter. The p99 alone would follow every stall of a busy processor, and the thread makes those worse.
+On a fast disk, a sync takes 0.3 ms and switching to a thread adds half of that, so **inline** is faster. On a slow
+disk, the event loop must keep serving keepalives and reads, so a **thread** syncs and wakes the loop afterwards.
 
-One job at a time. The thread touches nothing but the job; what it hands over is the job's end, through ``take``.
+**auto** syncs inline until the median or the p99 of the recent syncs exceeds its threshold. It switches back at half of
+those thresholds, to avoid flapping. A single low threshold on the p99 would react to every stall of a busy CPU, which
+the thread makes worse.
+
+Only one job runs at a time. The thread touches only the job, and ``take`` returns the result to the event loop.
 """
 
 from __future__ import annotations
@@ -24,12 +26,12 @@ from tq.system import Clock
 
 SyncMode = Literal["inline", "thread", "auto"]
 Job = Callable[[], None]
-_MODE_CHECK_INTERVAL = 32  # syncs between two looks at the percentiles
+_MODE_CHECK_INTERVAL = 32  # the number of syncs between two checks of the percentiles
 
 
 @attrs.frozen
 class SyncResult:
-    """How a job ended: with the disk's error, or well."""
+    """The outcome of a sync job. ``error`` is None if the job succeeded."""
 
     error: OSError | None
     duration_ms: float
@@ -37,7 +39,7 @@ class SyncResult:
 
 @attrs.frozen
 class SyncStatistics:
-    """``syncs`` since the start; percentiles of the last SYNC_SAMPLES."""
+    """The number of syncs since startup, and percentiles of the last ``SYNC_SAMPLES`` durations."""
 
     mode: str
     syncs: int
@@ -47,23 +49,23 @@ class SyncStatistics:
 
 
 class SyncStrategy(Protocol):
-    """``wake`` is called, from any thread, when ``take`` has something that ``start`` did not leave there."""
+    """A way to run sync jobs. ``wake`` is called, from any thread, when a job finishes after ``start`` has returned."""
 
     wake: Callable[[], None] | None
 
     def start(self, job: Job) -> None:
-        """Run the job, now or on a thread. Not while another is in flight."""
+        """Run the job, either inline or on a thread. No other job may be in flight."""
         ...
 
     def take(self) -> SyncResult | None:
-        """The end of the job, once."""
+        """Return the job's result once it has finished, or else None. Each result is returned only once."""
         ...
 
     @property
     def in_flight(self) -> bool: ...
     def statistics(self) -> SyncStatistics: ...
     def close(self) -> None:
-        """Wait until no job runs."""
+        """Wait until no job is running."""
         ...
 
 
@@ -74,8 +76,8 @@ class SyncDurations:
         self._samples: deque[float] = deque(maxlen=limits.SYNC_SAMPLES)
         self.count = 0
 
-    def add(self, took_ms: float) -> None:
-        self._samples.append(took_ms)
+    def add(self, duration_ms: float) -> None:
+        self._samples.append(duration_ms)
         self.count += 1
 
     @property
@@ -83,7 +85,7 @@ class SyncDurations:
         return self._samples[-1] if self._samples else 0.0
 
     def percentile(self, percent: int) -> float:
-        """0 without samples."""
+        """Return a percentile of the recent durations in milliseconds, or 0 if there are none."""
         if not self._samples:
             return 0.0
         return sorted(self._samples)[(len(self._samples) - 1) * percent // 100]
@@ -93,6 +95,8 @@ class SyncDurations:
 
 
 class InlineSync:
+    """Runs each job on the calling thread."""
+
     def __init__(self, clock: Clock, durations: SyncDurations | None = None) -> None:
         self.wake: Callable[[], None] | None = None
         self.durations = SyncDurations() if durations is None else durations
@@ -106,8 +110,8 @@ class InlineSync:
         self.durations.add(self._result.duration_ms)
 
     def take(self) -> SyncResult | None:
-        done, self._result = self._result, None
-        return done
+        result, self._result = self._result, None
+        return result
 
     @property
     def in_flight(self) -> bool:
@@ -121,14 +125,14 @@ class InlineSync:
 
 
 class ThreadSync:
-    """The thread is started with the first job and lives until ``close``."""
+    """Runs jobs on a thread that starts with the first job and exits in ``close``."""
 
     def __init__(self, clock: Clock, durations: SyncDurations | None = None) -> None:
         self.wake: Callable[[], None] | None = None
         self.durations = SyncDurations() if durations is None else durations
         self._clock = clock
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
-        self._results: deque[SyncResult] = deque()  # its append and popleft are atomic
+        self._results: deque[SyncResult] = deque()  # append and popleft are atomic, so no lock is needed
         self._thread: Thread | None = None
         self._in_flight = False
 
@@ -151,10 +155,10 @@ class ThreadSync:
     def take(self) -> SyncResult | None:
         if not self._results:
             return None
-        done = self._results.popleft()
+        result = self._results.popleft()
         self._in_flight = False
-        self.durations.add(done.duration_ms)
-        return done
+        self.durations.add(result.duration_ms)
+        return result
 
     @property
     def in_flight(self) -> bool:
@@ -172,6 +176,8 @@ class ThreadSync:
 
 
 class AutoSync:
+    """Switches between inline and threaded syncs according to their recent durations."""
+
     def __init__(self, clock: Clock) -> None:
         self._durations = SyncDurations()
         self._inline = InlineSync(clock, self._durations)
@@ -192,6 +198,7 @@ class AutoSync:
         self._current.start(job)
 
     def _choose_mode(self) -> None:
+        """Reconsider the mode after every ``_MODE_CHECK_INTERVAL`` syncs, while no job is in flight."""
         if self._current.in_flight or self._durations.count < self._last_check_count + _MODE_CHECK_INTERVAL:
             return
         self._last_check_count = self._durations.count
@@ -227,10 +234,11 @@ def new_sync(mode: SyncMode, clock: Clock) -> SyncStrategy:
 
 
 def _run_job(job: Job, clock: Clock) -> SyncResult:
-    began_s = clock.monotonic_s()
+    """Run a job, and return its duration and any OSError."""
+    started_s = clock.monotonic_s()
     failure: OSError | None = None
     try:
         job()
     except OSError as error:
         failure = error
-    return SyncResult(failure, (clock.monotonic_s() - began_s) * 1000)
+    return SyncResult(failure, (clock.monotonic_s() - started_s) * 1000)

@@ -1,16 +1,25 @@
-"""Term and vote on disk: two files with the same content, each behind a checksum.
+"""Stores the current term and vote in two identical, checksummed files.
 
-A member that forgets its vote can vote twice, and two leaders of one term follow. So both files are written and
-synced, one after the other, before a term or vote counts; then either may be lost to damage and the other still
-knows. At open the better one is taken, and both are written again before anything relies on them: after a failed
-sync the page cache shows what the platter does not hold. The copy that is trusted is written last, so that
-a whole copy is on the platter at any moment.
+A node that forgets its vote can vote twice, which can elect two leaders in one term. A term or vote therefore counts
+only after both files have been written and synced in turn. If either file is corrupted later, the other still has the
+value.
 
-Rejected: one file replaced by rename (one bad sector and the vote is gone); records in the journal (a damaged
-last record cannot be told from a torn one, and the vote goes back).
+At startup, the newer valid copy is chosen and both files are rewritten, because after a failed sync the page cache can
+show data that is not on the disk. The trusted copy is written last, so the disk always holds one valid copy.
 
-    0  4  magic "tqTV"        8  8  sequence number, rises with each write
-    4  4  CRC-32C of the rest 16 8  term     24 2  length of the vote     26  vote, UTF-8 (empty: none)
+Rejected alternatives:
+
+- One file that is replaced by a rename. One bad sector would lose the vote.
+- Records in the journal. A corrupt last record looks like a torn write, so the vote would silently be rolled back.
+
+The layout, with offsets and lengths in bytes, is:
+
+     0  4  magic "tqTV"
+     4  4  CRC-32C of the rest
+     8  8  sequence number, which increases with each write
+    16  8  term
+    24  2  length of the vote
+    26     vote in UTF-8, or empty for no vote
 """
 
 from __future__ import annotations
@@ -42,17 +51,20 @@ class TermVote:
 
     @classmethod
     def decode(cls, data: bytes) -> TermVote | None:
-        """None if the bytes are not a whole copy."""
+        """Parse one copy, or return None if it is incomplete or corrupt."""
         if len(data) < _FIXED.size:
             return None
-        magic, check, sequence, term, vote_bytes = _FIXED.unpack_from(data)
-        if magic != _MAGIC or len(data) != _FIXED.size + vote_bytes or check != crc32c(data[_CHECKSUM_START:]):
+        magic, checksum, sequence, term, vote_bytes = _FIXED.unpack_from(data)
+        if magic != _MAGIC or len(data) != _FIXED.size + vote_bytes or checksum != crc32c(data[_CHECKSUM_START:]):
             return None
         return cls(sequence, term, data[_FIXED.size :].decode() or None)
 
 
 class TermStore:
-    """``current`` is what both files hold. OSErrors of the disk pass through: the caller stops for good."""
+    """The two term files.
+
+    ``current`` is the value that both hold. An OSError propagates, and the node must then stop.
+    """
 
     def __init__(self, files: tuple[File, File], current: TermVote) -> None:
         self._files = files
@@ -60,28 +72,28 @@ class TermStore:
 
     @classmethod
     def create(cls, disk: Disk, directory: str) -> TermStore:
-        """Make both files with term 0. Their names are durable after the caller's ``sync_directory``."""
-        first = TermVote(0, 0, None)
+        """Create both files with term 0. The caller must sync the directory to make their names durable."""
+        initial = TermVote(0, 0, None)
         files = []
         for name in FILE_NAMES:
             path = f"{directory}/{name}"
-            if disk.exists(path):  # what a creation that was cut short left
+            if disk.exists(path):  # left by an interrupted creation
                 disk.remove(path)
             file = disk.open(path, create=True)
-            _write(file, first)
+            _write(file, initial)
             files.append(file)
-        return cls((files[0], files[1]), first)
+        return cls((files[0], files[1]), initial)
 
     @classmethod
     def open(cls, disk: Disk, directory: str) -> TermStore | None:
-        """None if neither file holds a whole copy."""
+        """Load the newest valid copy and rewrite both files. Return None if neither copy is valid."""
         files: list[File] = []
-        made = False
+        created_file = False
         for name in FILE_NAMES:
             path = f"{directory}/{name}"
-            lost = not disk.exists(path)
-            files.append(disk.open(path, create=lost))
-            made = made or lost
+            is_missing = not disk.exists(path)
+            files.append(disk.open(path, create=is_missing))
+            created_file = created_file or is_missing
         first, second = (TermVote.decode(file.read(0, _FILE_BYTES_MAX)) for file in files)
         if first is None and second is None:
             for file in files:
@@ -95,12 +107,12 @@ class TermStore:
         assert current is not None
         _write(files[1 - trusted], current)
         _write(files[trusted], current)
-        if made:
+        if created_file:
             disk.sync_directory(directory)
         return cls((files[0], files[1]), current)
 
     def write(self, term: int, vote: str | None) -> None:
-        """Durable when this returns. The only part of this object that may run on the sync thread."""
+        """Durably store a term and vote. This is the only method that may run on the sync thread."""
         record = TermVote(self.current.sequence + 1, term, vote)
         for file in self._files:
             _write(file, record)
@@ -113,7 +125,7 @@ class TermStore:
 
 def _write(file: File, record: TermVote) -> None:
     data = record.encode()
-    file.write(0, data)  # in its place: an election must not need room
+    file.write(0, data)  # in place, so that an election works on a full disk
     if file.size() > len(data):
         file.truncate(len(data))
     file.sync()

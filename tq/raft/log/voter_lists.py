@@ -1,25 +1,26 @@
-"""Who votes, and with which disk, as the log has it.
+"""Membership lists, and how they are encoded in the log and in the file ``raft/members``.
 
-Theory
-- An entry of our own holds the **whole** list of voters. It counts from the moment it stands in the log, committed or
-  not, and after a restart too; if it is cut away, the one before counts again. One differs from the next by one voter
-  (voting.py sees to that), so that any majority of one meets any majority of the next.
-- Where no entry says anything, the list that the node was configured with counts. A joiner's is empty: it follows,
-  and never campaigns.
-- A list also says **which data directory counts under each name** (``Admission``): a name that comes back with another
-  one has forgotten what it promised, and is another member. Where no list says anything, those that formed the cluster
-  count.
-- And **what is wanted of each** (``Standing``): to vote, to follow until it may vote, to go. Who is admitted and does
-  not vote follows: it gets the log, and nobody waits for it (voting.py, growing.py).
-- And where it listens. A seat that says no more than its directory is written as before there was more to say, so that
-  older versions read it. An entry cannot name its own index, so it says null for "this one".
-- What is compacted away, or comes with a snapshot, stands in a file of its own: the last list at or below where the
-  log begins. It is committed, so it may be known before the log is cut.
+- A membership entry holds the **complete** list. The list takes effect as soon as it is in the log, even if it is
+  uncommitted, and also after a restart. If the entry is truncated, the previous list applies again. Consecutive lists
+  differ by at most one voter (``membership/changes.py``), so their majorities always overlap.
+- If the log has no list, the configured nodes are the voters. A joining node has no configured voters, so it never
+  campaigns.
+- A list records **which data directory is valid for each name** (``MemberRecord``). A node that returns with another
+  directory has forgotten its promises and counts as a different member. Without a list, the founders' directories are
+  valid.
+- A list also records each member's **target state** (``MemberState``). Non-voters receive the log but do not count
+  toward a quorum.
+- A record can include the member's addresses. A voter's record without addresses uses the original short form, so that
+  older versions can read it. An entry cannot contain its own index, so null means "this entry".
+- The last list at or below the start of the log is kept in a separate file, after compaction or when it arrives with a
+  snapshot. That list is committed, so it can safely be stored before the log is changed.
 
-    entry     1, 0xFF, CBOR [ids of the voters, {id: seat}], or, with nothing to say of directories, the array of ids
-              alone. What is proposed may not begin with 0xFF (no CBOR does)
-    seat      [incarnation, index of the entry that admitted it or null], or [..., standing, [address, ...]]
-    raft/members     CRC-32C of the rest (4 bytes, little-endian), CBOR [index, ids, {id: seat}]
+The formats are:
+
+    entry         1, 0xFF, CBOR [voter ids, {id: record}], or only the array of voter ids if there are no records.
+                  Proposals must not start with 0xFF, and valid CBOR never does.
+    record        [incarnation, admission index or null], optionally followed by state and [address, ...]
+    raft/members  CRC-32C of the rest (4 bytes, little-endian), CBOR [index, voter ids, {id: record}]
 """
 
 from __future__ import annotations
@@ -45,17 +46,22 @@ _FILE_BYTES_MAX = 16 * limits.KIB
 
 
 class MemberState(enum.IntEnum):
-    """What is wanted of a member, whatever it does now. Stored."""
+    """A member's target state, which can differ from its current role. The numbers are stored."""
 
     VOTER = 0
-    NON_VOTER = 1  # until it is up to date and its vote makes the number odd
+    NON_VOTER = 1  # until it is up to date and its promotion keeps the number of voters odd
     LEAVING = 2
 
 
 @attrs.frozen
 class MemberRecord:
-    """The data directory that counts under a name. index: of the entry that says so; 0: it helped to form the cluster.
-    addresses: where it listens, for members and for clients; empty: as the configuration has it."""
+    """One member in a membership list.
+
+    Attributes:
+        incarnation: identifies the member's valid data directory.
+        index: the entry that admitted the directory, or 0 for a founder.
+        addresses: the member's peer and client addresses, or empty to use the configured ones.
+    """
 
     incarnation: bytes
     index: int
@@ -63,7 +69,7 @@ class MemberRecord:
     addresses: tuple[str, ...] = ()
 
     def to_row(self, *, is_new: bool = False) -> list[Any]:
-        """As it is stored. is_new: this very entry admits it."""
+        """Return the stored form. ``is_new`` means that the entry being encoded is the one that admits this member."""
         row: list[Any] = [self.incarnation, None if is_new else self.index]
         if self.state is MemberState.VOTER and not self.addresses:
             return row
@@ -72,7 +78,12 @@ class MemberRecord:
 
 @attrs.frozen
 class MembershipList:
-    """The list that entry ``index`` holds; 0: none does. admitted: by name; empty: nothing is known of directories."""
+    """One membership list.
+
+    Attributes:
+        index: the log entry that holds the list, or 0 if there is none.
+        records: the record of each member. It is empty if the members' data directories are unknown.
+    """
 
     index: int
     voters: tuple[str, ...]
@@ -80,17 +91,17 @@ class MembershipList:
 
     @property
     def member_ids(self) -> set[str]:
-        """All members, whether or not they vote."""
+        """The ids of all voters and non-voters."""
         return {*self.voters, *self.records}
 
     @property
     def rejoining(self) -> list[str]:
-        """Whose directory was replaced, and who votes again from the next list on."""
+        """The members whose data directory was replaced, and that regain their vote in the next list."""
         return [id for id in self.non_voters if self.records[id].state is MemberState.VOTER]
 
     @property
     def non_voters(self) -> list[str]:
-        """Who is admitted and does not vote."""
+        """The members that are not voters."""
         return [id for id in sorted(self.records) if id not in self.voters]
 
 
@@ -98,28 +109,30 @@ def is_membership_entry(payload: bytes) -> bool:
     return payload[:2] == MARK
 
 
-def encode(ids: Iterable[str], admitted: Mapping[str, MemberRecord] | None = None, new: str | None = None) -> bytes:
-    """new: whom this very entry admits, in ``admitted`` under whatever index."""
+def encode(
+    ids: Iterable[str], records: Mapping[str, MemberRecord] | None = None, new_member: str | None = None
+) -> bytes:
+    """Return the payload of a membership entry. ``new_member`` gets this entry as its admission index."""
     body: list[Any] = sorted(ids)
-    if admitted:
-        seats = {id: seat.to_row(is_new=id == new) for id, seat in sorted(admitted.items())}
-        body = [body, seats]
+    if records:
+        rows = {id: record.to_row(is_new=id == new_member) for id, record in sorted(records.items())}
+        body = [body, rows]
     return MARK + cbor.dumps(body)
 
 
 def decode(payload: bytes, index: int) -> MembershipList:
-    """What entry ``index`` says. Raises ValueError."""
+    """Parse the membership entry at ``index``. Raises ValueError."""
     return _parse_list(cbor.loads(payload[len(MARK) :]), index)
 
 
-def pack(voters: MembershipList) -> bytes:
-    """For a file, and for members that get a snapshot."""
-    seats = {id: seat.to_row() for id, seat in sorted(voters.records.items())}
-    return cbor.dumps([voters.index, list(voters.voters), seats])
+def pack(membership: MembershipList) -> bytes:
+    """Encode a list together with its index, for the members file or a snapshot."""
+    rows = {id: record.to_row() for id, record in sorted(membership.records.items())}
+    return cbor.dumps([membership.index, list(membership.voters), rows])
 
 
 def unpack(data: bytes) -> MembershipList:
-    """Raises ValueError."""
+    """Decode the result of ``pack``. Raises ValueError."""
     match cbor.loads(data):
         case [int(index), list(ids), *rest] if index >= 0:
             return _parse_list([ids, *rest] if rest else ids, index)
@@ -128,9 +141,9 @@ def unpack(data: bytes) -> MembershipList:
 
 def _parse_list(body: object, index: int) -> MembershipList:
     match body:
-        case [list(ids), dict(seats)]:
+        case [list(ids), dict(rows)]:
             return MembershipList(
-                index, _parse_ids(ids), {id: _parse_record(id, seat, index) for id, seat in seats.items()}
+                index, _parse_ids(ids), {id: _parse_record(id, row, index) for id, row in rows.items()}
             )
         case list(ids):
             return MembershipList(index, _parse_ids(ids))
@@ -143,52 +156,56 @@ def _parse_ids(ids: list[object]) -> tuple[str, ...]:
     return tuple(str(id) for id in ids)
 
 
-def _parse_record(id: object, seat: object, index: int) -> MemberRecord:
-    match seat:
-        case [bytes(incarnation), (int() | None) as at, *more] if (
-            isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (at or 0) <= index
+def _parse_record(id: object, row: object, index: int) -> MemberRecord:
+    """Parse one member record of the list in entry ``index``. Raises ValueError."""
+    match row:
+        case [bytes(incarnation), (int() | None) as stored_index, *optional_fields] if (
+            isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
         ):
-            known = index if at is None else at
-            match more:
+            admitted_index = index if stored_index is None else stored_index
+            match optional_fields:
                 case []:
-                    return MemberRecord(incarnation, known)
-                case [int(standing), list(addresses)] if all(isinstance(address, str) for address in addresses):
-                    return MemberRecord(incarnation, known, MemberState(standing), tuple(addresses))
+                    return MemberRecord(incarnation, admitted_index)
+                case [int(state), list(addresses)] if all(isinstance(address, str) for address in addresses):
+                    return MemberRecord(incarnation, admitted_index, MemberState(state), tuple(addresses))
     raise ValueError(f"the member record of {id!r} is malformed")
 
 
 class MembershipHistory:
-    """
+    """The membership lists in the log, and the stored list that precedes them.
+
     Args:
-        stored: what the file has.
-        entries: what the log has, in order.
+        stored: the list in the members file.
+        entries: the lists in the log, in order.
 
     Attributes:
-        names: every node in any list that this process has seen, including lists that have since been compacted.
+        known_ids: every node in any list that this process has seen, including lists that have since been compacted.
     """
 
     def __init__(self, disk: Disk, stored: MembershipList | None, entries: list[MembershipList]) -> None:
         self._disk = disk
         self._stored = stored
         self._entries = entries
-        self.known_ids = {name for voters in [stored, *entries] if voters is not None for name in voters.member_ids}
+        self.known_ids = {
+            name for membership in [stored, *entries] if membership is not None for name in membership.member_ids
+        }
 
     @property
     def current(self) -> MembershipList | None:
         return self.at(None)
 
     def at(self, index: int | None) -> MembershipList | None:
-        """The list in force after entry ``index``; None: at the end of the log."""
+        """Return the list in effect after entry ``index``, or at the end of the log if ``index`` is None."""
         stored = self._stored
         if stored is not None and index is not None and stored.index > index:
             stored = None
-        for voters in reversed(self._entries):
-            if index is None or voters.index <= index:
-                return voters if stored is None or voters.index > stored.index else stored
+        for membership in reversed(self._entries):
+            if index is None or membership.index <= index:
+                return membership if stored is None or membership.index > stored.index else stored
         return stored
 
     def on_append(self, index: int, payload: bytes) -> None:
-        """Raises InternalError if it holds no list."""
+        """Record a new membership entry. Raises InternalError if the payload is invalid."""
         try:
             self._entries.append(decode(payload, index))
         except ValueError as error:
@@ -196,26 +213,29 @@ class MembershipHistory:
         self.known_ids |= self._entries[-1].member_ids
 
     def truncate_from(self, index: int) -> None:
-        """Entries from ``index`` on are gone."""
+        """Discard the lists from entry ``index`` onward."""
         while self._entries and self._entries[-1].index >= index:
             self._entries.pop()
 
     def persist_up_to(self, index: int) -> None:
-        """Before the log is compacted up to ``index``: what it says there is stored. Raises OSError."""
-        voters = self.at(index)
-        if voters is not None:
-            self.store(voters)
+        """Store the list in effect at ``index``, before the log is compacted up to that entry. Raises OSError."""
+        membership = self.at(index)
+        if membership is not None:
+            self.store(membership)
         self._entries = [entry for entry in self._entries if entry.index > index]
 
     def reset(self) -> None:
-        """The log is empty now: what is stored counts."""
+        """Discard all lists of the log, which is now empty. The stored list applies."""
         self._entries = []
 
-    def store(self, voters: MembershipList) -> None:
-        """Durable when this returns. A later one stays: a new member has that before it has the log. Raises OSError."""
-        if self._stored is not None and self._stored.index >= voters.index:
+    def store(self, membership: MembershipList) -> None:
+        """Durably write a list to the members file. Raises OSError.
+
+        A newer stored list is kept, because a new member receives the current list before it receives the log.
+        """
+        if self._stored is not None and self._stored.index >= membership.index:
             return
-        body = pack(voters)
+        body = pack(membership)
         temporary = PATH + TEMPORARY_SUFFIX
         if self._disk.exists(temporary):
             self._disk.remove(temporary)
@@ -225,12 +245,12 @@ class MembershipHistory:
         file.close()
         self._disk.rename(temporary, PATH)
         self._disk.sync_directory(DIRECTORY)
-        self._stored = voters
-        self.known_ids |= voters.member_ids
+        self._stored = membership
+        self.known_ids |= membership.member_ids
 
 
 def load(disk: Disk) -> MembershipList | None:
-    """What the file has. Raises DataDamaged, OSError."""
+    """Return the list in the members file, or None if there is no file. Raises DataDamaged or OSError."""
     if not disk.exists(PATH):
         return None
     file = disk.open(PATH)

@@ -1,55 +1,59 @@
-"""Who a data directory belongs to, and how a group comes to be out of empty ones.
+"""The identity of a data directory, and the protocol by which empty nodes form a cluster.
 
-Theory. A node that lost its disk and comes back empty has forgotten its votes and what it acknowledged. Under its old
-name it could help to elect a leader that lacks committed entries. So a name is not enough: each data directory draws an
-*incarnation* when it is made, and a group knows its members by both.
+**Incarnations.** A node that returns with an empty disk has forgotten its votes and acknowledgements. Under its old
+name, it could help to elect a leader that lacks committed entries. Each data directory therefore gets a random
+*incarnation* when it is created, and a cluster identifies a member by its name and incarnation.
 
-A group forms once, in two steps. *Promised*: a node has heard of every other one on the list; it computes the *cluster
-id* out of all names and incarnations, stores it, and from there on takes no other node under these names. *Formed*: it
-has heard the same id from every other one; it stores that too, and may vote. So when the first vote is given, all disks
-hold the promise, and a disk that is lost from there on is missed by each of the others.
+**Bootstrap** happens once, in two phases. A node first *promises*: once every listed node has contacted it, it computes
+the *cluster id* from all names and incarnations and stores it. From then on, it accepts no other directory under those
+names. The node is *formed* once every other node has sent the same id. It stores that too, and may then vote. All disks
+therefore hold the promise before the first vote, and every other node detects a disk that is lost later.
 
-A data directory that is lost is replaced by one that **joins** (``begin_joining``, ``finish_joining``): another
-incarnation under the old name, which the log admits (voting.py). Until it knows which entry did, it may not start. Then
-it starts without a list of voters, votes for nobody but by the log's leave, and tells everybody the entry, so that a
-node whose log does not have it yet hears it all the same. An older copy of a directory is told from it by its marks
-(marks.py).
+**Joining.** A lost directory is replaced by one with a new incarnation under the old name (``begin_joining`` and
+``finish_joining``), which a log entry admits (``changes.py``). The node cannot start until it has that entry's index.
+It then starts without a membership list and becomes a voter only through the log. It sends the index to its peers, so
+that a peer whose log lacks the entry still accepts it. ``rollback_detection.py`` detects an older copy of a directory.
 
-An empty directory that meets a formed group **waits** to be added to it (broker/joining.py). It stores which group
-that is, and from there on forms no other, whoever comes: perhaps the disk of the first member is only not mounted.
+**Waiting.** An empty node that contacts a formed cluster waits to be added to it (``broker/cluster/join.py``). It
+stores that cluster's id and never forms another cluster, because a member's disk may only be unmounted.
 
 **An empty node never founds a second cluster knowingly.** When a peer introduces itself with a cluster id, the node
-stores that id (other_clusters.py) before it answers, and from then on promises no other id. A cluster id is a hash of
-the founders' incarnations, so only a real founder can still promise it. Founding needs every listed node, so one node
-that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise when an unlisted node
-of another cluster contacts it. That is safe because it has never voted. To give existing members time to connect, a
-node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be detected, so
+stores that id (``other_clusters.py``) before it responds, and from then on promises no other id. A cluster id is a hash
+of the founders' incarnations, so only a real founder can still promise it. Founding needs every listed node, so one
+node that was contacted prevents it. A node that has promised, but is not formed, withdraws its promise when an unlisted
+node of another cluster contacts it. That is safe because it has never voted. To give existing members time to connect,
+a node promises nothing during its first ``BOOTSTRAP_WAIT_MS``. Members that stay unreachable cannot be detected, so
 ``cluster.bootstrap`` can forbid founding altogether.
 
 **A node among foreign peers rejects clients.** A node that was once started alone has a cluster of its own. If at least
-as many of its configured peers belong to another cluster as to its own, it has a *conflict* (``conflicting_peers``) and
-its owner does not serve clients. Two single nodes that list each other both wait, because neither can tell whose data
-matters. A larger cluster is not stopped by one such node.
+as many of its configured peers belong to another cluster as to its own, it has a *conflict*
+(``find_conflicting_peers``) and its broker does not serve clients. Two single nodes that list each other both wait,
+because neither can determine whose data matters. One such node cannot stop a larger cluster.
 
-A group may form around one directory that was **restored** from a backup (``begin_restoring``, ``finish_restoring``):
-its log begins behind an entry, and it says which. The others join there, as if that entry had admitted them, so that
-nobody is elected who lacks the restored state. It promises last, when all others have said that they join: a version
-that does not know of this would begin an empty log. A restore is an operator's decision to replace the old cluster, so
-neither a stored contact nor ``cluster.bootstrap`` prevents it. Only a contact since this process started does.
+**Restore.** A cluster can form around one directory that was restored from a backup (``begin_restoring`` and
+``finish_restoring``). That node sends the index after which its log starts. The other nodes join as if that entry had
+admitted them, so no node without the restored state can be elected. The restored node promises last, after all others
+have confirmed that they join, because an older version would start an empty log instead. A restore is an operator's
+decision to replace the old cluster, so neither a stored contact nor ``cluster.bootstrap`` prevents it. Only a contact
+since this process started does.
 
-Rules
-- The identity is durable before this node says anything of it to others.
-- A node that is not formed gives no vote and stands in no election: its owner does not run Raft before ``is_formed``.
-- A node that has promised refuses every node that is not the member it knows: of another group, with another list, or
-  under another incarnation (a new disk). That one is told, and stays outside until an operator replaces it.
-- A group of one is formed at once.
-- A directory that has had a log says so, before the node votes or acknowledges anything. If the log is gone and the
-  identity is not, as when a folder of it was removed, it does not start: it would have forgotten what it promised.
+Invariants:
 
-Rejected: the id minted by the first leader's entry (a node is wiped between its vote and that entry, and nobody can
-tell); forming with a majority (the missing ones' incarnations are unknown, so a wiped one could vote again); one step
-(one has formed and acknowledged with a second, that second is wiped, and it forms another group with the third, which
-had not formed yet).
+- The identity is durable before this node sends it to any peer.
+- A node that is not formed neither votes nor campaigns. The broker does not run Raft until ``is_formed`` is true.
+- A node that has promised rejects any peer with a different cluster, node list or incarnation. The peer receives the
+  reason and stays outside until an operator replaces it.
+- A single node is formed immediately.
+- The identity records that the directory has a log before the node votes or acknowledges anything. If the log later
+  disappears but the identity remains, the node refuses to start, because it would have forgotten its promises.
+
+Rejected alternatives:
+
+- Creating the id in the first leader's entry. A node that is wiped between its vote and that entry would go undetected.
+- Forming with only a majority. The incarnations of the missing nodes would be unknown, so a wiped node could vote
+  again.
+- A single phase. A node could form and commit with a second node, which is then wiped and forms another cluster with
+  the third.
 """
 
 from __future__ import annotations
@@ -87,25 +91,32 @@ from tq.system import Disk, Random
 FILE_NAME: Final = "identity"
 TEMPORARY_NAME: Final = FILE_NAME + checksummed_file.TEMPORARY_SUFFIX
 SET_ASIDE_PATTERN: Final = re.compile(r"lost-([0-9]+)")
-"""Folders with what was in the data directory before it began anew."""
+"""The names of subdirectories that hold the files of an earlier incarnation."""
 MAGIC: Final = b"tqID"
 FORMAT: Final = 1
 FORMAT_JOINED: Final = 2
-FORMAT_RESTORED: Final = 3  # until the group is formed; then all of its directories join
+FORMAT_RESTORED: Final = 3  # only until the cluster is formed; then FORMAT_JOINED
 JOIN_ONLY_SIZES: Final = (4, 6, 8, 9, 10)
-"""With so many nodes in its configuration a node may be added to a cluster, but they form none."""
+"""The sizes of ``cluster.peers`` with which a node can join an existing cluster, but cannot found one."""
 FORMED_WITH_LOG: Final = 2
-"""In the place of "formed". Released versions take it for true and keep it as it is, so there is a way back to them."""
+"""The value of the "formed" field once a log exists. Older releases treat it as true and preserve it, which allows a
+downgrade.
+"""
 
 
 @attrs.frozen
 class IdentityRecord:
-    """What the file holds. cluster_id and members (id -> incarnation, this node's too): None before the promise.
+    """The contents of the identity file.
 
-    joins: the directory was added to a group, takes the place of a lost one, or was empty when the group formed around
-    a restored one. With a cluster_id and no members it waits to be added.
-    admitted_index: of the entry that says so; 0: not known yet. is_restored: the log begins behind
-    that entry; 0: the restore was cut short. has_log: there was one in the directory."""
+    Attributes:
+        cluster_id: None before the promise. If it is set and ``members`` is None, the node is waiting to be added.
+        members: the incarnation of each node, including this one, or None before the promise.
+        is_joiner: the directory was added to a cluster, replaces a lost one, or was empty when a restored cluster
+            formed.
+        admitted_index: the log entry that admitted the directory, or 0 if there is none yet.
+        is_restored: the log starts after ``admitted_index``. If that is 0, the restore was interrupted.
+        has_log: the directory has contained a Raft log.
+    """
 
     node_id: str
     incarnation: bytes
@@ -126,12 +137,12 @@ class IdentityRecord:
 
     @property
     def is_waiting(self) -> bool:
-        """To be added to a cluster."""
+        """Whether the node is waiting to be added to a known cluster."""
         return self.cluster_id is not None and self.members is None
 
     @staticmethod
     def decode(data: bytes) -> IdentityRecord:
-        """Raises ValueError."""
+        """Parse the identity file. Raises ValueError if it is corrupt or has an unknown format."""
         format_, *fields = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
         if format_ not in (FORMAT, FORMAT_JOINED, FORMAT_RESTORED):
             raise ValueError(
@@ -146,28 +157,29 @@ class IdentityRecord:
 
 
 class Identity:
-    """
+    """This node's stored identity. It runs the bootstrap protocol and decides which peers may connect.
+
     Args:
-        peers: ids of all nodes of the group, this one among them or not.
-        has_journal: whether the directory holds a journal already.
+        peers: the ids of all configured nodes, with or without this one.
+        has_journal: whether the directory already holds a journal.
         may_bootstrap: whether an empty directory may found a cluster (``cluster.bootstrap``).
         waits_for_contact: promise nothing until ``end_contact_wait`` is called. A node without peers ignores this.
 
     Attributes:
-        refusal: (name, incarnation, index of the entry that admitted it) -> why the log rules that out,
-            or None. Set while there is a log to ask.
-        belongs: whether a name is a member's, by the log. Set with ``refusal``.
-        is_gone: (name, index of the entry that admitted it) -> whether it was removed, and that is committed. Set with
-            ``refusal``.
-        began_anew: files of an earlier life were put aside here.
-        on_change: called when ``ident`` says something else, or the group is formed: all others must be told.
-        on_conflict_change: called when ``conflicting_peers`` may return something else.
-        was_added: since this node started. What members said to it before was not judged as theirs.
+        check_incarnation: takes a peer's name, incarnation and admission index, and returns why the log rules it out,
+            or None. This callback and the next two are set only while the log is open.
+        is_member: returns whether the log lists a name as a member.
+        is_peer_removed: takes a peer's name and admission index, and returns whether its removal is committed.
+        has_set_aside_files: the directory contains the files of an earlier incarnation.
+        on_change: called when this node's ``Ident`` changes or the cluster forms, so that the peers can be notified.
+        on_conflict_change: called when the result of ``find_conflicting_peers`` may have changed.
+        was_added: the node was added since it started, so its earlier connections were not validated as those of
+            members.
 
     Raises:
-        ConfigError: the directory belongs to a node of another name, or the group to other members; or the node has no
-            peers and may not found a cluster.
-        DataDamaged, StorageFailed: of the file.
+        ConfigError: the directory belongs to another node, the peers contradict the promise, or the node has no peers
+            and may not found a cluster.
+        DataDamaged, StorageFailed: the identity file is corrupt or inaccessible.
     """
 
     def __init__(
@@ -179,11 +191,11 @@ class Identity:
         self._may_bootstrap = may_bootstrap
         self._waits_for_contact = waits_for_contact and len(self._configured_ids) > 1
         self._other_clusters = OtherClusters(disk)
-        self._unlisted_member: str | None = None  # of an existing cluster; it made contact since this process started
-        self._incarnations: dict[str, bytes] = {}  # incarnations, before the promise
-        self._peer_promises: dict[str, bytes] = {}  # what others have promised, before we have
-        self._restored_indexes: dict[str, int] = {}  # others that were, before the promise, and where their logs begin
-        self._confirmed_peers: set[str] = set()  # promised what we promised
+        self._unlisted_member: str | None = None  # a member of another cluster that made contact since startup
+        self._incarnations: dict[str, bytes] = {}  # collected before the promise
+        self._peer_promises: dict[str, bytes] = {}  # the cluster ids that peers promised before this node did
+        self._restored_indexes: dict[str, int] = {}  # restored peers, and where their logs start
+        self._confirmed_peers: set[str] = set()  # the nodes that promised the same cluster id
         try:
             record = _read(disk)
             if record is None:
@@ -246,17 +258,17 @@ class Identity:
 
     @property
     def is_formed(self) -> bool:
-        """This node may vote."""
+        """Whether this node belongs to a formed cluster and may run Raft."""
         return self._record.is_formed
 
     @property
     def is_waiting_to_join(self) -> bool:
-        """To a cluster that is there, whether it has met that one yet or not."""
+        """Whether this node is waiting to be added to an existing cluster, even one that it has not contacted yet."""
         return not self.is_formed and (self._record.is_waiting or len(self._configured_ids) in JOIN_ONLY_SIZES)
 
     @property
     def is_joiner(self) -> bool:
-        """This directory takes the place of a lost one: it votes when the log says so."""
+        """Whether this directory joined an existing cluster. It then becomes a voter only through the log."""
         return self._record.is_joiner
 
     @property
@@ -269,24 +281,24 @@ class Identity:
         removal_marker.store(self._disk, self._record.incarnation, is_removed=is_removed)
 
     def mark_log_created(self) -> None:
-        """There is one from now on; before it, this node gives no vote and acknowledges nothing."""
+        """Durably record that the directory has a log. Call this before the node votes or acknowledges anything."""
         if not self._record.has_log:
             self._write(attrs.evolve(self._record, has_log=True))
 
     @property
     def initial_members(self) -> dict[str, bytes]:
-        """Their incarnations as they were known when the group was formed, or this node was admitted."""
+        """The members' incarnations at the time when the cluster was formed or this node was admitted."""
         return dict(self._record.members or {})
 
     @property
     def missing_founders(self) -> list[str]:
-        """Nodes that must be heard of, again or for the first time, before the group is formed."""
+        """The nodes that must still make contact, or confirm the promise, before the cluster can form."""
         if self.is_formed or self.is_waiting_to_join:
             return []
         if self._record.cluster_id is not None:
             return [id for id in self._configured_ids if id not in self._confirmed_peers]
-        heard = self._peer_promises if self._record.is_restored else self._incarnations
-        return [id for id in self._configured_ids if id not in heard and id != self._record.node_id]
+        responded = self._peer_promises if self._record.is_restored else self._incarnations
+        return [id for id in self._configured_ids if id not in responded and id != self._record.node_id]
 
     @property
     def bootstrap_obstacle(self) -> str | None:
@@ -295,12 +307,12 @@ class Identity:
         if record.cluster_id is not None:
             return None
         if self._is_restoring:
-            listed = (
+            conflicting_ids = (
                 id
-                for id, told in self._peer_promises.items()
-                if told != compute_cluster_id(self._incarnations) and not self.missing_founders
+                for id, promised_id in self._peer_promises.items()
+                if promised_id != compute_cluster_id(self._incarnations) and not self.missing_founders
             )
-            member = self._unlisted_member or next(listed, None)
+            member = self._unlisted_member or next(conflicting_ids, None)
             return None if member is None else damage_messages.describe_blocked_restore(record.node_id, member)
         if contact is not None:
             is_decided = contact.node_id not in self._configured_ids or not self.missing_founders
@@ -335,25 +347,28 @@ class Identity:
             self._record_peer(peer, is_foreign=True)
 
     def build_ident(self) -> Ident:
+        """Return the identity that this node presents to its peers."""
         record = self._record
-        marks = None if self._rollback_detector is None else self._rollback_detector.own_tokens
+        tokens = None if self._rollback_detector is None else self._rollback_detector.own_tokens
         return Ident(
             None if record.is_waiting else record.cluster_id,
             record.node_id,
             record.incarnation,
             "",
             record.admitted_index,
-            marks,
+            tokens,
         )
 
     def generate_token(self) -> None:
-        """Now and then: an older copy of the directory is told from it by the marks
-        that it lacks. Tell it to the others."""
+        """Generate a rollback token, which older copies of this directory lack. The caller sends it to the peers."""
         if self._rollback_detector is not None:
             self._rollback_detector.generate_token()
 
     def validate_peer(self, ident: Ident) -> Rejection | None:
-        """Why the node behind ``ident`` is refused, or None."""
+        """Return why the peer is rejected, or None if it is accepted.
+
+        During bootstrap, this also records the peer's identity, which can make this node promise or form.
+        """
         if ident.node_id == self._record.node_id:
             return Rejection(
                 f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
@@ -364,27 +379,27 @@ class Identity:
         if ident.incarnation is None:
             return Rejection(f"{ident.node_id} sent no incarnation, so its data directory cannot be identified")
         if self._record.cluster_id is None:
-            for heard in (self._incarnations, self._peer_promises, self._restored_indexes):
-                heard.pop(ident.node_id, None)
-            refusal = self._validate_founder(ident)
-            if refusal is not None:
-                return refusal
+            for peer_facts in (self._incarnations, self._peer_promises, self._restored_indexes):
+                peer_facts.pop(ident.node_id, None)
+            rejection = self._validate_founder(ident)
+            if rejection is not None:
+                return rejection
             self._incarnations[ident.node_id] = ident.incarnation
             if ident.cluster_id is not None:
                 self._peer_promises[ident.node_id] = ident.cluster_id
             self._advance_bootstrap()
         if self._record.cluster_id is None:
             return None
-        refusal = self._validate_member(ident)
-        if refusal is None and ident.cluster_id is not None and not self.is_formed:
+        rejection = self._validate_member(ident)
+        if rejection is None and ident.cluster_id is not None and not self.is_formed:
             self._confirmed_peers.add(ident.node_id)
             self._advance_bootstrap()
-        if refusal is None and ident.rollback_tokens is not None and self._rollback_detector is not None:
+        if rejection is None and ident.rollback_tokens is not None and self._rollback_detector is not None:
             reason = self._rollback_detector.validate_peer(ident.node_id, ident.incarnation, ident.rollback_tokens)
             return None if reason is None else Rejection(reason, OUTDATED)
-        return refusal
+        return rejection
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
     @property
     def _is_restoring(self) -> bool:
@@ -402,13 +417,14 @@ class Identity:
         if not is_listed:
             self._unlisted_member = ident.node_id
         # A listed peer may only be ahead of this node in founding. An unlisted one is proof, so it takes precedence.
-        known = self._other_clusters.contact
-        is_news = known is None or (known.node_id in self._configured_ids and not is_listed)
-        if is_news and not record.is_restored:
+        contact = self._other_clusters.contact
+        should_store = contact is None or (contact.node_id in self._configured_ids and not is_listed)
+        if should_store and not record.is_restored:
             self._other_clusters.set_contact(Contact(ident.node_id, ident.cluster_id))
             self._withdraw_promise()
 
     def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
+        """Store whether a configured peer outside the initial members belongs to another cluster."""
         is_candidate = self.is_formed and peer in self._configured_ids and peer not in self.initial_members
         if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
             self._other_clusters.set_foreign(peer, is_foreign=is_foreign)
@@ -424,21 +440,28 @@ class Identity:
             self._store(IdentityRecord(record.node_id, record.incarnation))
 
     def _is_known(self, ident: Ident) -> bool:
-        """Who has been admitted says so, and may be ahead of our log. A list that is not committed removes nobody."""
+        """Return whether to validate the peer as a member or founder.
+
+        A peer with an admission index may be ahead of this node's log. A removal counts only once it is committed.
+        """
         if not self.is_formed:
             return ident.node_id in self._configured_ids
-        is_ours = ident.cluster_id == self._record.cluster_id
-        if is_ours and ident.admitted_index:
+        is_same_cluster = ident.cluster_id == self._record.cluster_id
+        if is_same_cluster and ident.admitted_index:
             return not self._was_removed(ident)
         if self.is_member is None:
             return ident.node_id in self.initial_members
-        return self.is_member(ident.node_id) or (is_ours and not self._was_removed(ident))
+        return self.is_member(ident.node_id) or (is_same_cluster and not self._was_removed(ident))
 
     def _was_removed(self, ident: Ident) -> bool:
         return self.is_peer_removed is not None and self.is_peer_removed(ident.node_id, ident.admitted_index)
 
     def _validate_non_member(self, ident: Ident) -> Rejection | None:
-        """A new node may knock at a cluster, and be called by it. What else they say is for nobody."""
+        """Validate a peer that is not a member, or any peer while this node is waiting to be added.
+
+        A new node and a formed cluster may connect to each other so that the node can be added. Their other messages
+        are ignored.
+        """
         record, is_new = self._record, ident.cluster_id is None
         if record.is_waiting:
             if is_new or ident.cluster_id == record.cluster_id:
@@ -468,7 +491,7 @@ class Identity:
         )
 
     def _validate_founder(self, ident: Ident) -> Rejection | None:
-        """Before the promise: one directory may be restored, and the others must know of it."""
+        """Validate a peer before the promise. At most one node may be restored, and all others must join it."""
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
             restored = sorted([record.node_id] if record.is_restored else self._restored_indexes)
@@ -487,40 +510,42 @@ class Identity:
         return None
 
     def _validate_member(self, ident: Ident) -> Rejection | None:
+        """Reject a member that has another cluster id or the wrong data directory."""
         record = self._record
         assert record.members is not None
         if ident.cluster_id is not None and ident.cluster_id != record.cluster_id:
             return Rejection(damage_messages.describe_cluster_mismatch(ident.node_id, record.node_id))
         assert ident.incarnation is not None
-        refusal = None
+        rejection = None
         if self.check_incarnation is not None:
-            refusal = self.check_incarnation(ident.node_id, ident.incarnation, ident.admitted_index)
-            if refusal is not None and ident.cluster_id is None:
+            rejection = self.check_incarnation(ident.node_id, ident.incarnation, ident.admitted_index)
+            if rejection is not None and ident.cluster_id is None:
                 is_restored = ident.admitted_index > 0
-                refusal = (
+                rejection = (
                     describe_replaced_directory(ident.node_id)
                     if is_restored
                     else describe_empty_directory(ident.node_id)
                 )
         elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
-            refusal = describe_replaced_directory(ident.node_id)
-        return None if refusal is None else Rejection(f"{refusal}. {KEEP_DIRECTORY_ADVICE}", OUTDATED)
+            rejection = describe_replaced_directory(ident.node_id)
+        return None if rejection is None else Rejection(f"{rejection}. {KEEP_DIRECTORY_ADVICE}", OUTDATED)
 
     def should_disconnect(self, ident: Ident) -> bool:
-        """Whether who was let in once would be refused now."""
+        """Return whether a peer that was accepted earlier would now be rejected."""
         if self._record.cluster_id is None:
             return False
         return (ident.cluster_id is not None and self._was_removed(ident)) or self._validate_member(ident) is not None
 
     def _advance_bootstrap(self) -> None:
-        """Promise, or form, if there is nobody left to hear of."""
+        """Promise, and then form the cluster, as soon as no more nodes are missing."""
         if self.is_waiting_to_join:
             return
         self._withdraw_promise()  # the process may have stopped right after it stored the contact
         may_promise = not self._waits_for_contact and self.bootstrap_obstacle is None
         if self._record.cluster_id is None and not self.missing_founders and may_promise:
             cluster_id = compute_cluster_id(self._incarnations)
-            if all(told == cluster_id for told in self._peer_promises.values()):  # else they know us by another disk
+            # otherwise, they saw other incarnations
+            if all(promised_id == cluster_id for promised_id in self._peer_promises.values()):
                 promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._incarnations))
                 for index in self._restored_indexes.values():
                     promise = attrs.evolve(promise, is_joiner=True, admitted_index=index)
@@ -531,43 +556,49 @@ class Identity:
             self._store(attrs.evolve(self._record, is_formed=True))
 
     def wait_for_cluster(self, cluster_id: bytes) -> None:
-        """A cluster that is there has this node wait to be added. Raises StorageFailed."""
+        """Durably start waiting to be added to an existing cluster. Raises StorageFailed."""
         if self._record.cluster_id is None:
             self._store(attrs.evolve(self._record, cluster_id=cluster_id, is_joiner=True))
 
-    def join_cluster(self, cluster_id: bytes, voters: MembershipList, index: int) -> None:
-        """Entry ``index`` of that cluster's log adds this directory. voters: the last list that is committed there; the
-        log may take its time to come, and the others must be found meanwhile. Raises StorageFailed."""
-        record = self._record
-        members = {id: seat.incarnation for id, seat in voters.records.items()}
-        is_free = record.members is None and record.cluster_id in (None, cluster_id)
-        if not is_free or members.get(record.node_id) != record.incarnation:
-            return  # it is late, or meant for another directory
-        self._store_membership(voters)
-        self.was_added = True
-        record = attrs.evolve(record, cluster_id=cluster_id, members=members, is_joiner=True, admitted_index=index)
-        self._store(attrs.evolve(record, is_formed=True))
+    def join_cluster(self, cluster_id: bytes, membership: MembershipList, index: int) -> None:
+        """Join a cluster whose log entry ``index`` admits this directory. Raises StorageFailed.
 
-    def _store_membership(self, voters: MembershipList) -> None:
+        ``membership`` is the cluster's last committed list. It is stored so that the node can find its peers before it
+        has the log.
+        """
+        identity = self._record
+        members = {id: member.incarnation for id, member in membership.records.items()}
+        can_join = identity.members is None and identity.cluster_id in (None, cluster_id)
+        if not can_join or members.get(identity.node_id) != identity.incarnation:
+            return  # the message is stale or is meant for another directory
+        self._store_membership(membership)
+        self.was_added = True
+        identity = attrs.evolve(identity, cluster_id=cluster_id, members=members, is_joiner=True, admitted_index=index)
+        self._store(attrs.evolve(identity, is_formed=True))
+
+    def _store_membership(self, membership: MembershipList) -> None:
         try:
             self._disk.make_directory(JOURNAL_DIRECTORY)
             self._disk.sync_directory()
-            MembershipHistory(self._disk, None, []).store(voters)
+            MembershipHistory(self._disk, None, []).store(membership)
         except OSError as error:
             raise StorageFailed(
                 f"cannot write the file {MEMBERS_PATH} in the data directory: {error.strerror or error}"
             ) from error
 
     def _store_restored_membership(self) -> None:
-        """The restored log begins with a list of the voters: the others have no other way to know that they vote."""
+        """Store the first membership list of a restored cluster. The other nodes learn only from this list that they
+        are voters.
+        """
         record = self._record
-        seats = {
+        members = {
             id: MemberRecord(incarnation, record.admitted_index) for id, incarnation in self.initial_members.items()
         }
-        self._store_membership(MembershipList(record.admitted_index, tuple(self._configured_ids), seats))
+        self._store_membership(MembershipList(record.admitted_index, tuple(self._configured_ids), members))
         self._record = attrs.evolve(record, is_restored=False, is_joiner=True)
 
     def _store(self, record: IdentityRecord) -> None:
+        """Write the record durably, and then call ``on_change``."""
         self._write(record)
         if self.on_change is not None:
             self.on_change()
@@ -585,7 +616,7 @@ class Identity:
 
 
 def read_identity(disk: Disk) -> IdentityRecord | None:
-    """What the file says; None: there is none, or none that can be read. Raises OSError."""
+    """Return the identity record, or None if the file is missing or corrupt. Raises OSError."""
     try:
         return _read(disk)
     except DataDamaged:
@@ -593,18 +624,21 @@ def read_identity(disk: Disk) -> IdentityRecord | None:
 
 
 def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> bytes:
-    """From now on the directory has another incarnation, which is returned. It waits to be added to that cluster; None:
-    no process starts on it before ``finish_joining``. Again: it stays the same. Raises OSError."""
+    """Give the directory a new incarnation, and return it. Repeating the call returns the same incarnation.
+
+    With a ``cluster_id``, the node waits to be added to that cluster. Without one, no broker can start on the directory
+    until ``finish_joining`` is called. Raises OSError.
+    """
     record = read_identity(disk)
-    new = IdentityRecord(node_id, random.bytes(limits.ID_BYTES), cluster_id, is_joiner=True)
-    if record is None or attrs.evolve(record, incarnation=new.incarnation) != new:
-        record = new
+    new_record = IdentityRecord(node_id, random.bytes(limits.ID_BYTES), cluster_id, is_joiner=True)
+    if record is None or attrs.evolve(record, incarnation=new_record.incarnation) != new_record:
+        record = new_record
         _write(disk, record)
     return record.incarnation
 
 
 def finish_joining(disk: Disk, *, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:
-    """The log of the cluster admits it. Raises OSError."""
+    """Record that the cluster's log has admitted this directory. Raises OSError."""
     record = read_identity(disk)
     if record is None or not record.is_joiner or members.get(record.node_id) != record.incarnation:
         raise InternalError("cannot finish joining: the cluster admitted a different data directory")
@@ -615,13 +649,15 @@ def finish_joining(disk: Disk, *, cluster_id: bytes, members: dict[str, bytes], 
 
 
 def begin_restoring(disk: Disk, random: Random, node_id: str) -> None:
-    """Store and journal are about to be made from a backup: no process starts on the directory before
-    ``finish_restoring``. Raises OSError."""
+    """Mark the directory as being restored, so that no broker starts on it until ``finish_restoring``.
+
+    Raises OSError.
+    """
     _write(disk, IdentityRecord(node_id, random.bytes(limits.ID_BYTES), is_restored=True))
 
 
 def finish_restoring(disk: Disk, index: int) -> None:
-    """They are there, and begin behind entry ``index``. Raises OSError."""
+    """Record that the store and journal are restored, and that the log starts after entry ``index``. Raises OSError."""
     record = read_identity(disk)
     if record is None or not record.is_restored:
         raise InternalError("cannot finish restoring: no restore was started in this data directory")
@@ -629,7 +665,7 @@ def finish_restoring(disk: Disk, index: int) -> None:
 
 
 def compute_cluster_id(members: dict[str, bytes]) -> bytes:
-    """16 bytes that follow from the names and incarnations alone."""
+    """Return the 16-byte cluster id, which depends only on the founders' names and incarnations."""
     return hashlib.sha256(cbor.dumps(sorted(members.items()))).digest()[: limits.ID_BYTES]
 
 

@@ -1,27 +1,30 @@
-"""Who votes as a node sees it now, and which change of that may begin. ``raft/log/voter_lists.py`` has what the log
-says.
+"""A node's current view of the membership, and the validation and encoding of membership changes.
 
-Theory: a name comes back with another data directory.
-- It is another member, and takes the place of the old one in **two** lists. The first takes the vote from the name and
-  admits the new directory. When that is committed, a majority of those that are left holds all that was ever committed,
-  and nobody can be elected without it: what the old directory promised, or its loss forgot, does not matter any more.
-  Only then the second gives the name its vote again, which is now the new directory's.
-- **The second follows from the first**: a name that is admitted and does not vote, in a committed list, is to vote.
-  Whoever leads then sees to it, so a leader that dies in between leaves nothing half done.
-- **An answer (an acknowledgement, a vote) counts only from the directory that the list in force admits.** A question
-  may come from any: who asks is believed for what it says of its log and term, never for what it promised.
-- **Refused is only what a committed list rules out.** Who is behind may not know that a directory was admitted, and who
-  has a list that will be cut away again may believe that one counts no more; either may be the leader, and be right. So
-  a directory is heard, though its answers may not count, if the list in force admits it, or the last that is committed
-  does, or it names a later entry as its admission than is committed here.
+``log/voter_lists.py`` defines the lists themselves. A node that returns with another data directory is handled as
+follows:
 
-**Members are added, and let go, by the same lists** (growing.py): a new one follows, and its acknowledgements count for
-nothing, until a list has it vote.
+- It is a different member, and replaces the old one in **two** lists. The first list removes the name's vote and admits
+  the new directory. Once that list is committed, a majority of the remaining voters has every committed entry, so the
+  old directory's promises no longer matter. Only then does the second list restore the vote, which now belongs to the
+  new directory.
+- **The second list follows from the first.** If a committed list has a member in the state VOTER that is not among the
+  voters, any leader promotes it. A leader's crash between the two lists therefore leaves nothing half finished.
+- **A response, such as an acknowledgement or a vote, counts only from the directory that the current list admits.** A
+  request may come from any directory, because it relies only on the sender's log and term, and not on earlier promises.
+- **A connection is rejected only if a committed list rules it out.** A node that is behind may not have the admission
+  yet, and an uncommitted list may still be truncated. The peer may even be the rightful leader. A directory may
+  therefore connect if the current list or the last committed list admits it, or if its admission index is above this
+  node's commit index. Its responses may still be ignored.
 
-Rejected: both steps in one list (a majority of the old list, with the old directory, and one of the new list, with the
-new one, need have no node in common); to wait with the second until the new directory has caught up (the name would
-have no vote meanwhile, and then one node less may fail: an empty voter promises nothing, and is worth as much as a dead
-one).
+Members are added and removed through the same lists (``reconciler.py``). A new member's acknowledgements do not count
+until a list makes it a voter.
+
+Rejected alternatives:
+
+- Both steps in one list. A majority of the old list with the old directory and a majority of the new list with the new
+  directory need not overlap.
+- Delaying the second list until the new directory has caught up. The cluster would tolerate one failure fewer in the
+  meantime, whereas an empty voter has promised nothing and is no worse than a failed one.
 """
 
 from __future__ import annotations
@@ -47,34 +50,38 @@ from tq.raft.membership.reconciler import (
 )
 
 MemberRecords = dict[str, MemberRecord]
-_NO_INDEX = 1 << 63  # an index
+_NO_INDEX = 1 << 63  # higher than any log index
 
 
 def _do_nothing() -> None:
-    """Until somebody wants to know."""
+    """Serve as the default for a callback that is not set."""
 
 
 class Membership:
-    """
+    """The membership list in effect on this node, and the facts derived from it.
+
+    The ``encode_*`` methods validate a change and return its entry. They raise InvalidRequest for an invalid change,
+    and Backpressure while an earlier change is unfinished. ``has_queued_change`` means that a change is proposed but
+    not appended yet.
+
     Args:
-        configured: the voters until the log has a list; empty for a joiner.
-        founders: their data directories; empty: nobody knows, and all answers count.
+        configured: the voters until the log has a list. It is empty for a joining node.
+        founders: the incarnations of those voters. If they are unknown, responses from any directory count.
 
     Attributes:
-        admitted: the data directory that counts under each name now.
-        joining: whose directory was replaced, and who votes again when the list that admits it is committed.
-        voters: in force now, committed or not.
-        peers: of them, the others.
-        followers: the other members, which do not vote.
-        alone: this node is the only voter.
-        is_whole: all members vote, and none is to go: growing.py has nothing to do.
-        removed: this node was told that it votes no more, by a leader whose entry it may never get.
-        on_removed: called when ``removed`` has changed.
-        on_change: called when other data directories may count than before: in
-            force, or committed. It must only take note.
+        voters: the current voters, even if their list is uncommitted.
+        peers: the voters other than this node.
+        non_voters: the non-voting members other than this node.
+        records: the record of each member.
+        rejoining: the members with a replaced directory, which regain their vote once the current list is committed.
+        is_only_voter: this node is the only voter.
+        is_stable: all members are voters and none is leaving, so the reconciler has no work.
+        is_removed: this node was notified of its removal. It may never receive the entry that removed it.
+        on_removed: called when ``is_removed`` changes.
+        on_change: called when the current or the committed list changes. It must only record that fact.
 
     Raises:
-        Unsupported: too many voters.
+        Unsupported: there are too many voters.
     """
 
     def __init__(
@@ -93,10 +100,10 @@ class Membership:
         self.on_removed: Callable[[], None] = _do_nothing
         self.on_change: Callable[[], None] = _do_nothing
         self._derive_state()
-        self._uncommitted_index = self.list_index  # of a list that is not committed, as far as was noticed
+        self._uncommitted_index = self.list_index  # the current list's index, until on_committed reaches it
 
     def reload(self) -> bool:
-        """Read the log again. Returns whether it has another list."""
+        """Reload the current list from the journal, and return whether it changed."""
         if self._journal.membership.current == self._current_list:
             return False
         self._current_list = self._journal.membership.current
@@ -106,7 +113,7 @@ class Membership:
         return True
 
     def on_committed(self, index: int) -> bool:
-        """All up to ``index`` is committed. Returns whether the list is, which was not before."""
+        """Record a new commit index, and return whether it newly commits the current list."""
         if self._uncommitted_index > index:
             return False
         self._uncommitted_index = _NO_INDEX
@@ -114,25 +121,28 @@ class Membership:
         return True
 
     def _derive_state(self) -> None:
-        listed = self._current_list
-        self.voters = self._configured if listed is None else listed.voters
-        self.records = self._founders if listed is None or not listed.records else listed.records
-        self.rejoining = [] if listed is None else listed.rejoining
-        self.non_voters = [] if listed is None else [id for id in listed.non_voters if id != self._node_id]
+        """Recompute the public attributes from the current list."""
+        current_list = self._current_list
+        self.voters = self._configured if current_list is None else current_list.voters
+        self.records = self._founders if current_list is None or not current_list.records else current_list.records
+        self.rejoining = [] if current_list is None else current_list.rejoining
+        self.non_voters = [] if current_list is None else [id for id in current_list.non_voters if id != self._node_id]
         self.peers = [voter for voter in self.voters if voter != self._node_id]
         self.is_only_voter = self.voters == (self._node_id,)
-        self.is_stable = all(id in self.voters and seat.state is MemberState.VOTER for id, seat in self.records.items())
+        self.is_stable = all(
+            id in self.voters and record.state is MemberState.VOTER for id, record in self.records.items()
+        )
         if self._node_id in self.voters:
             self.set_removed(is_removed=False)
 
     @property
     def list_index(self) -> int:
-        """Of the entry that has the list; 0: none does."""
+        """The index of the entry that holds the current list, or 0 if there is none."""
         return 0 if self._current_list is None else self._current_list.index
 
     @property
     def members(self) -> list[str]:
-        """All that belong to the group, this node too if it does."""
+        """The sorted ids of all voters and non-voters."""
         return sorted({*self.voters, *self.records})
 
     @property
@@ -141,39 +151,45 @@ class Membership:
         return {*self._founders, *self._journal.membership.known_ids} - set(self.members)
 
     def get_statuses(self) -> dict[str, NodeStanding]:
-        """What each member is, for people; empty: the log has not come yet."""
-        found = compute_statuses(self.voters, self.records) if self.voters else {}
-        return found | ({self._node_id: NodeStanding.REMOVED} if self.is_removed else {})
+        """Return each member's status for display. The result is empty until a joining node has a list."""
+        statuses = compute_statuses(self.voters, self.records) if self.voters else {}
+        return statuses | ({self._node_id: NodeStanding.REMOVED} if self.is_removed else {})
 
     def is_counted(self, peer: str, incarnation: bytes | None, *, must_be_voter: bool = True) -> bool:
-        """Whether what ``peer`` answers from that data directory is an answer of the voter. votes: if not, of the
-        member, whether it votes or not."""
-        known = self.records.get(peer)
-        is_one = peer in self.peers or (not must_be_voter and peer in self.non_voters)
-        return is_one and (known is None or known.incarnation == incarnation)
+        """Return whether a response from ``peer`` with this data directory counts. Non-voters count only if
+        ``must_be_voter`` is false.
+        """
+        record = self.records.get(peer)
+        is_eligible = peer in self.peers or (not must_be_voter and peer in self.non_voters)
+        return is_eligible and (record is None or record.incarnation == incarnation)
 
     def check_incarnation(self, peer: str, incarnation: bytes, index: int, committed_index: int) -> str | None:
-        """Why ``peer`` is not heard at all, or None. index: of the entry that admitted it, as it says."""
+        """Return why a committed list forbids ``peer`` to connect with this directory, or None. ``index`` is its
+        claimed admission index.
+        """
         committed = self._get_committed_records(committed_index)
-        known = committed.get(peer)
-        if known is None or known.incarnation == incarnation or index > committed_index:
+        committed_record = committed.get(peer)
+        if committed_record is None or committed_record.incarnation == incarnation or index > committed_index:
             return None
-        in_force = self.records.get(peer)
-        if in_force is not None and in_force.incarnation == incarnation:
+        current_record = self.records.get(peer)
+        if current_record is not None and current_record.incarnation == incarnation:
             return None
-        if known.index > min(seat.index for seat in committed.values()):  # above 0 for all where it was restored
+        if committed_record.index > min(
+            record.index for record in committed.values()
+        ):  # in a restored cluster, no index is 0
             return (
-                f"{peer} was rebuilt on another data directory (log entry {known.index}), so its previous directory "
+                f"{peer} was rebuilt on another data directory (log entry {committed_record.index}), so its previous directory "
                 f"cannot rejoin the cluster. Start {peer} with the rebuilt directory"
             )
         return describe_replaced_directory(peer)
 
     def _get_committed_records(self, committed_index: int) -> Mapping[str, MemberRecord]:
-        listed = self._journal.membership.at(committed_index)
-        return self._founders if listed is None or not listed.records else listed.records
+        """Return the member records of the last committed list, or else those of the founders."""
+        current_list = self._journal.membership.at(committed_index)
+        return self._founders if current_list is None or not current_list.records else current_list.records
 
     def is_peer_removed(self, peer: str, index: int, committed_index: int) -> bool:
-        """Whether ``peer``, which entry ``index`` admitted, was removed, and nothing can take that back."""
+        """Return whether the removal of ``peer``, which entry ``index`` admitted, is committed."""
         committed = self._get_committed_records(committed_index)
         return bool(committed) and peer not in committed and index <= committed_index
 
@@ -182,7 +198,9 @@ class Membership:
         return self._node_id in self.voters and not self.is_removed
 
     def handle_removed(self, index: int) -> None:
-        """A leader says that entry ``index`` takes this node's vote. What the log has of later entries counts more."""
+        """Handle the leader's notice that entry ``index`` removed this node. It is ignored if the log shows that it is
+        outdated.
+        """
         self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
 
     def set_removed(self, *, is_removed: bool) -> None:
@@ -193,41 +211,36 @@ class Membership:
     def encode_voter_change(
         self, voters: list[str], committed_index: int, *, has_queued_change: bool, incarnation: bytes | None = None
     ) -> bytes:
-        """The entry that makes ``voters`` vote.
+        """Return the entry that sets ``voters``, which must differ from the current voters by exactly one node.
 
-        Args:
-            waits: a change is proposed and not appended.
-            incarnation: the data directory of the one that is added.
-
-        Raises InvalidRequest, Backpressure.
+        ``incarnation`` identifies the data directory of an added voter.
         """
-        wanted = tuple(sorted(set(voters)))
-        if len(set(wanted) ^ set(self.voters)) != 1 or not all(wanted):
+        new_voters = tuple(sorted(set(voters)))
+        if len(set(new_voters) ^ set(self.voters)) != 1 or not all(new_voters):
             raise InvalidRequest.of(
-                "voters", wanted, f"it must differ by exactly one voter from {', '.join(self.voters)}"
+                "voters", new_voters, f"it must differ by exactly one voter from {', '.join(self.voters)}"
             )
-        if len(wanted) > limits.RAFT_VOTERS_MAX:
-            raise InvalidRequest.of("voters", wanted, f"at most {limits.RAFT_VOTERS_MAX} voters are supported")
-        if self._node_id not in wanted:
+        if len(new_voters) > limits.RAFT_VOTERS_MAX:
+            raise InvalidRequest.of("voters", new_voters, f"at most {limits.RAFT_VOTERS_MAX} voters are supported")
+        if self._node_id not in new_voters:
             raise InvalidRequest.of(
-                "voters", wanted, f"{self._node_id} is the leader. Transfer leadership before removing it"
+                "voters", new_voters, f"{self._node_id} is the leader. Transfer leadership before removing it"
             )
         self._check_no_pending_change(committed_index, has_queued_change)
-        admitted = {id: seat for id, seat in self.records.items() if id in wanted}
-        new = min(set(wanted) - set(self.voters), default=None)
-        if new is not None and self.records:
+        records = {id: record for id, record in self.records.items() if id in new_voters}
+        added = min(set(new_voters) - set(self.voters), default=None)
+        if added is not None and self.records:
             if incarnation is None:
-                raise InvalidRequest.of("voters", wanted, f"the incarnation of the data directory of {new} is required")
-            admitted[new] = MemberRecord(incarnation, 0)
-        return voter_lists.encode(wanted, admitted, new)
+                raise InvalidRequest.of(
+                    "voters", new_voters, f"the incarnation of the data directory of {added} is required"
+                )
+            records[added] = MemberRecord(incarnation, 0)
+        return voter_lists.encode(new_voters, records, added)
 
     def encode_replacement(
         self, name: str, incarnation: bytes, committed_index: int, *, has_queued_change: bool
     ) -> bytes:
-        """The entry that takes the vote of ``name`` from the data directory it had, and admits another.
-
-        Raises InvalidRequest, Backpressure.
-        """
+        """Return the entry that removes the vote of ``name`` and admits its new data directory."""
         if name not in self.records:
             raise InvalidRequest.of("node", name, f"it must be one of the members {', '.join(self.members)}")
         if name == self._node_id:
@@ -240,99 +253,105 @@ class Membership:
                 f"a voter can be replaced only in a cluster of at least {limits.RAFT_VOTERS_SAFE_MIN} voters, and "
                 f"this one has {len(self.voters)}",
             )
-        left = [voter for voter in self.voters if voter != name]
-        seat = attrs.evolve(self.records[name], incarnation=incarnation)
-        return voter_lists.encode(left, {**self.records, name: seat}, name)
+        remaining_voters = [voter for voter in self.voters if voter != name]
+        record = attrs.evolve(self.records[name], incarnation=incarnation)
+        return voter_lists.encode(remaining_voters, {**self.records, name: record}, name)
 
     def encode_addition(
-        self, name: str, incarnation: bytes, addresses: tuple[str, ...], others: Mapping[str, tuple[str, ...]],
+        self, name: str, incarnation: bytes, addresses: tuple[str, ...], other_addresses: Mapping[str, tuple[str, ...]],
         committed_index: int, *, has_queued_change: bool,
     ) -> bytes:  # fmt: skip
-        """The entry that has ``name`` follow, until growing.py gives it a vote.
+        """Return the entry that adds ``name`` as a non-voter.
 
-        others: where the other members listen. From the first such list on the log has it, for those that come.
-
-        Raises InvalidRequest, Backpressure.
+        ``other_addresses`` fills in the addresses of members that have none in the log, so that new members can find
+        them.
         """
-        seats = self._with_added(self._copy_records(), name, incarnation, addresses)
+        records = self._with_added(self._copy_records(), name, incarnation, addresses)
         self._check_no_pending_change(committed_index, has_queued_change)
-        for id, seat in seats.items():
-            seats[id] = attrs.evolve(seat, addresses=seat.addresses or others.get(id, ()))
-        return voter_lists.encode(self.voters, seats, name)
+        for id, record in records.items():
+            records[id] = attrs.evolve(record, addresses=record.addresses or other_addresses.get(id, ()))
+        return voter_lists.encode(self.voters, records, name)
 
     def encode_removal(self, name: str, committed_index: int, *, has_queued_change: bool) -> bytes:
-        """The entry that says that ``name`` is to go. Raises InvalidRequest, Backpressure."""
-        seats = self._with_leaving(self._copy_records(), name)
+        """Return the entry that marks ``name`` as leaving."""
+        records = self._with_leaving(self._copy_records(), name)
         self._check_no_pending_change(committed_index, has_queued_change)
-        return voter_lists.encode(self.voters, seats)
+        return voter_lists.encode(self.voters, records)
 
     def encode_address_change(
         self, addresses: Mapping[str, tuple[str, ...]], committed_index: int, *, has_queued_change: bool
     ) -> bytes:
-        """The entry that says where the members listen. Raises Backpressure, Unsupported."""
+        """Return the entry that updates the members' addresses."""
         self._check_no_pending_change(committed_index, has_queued_change)
-        seats = {
-            id: attrs.evolve(seat, addresses=addresses.get(id, seat.addresses))
-            for id, seat in self._copy_records().items()
+        records = {
+            id: attrs.evolve(record, addresses=addresses.get(id, record.addresses))
+            for id, record in self._copy_records().items()
         }
-        return voter_lists.encode(self.voters, seats)
+        return voter_lists.encode(self.voters, records)
 
     def encode_removal_cancellation(self, name: str, committed_index: int, *, has_queued_change: bool) -> bytes:
-        """The entry that takes that back. Raises Backpressure."""
+        """Return the entry that cancels the removal of ``name``."""
         self._check_no_pending_change(committed_index, has_queued_change)
         return voter_lists.encode(self.voters, self._with_removal_cancelled(self._copy_records(), name))
 
     def plan(
         self, add: Iterable[str], remove: Iterable[str], is_unavailable: Callable[[str], bool]
     ) -> list[tuple[str, ...]]:
-        """Who votes after each step, if these are added and removed and all goes well. Raises InvalidRequest: it cannot
-        be done."""
-        seats = self._copy_records()
+        """Simulate adding and removing members, and return the voters after each step. Raises InvalidRequest if that is
+        impossible.
+        """
+        records = self._copy_records()
         for name in add:
-            seats = (
-                self._with_removal_cancelled(seats, name) if name in seats else self._with_added(seats, name, bytes(16))
+            records = (
+                self._with_removal_cancelled(records, name)
+                if name in records
+                else self._with_added(records, name, bytes(16))
             )
-        for name in (gone := list(remove)):
-            seats = self._with_leaving(seats, name)
-        if gone and (away := find_missing_successors(self.voters, seats, is_unavailable=is_unavailable)):
+        for name in (removed := list(remove)):
+            records = self._with_leaving(records, name)
+        if removed and (unavailable := find_missing_successors(self.voters, records, is_unavailable=is_unavailable)):
             raise InvalidRequest(
-                f"cannot remove {join_names(gone)} now: {join_names(away)} would have to vote instead, but cannot be reached. "
-                f"Start {join_names(away)}, or add another node first"
+                f"cannot remove {join_names(removed)} now: {join_names(unavailable)} would have to vote instead, but cannot be reached. "
+                f"Start {join_names(unavailable)}, or add another node first"
             )
-        return plan_voter_sets(self._node_id, self.voters, seats, is_unavailable=is_unavailable)
+        return plan_voter_sets(self._node_id, self.voters, records, is_unavailable=is_unavailable)
 
     def _with_added(
-        self, seats: MemberRecords, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()
+        self, records: MemberRecords, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()
     ) -> MemberRecords:
+        """Return the records with ``name`` added as a non-voter. Raises InvalidRequest."""
         if name in self.members:
             raise InvalidRequest.of("node", name, "it is already a member of the cluster")
-        if len(seats) >= limits.RAFT_MEMBERS_MAX:
+        if len(records) >= limits.RAFT_MEMBERS_MAX:
             raise InvalidRequest(
-                f"cannot add {name}: the cluster already has the maximum of {len(seats)} members. Remove one first "
+                f"cannot add {name}: the cluster already has the maximum of {len(records)} members. Remove one first "
                 "with `tq cluster remove NODE`"
             )
-        return {**seats, name: MemberRecord(incarnation, 0, MemberState.NON_VOTER, addresses)}
+        return {**records, name: MemberRecord(incarnation, 0, MemberState.NON_VOTER, addresses)}
 
-    def _with_removal_cancelled(self, seats: MemberRecords, name: str) -> MemberRecords:
-        if seats[name].state is not MemberState.LEAVING:
-            return seats
-        standing = MemberState.VOTER if name in self.voters else MemberState.NON_VOTER
-        return {**seats, name: attrs.evolve(seats[name], state=standing)}
+    def _with_removal_cancelled(self, records: MemberRecords, name: str) -> MemberRecords:
+        """Return the records with ``name`` no longer marked as leaving."""
+        if records[name].state is not MemberState.LEAVING:
+            return records
+        state = MemberState.VOTER if name in self.voters else MemberState.NON_VOTER
+        return {**records, name: attrs.evolve(records[name], state=state)}
 
-    def _with_leaving(self, seats: MemberRecords, name: str) -> MemberRecords:
-        if name not in seats:
+    def _with_leaving(self, records: MemberRecords, name: str) -> MemberRecords:
+        """Return the records with ``name`` marked as leaving. Raises InvalidRequest if too few members would remain."""
+        if name not in records:
             raise InvalidRequest(
                 f"cannot remove {name}: it is not a member. The members are {join_names(self.members)}"
             )
-        staying = [id for id, seat in seats.items() if id != name and seat.state is not MemberState.LEAVING]
+        staying = [id for id, record in records.items() if id != name and record.state is not MemberState.LEAVING]
         if len(staying) < (1 if len(self.voters) == 1 else limits.RAFT_VOTERS_SAFE_MIN):
-            why = (
+            reason = (
                 f"the cluster needs at least {limits.RAFT_VOTERS_SAFE_MIN} voters" if staying else "it is the only node"
             )
-            raise InvalidRequest(f"cannot remove {name}: {why}. Add a replacement first with `tq cluster add NODE`")
-        return {**seats, name: attrs.evolve(seats[name], state=MemberState.LEAVING)}
+            raise InvalidRequest(f"cannot remove {name}: {reason}. Add a replacement first with `tq cluster add NODE`")
+        return {**records, name: attrs.evolve(records[name], state=MemberState.LEAVING)}
 
     def _copy_records(self) -> MemberRecords:
+        """Return a mutable copy of the member records. Raises Unsupported if a voter has none."""
         if set(self.voters) - set(self.records):
             raise Unsupported(
                 "cannot change the membership: the cluster was formed by an older version that did not record its "
@@ -348,7 +367,7 @@ class Membership:
         is_ready: Callable[[str], bool],
         is_unavailable: Callable[[str], bool],
     ) -> MembershipChange | None:
-        """What is to be done next, if that may begin; see growing.py."""
+        """Return the reconciler's next change, or None if there is none or an earlier change is uncommitted."""
         if has_queued_change or self.list_index > committed_index or not self.records:
             return None
         return plan_next_change(
@@ -356,12 +375,14 @@ class Membership:
         )
 
     def diff_voters(self, payload: bytes, before: Collection[str]) -> tuple[str | None, str | None]:
-        """Whom a list that is about to be appended adds to ``before``, and whom it takes away: one at a time."""
-        wanted, now = set(voter_lists.decode(payload, self._journal.last_index + 1).voters), set(before)
-        return min(wanted - now, default=None), min(now - wanted, default=None)
+        """Return one voter that the list in ``payload`` adds to ``before``, and one that it removes. Either can be
+        None.
+        """
+        new_voters, old_voters = set(voter_lists.decode(payload, self._journal.last_index + 1).voters), set(before)
+        return min(new_voters - old_voters, default=None), min(old_voters - new_voters, default=None)
 
-    def _check_no_pending_change(self, committed_index: int, waits: bool) -> None:
-        if waits or self.list_index > committed_index or self.rejoining:
+    def _check_no_pending_change(self, committed_index: int, has_queued_change: bool) -> None:
+        if has_queued_change or self.list_index > committed_index or self.rejoining:
             raise Backpressure(
                 "the previous membership change is not committed yet. The request had no effect. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,

@@ -1,4 +1,4 @@
-"""What a node has learned about clusters that it does not belong to. identity.py has the rules that use it.
+"""What a node has learned about clusters that it does not belong to. ``bootstrap.py`` has the rules that use it.
 
 The facts are stored because they must outlive a restart during which the other nodes are unreachable. They have a file
 of their own because older releases reject additional fields in the identity file. The file exists only while there is

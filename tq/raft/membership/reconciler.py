@@ -1,21 +1,21 @@
-"""What a leader does next for the list of members to become what the log says is wanted.
+"""Plans the leader's next membership change, to move each member to the target state that the log records.
 
-Theory. The log says of each member whether it votes, is to follow until it may vote, or is to go (``Standing``). From
-that, and from who is up to date and who is away, the next list follows; whoever leads writes it when the last one is
-committed. So a leader that dies in between leaves nothing half done.
+The log marks each member as a voter, a non-voter awaiting promotion, or leaving (``MemberState``). The next membership
+list follows from those states and from which members are up to date or unavailable. Any leader can append it once the
+previous list is committed, so a leader's crash never leaves a change half finished.
 
-Rules
-- One, three, five or seven vote. A new member follows first; votes are added in pairs, when both are up to date. Of an
-  even number of members one follows as a spare, and gets the vote of one that goes.
-- While a voter is away none is added.
-- A voter that goes and is there leaves when its successor votes, however long that one is silent; one that is away
-  leaves before. So never may fewer members fail than before the change or after it.
-- Several voters never become one, which would accept what is on its own disk alone: of two none goes.
-- From one voter to three in one step, with two entries of the same list: with two voters the death of either would end
-  the group (node.py says what else that takes).
-- A vote is given or taken only while most of those that vote then answer (node.py). Else too few have that list, and
-  nobody can be elected to take it back.
-- Nobody loses its vote by itself: nobody can tell dead from slow.
+- A cluster has 1, 3, 5 or 7 voters. A new member starts as a non-voter, and non-voters are promoted in pairs once both
+  are up to date. With an even number of members, one remains a standby and replaces the next voter that leaves.
+- No voter is added while another voter is unavailable.
+- An available voter leaves only after its successor is a voter, however long that takes. An unavailable voter leaves
+  first. Fault tolerance therefore never drops below its level before or after the change.
+- A cluster never shrinks to one voter, which would commit entries that exist on only one disk. Neither of two voters
+  may leave.
+- A single voter grows to three in one step, by appending the same list twice. With two voters, the failure of either
+  would stop the cluster. ``node.py`` describes the additional sync that this needs.
+- The leader changes the voters only while a majority of the new voters responds (``node.py``). Otherwise, the list
+  could not be committed, and no leader could be elected to revert it.
+- A voter is never removed automatically, because a failed node cannot be distinguished from a slow one.
 """
 
 from __future__ import annotations
@@ -31,8 +31,13 @@ from tq.raft.log.voter_lists import MemberRecord, MemberState
 
 @attrs.frozen
 class MembershipChange:
-    """The next list. votes_added: who votes in it and did not before; each has an entry of the same list.
-    hands_over: nothing can be done while this node leads."""
+    """The next membership list.
+
+    Attributes:
+        new_voters: the members that this list promotes. The leader appends the list once for each of them.
+        needs_transfer: there is no next list, because the leader itself must leave and has to transfer leadership
+            first.
+    """
 
     voters: tuple[str, ...] = ()
     records: Mapping[str, MemberRecord] = attrs.field(factory=dict)
@@ -41,107 +46,116 @@ class MembershipChange:
 
 
 def plan_next_change(
-    me: str,
+    leader_id: str,
     voters: tuple[str, ...],
-    admitted: Mapping[str, MemberRecord],
+    records: Mapping[str, MemberRecord],
     *,
     is_ready: Callable[[str], bool],
     is_unavailable: Callable[[str], bool],
 ) -> MembershipChange | None:
-    """
+    """Return the next membership change, or None if nothing can be changed now.
+
     Args:
-        me: the leader.
-        is_ready: whether a follower has been up to date for long enough.
-        is_away: whether a member has not been heard for a while.
+        is_ready: returns whether a non-voter has been up to date for long enough to be promoted.
+        is_unavailable: returns whether a member has stopped responding.
     """
-    goes = {id for id, seat in admitted.items() if seat.state is MemberState.LEAVING}
-    waits = [id for id in sorted(admitted) if id not in voters and id not in goes]
-    back = [id for id in waits if admitted[id].state is MemberState.VOTER]
-    if back:  # its directory was replaced: the name votes again at once
-        return MembershipChange(_sorted(*voters, back[0]), admitted, (back[0],))
-    gone = [id for id in sorted(goes) if id not in voters]
-    if gone:
-        return MembershipChange(voters, _without(admitted, gone[0]))
-    leaving = [id for id in voters if id in goes] if len(voters) != 2 else []
-    staying = [id for id in voters if id not in goes]
+    leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
+    candidates = [id for id in sorted(records) if id not in voters and id not in leaving_ids]
+    rejoining = [id for id in candidates if records[id].state is MemberState.VOTER]
+    if rejoining:  # a voter whose data directory was replaced regains its vote immediately
+        return MembershipChange(_sorted(*voters, rejoining[0]), records, (rejoining[0],))
+    leaving_non_voters = [id for id in sorted(leaving_ids) if id not in voters]
+    if leaving_non_voters:
+        return MembershipChange(voters, _without(records, leaving_non_voters[0]))
+    leaving = [id for id in voters if id in leaving_ids] if len(voters) != 2 else []
+    staying = [id for id in voters if id not in leaving_ids]
     for id in leaving:
-        if id != me and is_unavailable(id):
-            return MembershipChange(_sorted(*(voter for voter in voters if voter != id)), _without(admitted, id))
-    if not any(is_unavailable(id) for id in staying if id != me):
-        ready = _select_promotions(staying, [id for id in waits if is_ready(id)])
+        if id != leader_id and is_unavailable(id):
+            return MembershipChange(_sorted(*(voter for voter in voters if voter != id)), _without(records, id))
+    if not any(is_unavailable(id) for id in staying if id != leader_id):
+        ready = _select_promotions(staying, [id for id in candidates if is_ready(id)])
         if ready:
             added = ready[:2] if len(voters) == 1 else ready[:1]
-            promoted = {id: attrs.evolve(admitted[id], state=MemberState.VOTER) for id in added}
-            return MembershipChange(_sorted(*voters, *added), {**admitted, **promoted}, tuple(added))
-    if leaving and _can_remove_voter(voters, staying, waits):
-        others = [id for id in leaving if id != me]
-        if not others:
+            promoted = {id: attrs.evolve(records[id], state=MemberState.VOTER) for id in added}
+            return MembershipChange(_sorted(*voters, *added), {**records, **promoted}, tuple(added))
+    if leaving and _can_remove_voter(voters, staying, candidates):
+        other_leaving = [id for id in leaving if id != leader_id]
+        if not other_leaving:
             return MembershipChange(needs_transfer=True) if staying else None
         return MembershipChange(
-            _sorted(*(voter for voter in voters if voter != others[0])), _without(admitted, others[0])
+            _sorted(*(voter for voter in voters if voter != other_leaving[0])), _without(records, other_leaving[0])
         )
     return None
 
 
-def _can_remove_voter(voters: tuple[str, ...], staying: list[str], waits: list[str]) -> bool:
-    """Whether a voter that is to go, and is there, need not wait for a successor."""
+def _can_remove_voter(voters: tuple[str, ...], staying: list[str], candidates: list[str]) -> bool:
+    """Return whether an available voter may leave without waiting for a successor."""
     if len(voters) % 2 == 0:
-        return True  # no fewer may fail without it
-    are_left = len(staying) > 1 or len(waits) < 2  # else one alone would decide before its successors vote
-    return are_left and len(voters) > len(staying) + len(_select_promotions(staying, waits))
+        return True  # removing one of an even number does not reduce fault tolerance
+    # Without this, a single voter would commit entries until its successors are promoted.
+    is_safe_to_shrink = len(staying) > 1 or len(candidates) < 2
+    return is_safe_to_shrink and len(voters) > len(staying) + len(_select_promotions(staying, candidates))
 
 
 def find_missing_successors(
-    voters: tuple[str, ...], admitted: Mapping[str, MemberRecord], *, is_unavailable: Callable[[str], bool]
+    voters: tuple[str, ...], records: Mapping[str, MemberRecord], *, is_unavailable: Callable[[str], bool]
 ) -> list[str]:
-    """Who is away, and would have to vote before a voter may go that is there."""
-    goes = {id for id, seat in admitted.items() if seat.state is MemberState.LEAVING}
-    staying = [id for id in voters if id not in goes]
-    waits = [id for id in sorted(admitted) if id not in voters and id not in goes]
-    here = [id for id in waits if not is_unavailable(id)]
-    is_kept = any(id in goes and not is_unavailable(id) for id in voters)
-    is_short = len(_select_promotions(staying, here)) < len(_select_promotions(staying, waits))
-    return [id for id in waits if id not in here] if is_kept and is_short else []
+    """Return the unavailable non-voters that would have to be promoted before an available voter could leave."""
+    leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
+    staying = [id for id in voters if id not in leaving_ids]
+    candidates = [id for id in sorted(records) if id not in voters and id not in leaving_ids]
+    available = [id for id in candidates if not is_unavailable(id)]
+    needs_successor = any(id in leaving_ids and not is_unavailable(id) for id in voters)
+    lacks_successors = len(_select_promotions(staying, available)) < len(_select_promotions(staying, candidates))
+    return [id for id in candidates if id not in available] if needs_successor and lacks_successors else []
 
 
-def compute_statuses(voters: tuple[str, ...], admitted: Mapping[str, MemberRecord]) -> dict[str, NodeStanding]:
-    """What each member is, and is about to be when all that follow are up to date."""
-    goes = {id for id, seat in admitted.items() if seat.state is MemberState.LEAVING}
-    back = {id for id, seat in admitted.items() if id not in voters and seat.state is MemberState.VOTER}
-    staying = [id for id in {*voters, *back} if id not in goes]
-    waits = [id for id in sorted(admitted) if id not in staying and id not in goes]
-    joins = back.union(_select_promotions(staying, waits))
-    found = {}
-    for id in sorted({*voters, *admitted}):
-        follows = NodeStanding.JOINS if id in joins else NodeStanding.SPARE
-        found[id] = NodeStanding.LEAVES if id in goes else NodeStanding.VOTES if id in voters else follows
-    return found
+def compute_statuses(voters: tuple[str, ...], records: Mapping[str, MemberRecord]) -> dict[str, NodeStanding]:
+    """Return each member's status for display. A non-voter is joining if it will be promoted once it is up to date."""
+    leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
+    rejoining = {id for id, record in records.items() if id not in voters and record.state is MemberState.VOTER}
+    staying = [id for id in {*voters, *rejoining} if id not in leaving_ids]
+    candidates = [id for id in sorted(records) if id not in staying and id not in leaving_ids]
+    joining = rejoining.union(_select_promotions(staying, candidates))
+    statuses = {}
+    for id in sorted({*voters, *records}):
+        non_voter_status = NodeStanding.JOINS if id in joining else NodeStanding.SPARE
+        statuses[id] = (
+            NodeStanding.LEAVES if id in leaving_ids else NodeStanding.VOTES if id in voters else non_voter_status
+        )
+    return statuses
 
 
 def _select_promotions(staying: list[str], ready: list[str]) -> list[str]:
-    """Of those that are ready, as many as leave an odd number of votes."""
+    """Return as many of the ``ready`` members as keep the number of voters odd and within the maximum."""
     ready = ready[: limits.RAFT_VOTERS_MAX - len(staying)]
     return ready[:-1] if (len(staying) + len(ready)) % 2 == 0 else ready
 
 
 def plan_voter_sets(
-    me: str, voters: tuple[str, ...], admitted: Mapping[str, MemberRecord], *, is_unavailable: Callable[[str], bool]
+    leader_id: str,
+    voters: tuple[str, ...],
+    records: Mapping[str, MemberRecord],
+    *,
+    is_unavailable: Callable[[str], bool],
 ) -> list[tuple[str, ...]]:
-    """Who votes after each step that is left, if all that follow keep up."""
-    found = []
-    while step := plan_next_change(me, voters, admitted, is_ready=lambda _id: True, is_unavailable=is_unavailable):
-        if step.needs_transfer:
-            me = min(id for id in voters if admitted[id].state is not MemberState.LEAVING)
+    """Return the voters after each remaining change, assuming that all non-voters stay up to date."""
+    voter_sets = []
+    while change := plan_next_change(
+        leader_id, voters, records, is_ready=lambda _id: True, is_unavailable=is_unavailable
+    ):
+        if change.needs_transfer:
+            leader_id = min(id for id in voters if records[id].state is not MemberState.LEAVING)
             continue
-        if step.voters != voters:
-            found.append(step.voters)
-        voters, admitted = step.voters, step.records
-    return found
+        if change.voters != voters:
+            voter_sets.append(change.voters)
+        voters, records = change.voters, change.records
+    return voter_sets
 
 
 def _sorted(*ids: str) -> tuple[str, ...]:
     return tuple(sorted(ids))
 
 
-def _without(admitted: Mapping[str, MemberRecord], id: str) -> dict[str, MemberRecord]:
-    return {name: seat for name, seat in admitted.items() if name != id}
+def _without(records: Mapping[str, MemberRecord], id: str) -> dict[str, MemberRecord]:
+    return {name: record for name, record in records.items() if name != id}

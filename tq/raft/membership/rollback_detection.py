@@ -1,20 +1,21 @@
-"""Whether a data directory is the latest of its node, or an older copy that somebody has put back.
+"""Detects that a peer is running on an older copy of its data directory.
 
-Theory. An older copy has forgotten votes and acknowledgements, as an empty directory has, and cannot be told from the
-right one by its incarnation. So a directory draws a *mark* each time that a broker starts on it, and now and then while
-one runs. It keeps the last ones and tells them to the other nodes, which remember them. A directory that goes on from
-there has the newest of them in its place; an older copy has none there, or another one that it has drawn since.
+An older copy has forgotten votes and acknowledgements, like an empty directory, but it has the correct incarnation. A
+node therefore generates a random *rollback token* at each start, and periodically while it runs. It stores its recent
+tokens and sends them to its peers, which store them too. A directory that continued normally has the last token that a
+peer saw, at the same sequence number. An older copy has no token at that number, or a different one. The file and the
+wire format call the tokens "marks".
 
-Rules
-- A mark is on the disk before it is told, and what was heard is on the disk before anything else of that node counts.
-- Who tells the newest mark of an earlier time is refused, and no more: it may be a machine that was
-  rolled back with its memory, or word of an earlier life of the process, late. The directory that has
-  gone on since has that mark, too, and is heard.
-- Any other copy that was refused stays so, however often it is started: its own marks are remembered, too.
-- Nodes of the first release tell no marks, and are not judged. They cannot read another ``identity``, and a cluster may
-  go back to them, so marks have a file of their own.
+- A token is durable before it is sent. A peer's tokens are durable before any other message from that peer is
+  processed.
+- A peer that presents an earlier but genuine token is rejected, and that token is not held against it. It may be a VM
+  that was rolled back with its memory, or only a delayed message from an earlier process. The current directory has the
+  same token and is still accepted.
+- Any other rejected copy stays rejected however often it restarts, because its own token is stored as well.
+- Nodes of the first release send no tokens and are not checked. They cannot read a changed ``identity`` file, so the
+  tokens have their own file, which allows a downgrade.
 
-Rejected: a number alone (a copy that is started often enough overtakes it).
+A plain counter was rejected, because a copy that is restarted often enough would overtake it.
 """
 
 from __future__ import annotations
@@ -37,8 +38,14 @@ FORMAT: Final = 1
 
 @attrs.frozen
 class PeerTokens:
-    """Of another node: the marks of the directory that counts, and the newest of a copy that was refused, if there was
-    one. Empty: it was a mark of ``marks``, which is held against nobody."""
+    """The stored tokens of one peer.
+
+    Attributes:
+        tokens: those of the peer's current directory.
+        rejected_number, rejected_token: the newest token of a rejected copy, or 0 and empty if there was none. The
+            token is also empty if it was one of ``tokens``, so that it cannot cause the current directory to be
+            rejected.
+    """
 
     incarnation: bytes
     tokens: RollbackTokens
@@ -47,7 +54,11 @@ class PeerTokens:
 
 
 class RollbackDetector:
-    """Of one directory, and a mark is drawn for it at once. Raises DataDamaged, StorageFailed."""
+    """The rollback tokens of this node and its peers. Creating it generates a new token.
+
+    Raises:
+        DataDamaged, StorageFailed: the token file is corrupt or inaccessible.
+    """
 
     def __init__(self, disk: Disk, random: Random) -> None:
         self._disk = disk
@@ -56,36 +67,36 @@ class RollbackDetector:
         self.generate_token()
 
     def generate_token(self) -> None:
-        """Another mark for this directory; tell it to the others."""
-        mark = self._random.bytes(TOKEN_BYTES)
-        self.own_tokens = RollbackTokens(self.own_tokens.number + 1, (mark, *self.own_tokens.recent)[:TOKENS_MAX])
+        """Generate and durably store a new token. The caller sends it to the peers."""
+        token = self._random.bytes(TOKEN_BYTES)
+        self.own_tokens = RollbackTokens(self.own_tokens.number + 1, (token, *self.own_tokens.recent)[:TOKENS_MAX])
         self._write()
 
-    def validate_peer(self, node_id: str, incarnation: bytes, marks: RollbackTokens) -> str | None:
-        """Why that directory is not the latest of its node, or None."""
-        seen = self._peers.get(node_id)
-        if seen is None or seen.incarnation != incarnation:
-            self._record(node_id, PeerTokens(incarnation, marks))
+    def validate_peer(self, node_id: str, incarnation: bytes, tokens: RollbackTokens) -> str | None:
+        """Record the peer's tokens. Return the reason to reject it if its directory is an older copy, or else None."""
+        peer = self._peers.get(node_id)
+        if peer is None or peer.incarnation != incarnation:
+            self._record(node_id, PeerTokens(incarnation, tokens))
             return None
-        newest, known = marks.recent[0], seen.tokens
-        is_older = marks.number < known.number or marks.at(known.number) not in (None, known.recent[0])
-        if is_older or (seen.rejected_number and marks.at(seen.rejected_number) == seen.rejected_token):
-            if known.at(marks.number) != newest:
-                self._record(node_id, attrs.evolve(seen, rejected_number=marks.number, rejected_token=newest))
-            elif not seen.rejected_number:
-                self._record(node_id, attrs.evolve(seen, rejected_number=marks.number))
+        newest, stored = tokens.recent[0], peer.tokens
+        is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
+        if is_older or (peer.rejected_number and tokens.at(peer.rejected_number) == peer.rejected_token):
+            if stored.at(tokens.number) != newest:
+                self._record(node_id, attrs.evolve(peer, rejected_number=tokens.number, rejected_token=newest))
+            elif not peer.rejected_number:
+                self._record(node_id, attrs.evolve(peer, rejected_number=tokens.number))
             return describe_outdated_copy(node_id)
-        self._record(node_id, PeerTokens(incarnation, marks))
+        self._record(node_id, PeerTokens(incarnation, tokens))
         return None
 
-    def _record(self, node_id: str, seen: PeerTokens) -> None:
-        if self._peers.get(node_id) != seen:
-            self._peers[node_id] = seen
+    def _record(self, node_id: str, peer: PeerTokens) -> None:
+        if self._peers.get(node_id) != peer:
+            self._peers[node_id] = peer
             self._write()
 
     def _write(self) -> None:
-        seen = {node_id: list(attrs.astuple(seen)) for node_id, seen in self._peers.items()}
-        body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), seen])
+        peers = {node_id: list(attrs.astuple(peers)) for node_id, peers in self._peers.items()}
+        body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), peers])
         try:
             checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, body))
         except OSError as error:
@@ -95,6 +106,7 @@ class RollbackDetector:
 
 
 def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
+    """Return this node's tokens and those of its peers, or None if the file does not exist."""
     try:
         data = checksummed_file.read(disk, FILE_NAME)
     except OSError as error:
@@ -114,8 +126,8 @@ def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
             f"the file {FILE_NAME} in the data directory has format {fields[0]}, but this version supports only "
             f"format {FORMAT}. Upgrade tq on this node"
         )
-    _format, number, drawn, seen = fields
-    return RollbackTokens(number, tuple(drawn)), {
-        node_id: PeerTokens(incarnation, RollbackTokens(told, tuple(marks)), *refused)
-        for node_id, (incarnation, (told, marks), *refused) in seen.items()
+    _format, number, recent, peers = fields
+    return RollbackTokens(number, tuple(recent)), {
+        node_id: PeerTokens(incarnation, RollbackTokens(peer_number, tuple(tokens)), *rejected)
+        for node_id, (incarnation, (peer_number, tokens), *rejected) in peers.items()
     }

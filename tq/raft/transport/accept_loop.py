@@ -1,8 +1,8 @@
-"""Connections out of a listening socket, whatever becomes of some of them.
+"""Accepts connections from a listening socket, and tolerates errors that affect only one of them.
 
-A connection can be gone, or forbidden by a firewall, before it is accepted, and Linux tells of errors of its network
-here, too: that concerns this connection alone. Without descriptors the others in the backlog wait until there are some.
-Any other error is one of the listener itself, and is raised.
+A connection can be reset or blocked by a firewall before it is accepted, and Linux also reports its network errors from
+``accept``. Such a connection is skipped. When the process runs out of file descriptors, the backlog waits. Any other
+error belongs to the listener and is raised.
 """
 
 from __future__ import annotations
@@ -20,17 +20,16 @@ CONNECTION_ERRNOS: Final = frozenset({
     errno.ENONET, errno.ENOPROTOOPT, errno.ENOSR, errno.EOPNOTSUPP, errno.EPERM, errno.EPROTO, errno.EPROTONOSUPPORT,
     errno.ESOCKTNOSUPPORT, errno.ETIMEDOUT,
 })  # fmt: skip
-"""As trio's own listener passes over them."""
+"""The errors that affect only one connection. trio's own listener ignores the same ones."""
 
 
 async def accept(listener: socket.socket, count_max: int = 1) -> list[tuple[socket.socket, str]]:
-    """Wait for connections; at least one and at most ``count_max``, non-blocking, each with the address of its peer;
-    that is empty where they come by the file system.
+    """Wait for 1 to ``count_max`` connections, and return each non-blocking socket with its peer's address.
 
-    ``listener`` does not block. Nothing is lost when this is cancelled.
+    The address is empty for a Unix socket. ``listener`` must be non-blocking. Cancellation loses no connection.
     """
-    found: list[tuple[socket.socket, str]] = []
-    while not found:
+    connections: list[tuple[socket.socket, str]] = []
+    while not connections:
         await trio.lowlevel.wait_readable(listener)
         for _ in range(count_max):
             try:
@@ -42,9 +41,9 @@ async def accept(listener: socket.socket, count_max: int = 1) -> list[tuple[sock
                     continue
                 if error.errno not in RESOURCE_ERRNOS:
                     raise
-                if not found:
+                if not connections:
                     await trio.sleep(RESOURCE_RETRY_S)
                 break
             sock.setblocking(False)
-            found.append((sock, f"{address[0]}:{address[1]}" if address else ""))
-    return found
+            connections.append((sock, f"{address[0]}:{address[1]}" if address else ""))
+    return connections

@@ -1,13 +1,16 @@
-"""What follows the handshake: frames (4-byte length, 1-byte type, body), as between clients and brokers.
+"""The frames that nodes exchange after the handshake.
 
-IDENT  CBOR            who the sender is; the first frame of each side, and no other before it
-PING   8 bytes         is anybody there; answered by
-PONG   8 bytes         the same bytes
-WHOLE  channel, bytes  a message
-CHUNK  channel, MORE or LAST, bytes   a piece of a message; pieces of one message come one behind the other, with other
-                                      frames between them
-BYE    text            why the sender closes; perhaps a zero byte behind it, and what that means for who reads it:
-                       REMOVED: from the cluster, for good. OUTDATED: its cluster has gone on without its directory
+As in the client protocol, a frame has a 4-byte length, a 1-byte type and a body.
+
+    IDENT  CBOR                          the sender's identity, which must be its first frame
+    PING   8 bytes                       a keepalive request
+    PONG   8 bytes                       the response, with the same bytes
+    WHOLE  channel, bytes                a complete message
+    CHUNK  channel, MORE or LAST, bytes  part of a large message; other frame types may come between its chunks
+    BYE    text                          why the sender is closing, optionally followed by a zero byte and a code
+
+The code REMOVED means that the receiver's removal is committed. OUTDATED means that its cluster has continued without
+its data directory.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ PING_BYTES: Final = 8
 
 
 class MessageReader:
-    """Bytes of one peer in, ``(type, channel, body)`` out; pieces are put together, within a bound."""
+    """Parses one peer's bytes into frames, and reassembles chunked messages up to a size limit."""
 
     def __init__(self, message_bytes_max: int = limits.PEER_MESSAGE_BYTES_MAX) -> None:
         self._reader = FrameReader(IDENT_BYTES_MAX)
@@ -52,14 +55,17 @@ class MessageReader:
         self._chunk_channel = 0
 
     def allow_large_frames(self) -> None:
-        """The peer is known: from here on frames may have their full size."""
+        """Raise the frame size limit, now that the peer is identified."""
         self._reader.frame_bytes_max = FRAME_BYTES_MAX
 
     def receive(self, data: bytes) -> None:
         self._reader.receive(data)
 
     def next(self) -> tuple[int, int, bytes] | None:
-        """The next frame or whole message; None until more bytes come. Raises ProtocolError."""
+        """Return the next (type, channel, body), or None if more bytes are needed. Raises ProtocolError.
+
+        A reassembled message has the type WHOLE.
+        """
         while (frame := self._reader.next_frame()) is not None:
             type_, body = frame
             if type_ == WHOLE:
@@ -79,6 +85,7 @@ class MessageReader:
         return None
 
     def _add_chunk(self, body: bytes) -> bytes | None:
+        """Buffer a chunk, and return the whole message if this was its last chunk."""
         channel = _parse_channel(body)
         if len(body) < 2 or body[1] not in (MORE, LAST):
             raise ProtocolError("a peer sent a message chunk without a valid continuation flag")

@@ -1,20 +1,22 @@
-"""Two nodes prove to each other that they know the secret of the cluster, before either reads a word of the other.
+"""The handshake in which two nodes prove that they have the cluster secret, before either parses any other input.
 
-Theory. Three messages of fixed layout, so nothing is parsed that a stranger sent:
+Its three messages have a fixed layout, so no input from an unauthenticated peer reaches a parser:
 
-    dialer    magic, version, nonce                    38 bytes
-    acceptor  magic, version, nonce, proof             70 bytes
-    dialer    proof                                    32 bytes
+    initiator  magic, version, nonce          38 bytes
+    acceptor   magic, version, nonce, proof   70 bytes
+    initiator  proof                          32 bytes
 
-A proof is HMAC-SHA256 with the secret over the side's name and both nonces. The nonces are new for each connection, so
-a recorded handshake proves nothing; the side's name keeps a proof from being sent back to who made it. The acceptor
-proves first: a dialer that reached a stranger gives nothing away.
+A proof is the HMAC-SHA256 of the side's name and both nonces, keyed with the secret. Fresh nonces prevent replay, and
+the side's name prevents reflecting a proof to its sender. The acceptor proves first, so an initiator that reaches the
+wrong server reveals nothing.
 
-What is shown: the peer knew the secret when the connection began. What is not: that nobody between the two changes the
-bytes that follow. Between machines that is the work of TLS, below this.
+The handshake shows that the peer had the secret when the connection started. It does not protect the bytes that follow.
+Between machines, TLS does that.
 
-Rejected: the node's id in the first message (a parser in front of the proof); a password hash (the secret is a file of
-random bytes, not something a person chose).
+Rejected alternatives:
+
+- Sending the node id in the first message, which would need a parser before authentication.
+- A password hash, which is unnecessary because the secret is random and not chosen by a person.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from tq.system import Random
 MAGIC: Final = b"tq/p"
 VERSION: Final = 1
 TLS_PREFIXES: Final = (b"\x15\x03", b"\x16\x03")
-"""How an alert and a handshake begin."""
+"""The first bytes of a TLS alert and of a TLS handshake."""
 NONCE_BYTES: Final = 32
 PROOF_BYTES: Final = 32
 SECRET_BYTES_MIN: Final = 16
@@ -45,21 +47,26 @@ _SECRET_LINE: Final = re.compile(rb"[!-~]{16,}")
 
 
 def split_secrets(secret: bytes) -> tuple[bytes, ...]:
-    """What the file of the secret holds: one, or while it is changed two lines of text.
-    The first is shown, both are accepted."""
+    """Return the secrets in the secret file: normally one, or two lines of text during a rotation.
+
+    A node presents the first secret and accepts both.
+    """
     lines = tuple(secret.split(b"\n"))
     return lines if len(lines) == 2 and all(map(_SECRET_LINE.fullmatch, lines)) else (secret,)
 
 
 class Side(enum.Enum):
+    """A node's role in a connection. The values are part of the proof and must not change."""
+
     INITIATOR = b"dialer"
     ACCEPTOR = b"acceptor"
 
 
 class Handshake:
-    """One side of it. Feed what arrives to ``receive``, send what ``data_to_send`` gives, until ``is_done``.
+    """One side of the handshake. Pass incoming bytes to ``receive`` and send ``data_to_send`` until ``is_done`` is
+    true.
 
-    ``rest`` is what came behind the peer's last byte.
+    ``trailing_data`` then holds any bytes that followed the peer's last handshake message.
     """
 
     def __init__(self, side: Side, secret: bytes, random: Random) -> None:
@@ -76,7 +83,7 @@ class Handshake:
 
     @property
     def has_peer_hello(self) -> bool:
-        """The peer has begun, with what a node would say."""
+        """Whether the peer has sent a valid first message. It may not be authenticated yet."""
         return self._peer_nonce is not None
 
     def data_to_send(self) -> bytes:
@@ -84,7 +91,10 @@ class Handshake:
         return out
 
     def receive(self, data: bytes) -> None:
-        """Raises ProtocolError: the peer is a stranger, speaks another version, or has another secret."""
+        """Process incoming bytes.
+
+        Raises ProtocolError if the peer is not a tq node, or has another version or secret.
+        """
         assert not self.is_done
         self._input += data
         if self._peer_nonce is None and len(self._input) >= _HELLO.size:
@@ -94,7 +104,7 @@ class Handshake:
         elif self._input[: len(MAGIC)] != MAGIC[: len(self._input)] and self._peer_nonce is None:
             raise self._build_protocol_error()
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
     def _read_hello(self) -> None:
         magic, version, nonce = _HELLO.unpack_from(self._input)
@@ -119,10 +129,13 @@ class Handshake:
         )
 
     def _verify_proof(self) -> None:
-        other = Side.ACCEPTOR if self._side is Side.INITIATOR else Side.INITIATOR
+        """Check the peer's proof against each secret, and finish the handshake."""
+        peer_side = Side.ACCEPTOR if self._side is Side.INITIATOR else Side.INITIATOR
         proof = self._input[:PROOF_BYTES]
-        known = [secret for secret in self._secrets if hmac.compare_digest(proof, self._compute_proof(other, secret))]
-        if not known:
+        matching_secrets = [
+            secret for secret in self._secrets if hmac.compare_digest(proof, self._compute_proof(peer_side, secret))
+        ]
+        if not matching_secrets:
             raise ProtocolError(
                 "the peer has a different cluster secret. The contents of cluster.secret_file must be the same on "
                 "all nodes"
@@ -131,10 +144,12 @@ class Handshake:
         self._input = b""
         self.is_done = True
         if self._side is Side.INITIATOR:
-            self._output = self._compute_proof(Side.INITIATOR, known[0])  # which the acceptor knows
+            self._output = self._compute_proof(Side.INITIATOR, matching_secrets[0])  # the one it used
 
     def _compute_proof(self, side: Side, secret: bytes) -> bytes:
         assert self._peer_nonce is not None
-        ours_first = self._side is Side.INITIATOR
-        dialer, acceptor = (self._nonce, self._peer_nonce) if ours_first else (self._peer_nonce, self._nonce)
-        return hmac.digest(secret, _LABEL + side.value + dialer + acceptor, hashlib.sha256)
+        is_initiator = self._side is Side.INITIATOR
+        initiator_nonce, acceptor_nonce = (
+            (self._nonce, self._peer_nonce) if is_initiator else (self._peer_nonce, self._nonce)
+        )
+        return hmac.digest(secret, _LABEL + side.value + initiator_nonce + acceptor_nonce, hashlib.sha256)

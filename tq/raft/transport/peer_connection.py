@@ -1,12 +1,12 @@
-"""One connection between two nodes, without its socket: handshake, who is it, messages, silence.
+"""The protocol state of one connection between two nodes, without I/O: handshake, identification and keepalives.
 
-A connection carries messages one way, from the node that dialed to the one that accepted; back go only pings and words
-of farewell. Each node dials each other, so two connections join a pair, and neither has to settle which of two that
-crossed shall live.
+A connection carries messages in one direction, from the initiator to the acceptor. Only IDENT, keepalive and BYE frames
+travel back. Each node connects to every other node, so a pair has two connections and never has to choose between
+simultaneous ones.
 
-Messages are pushed to ``outbox`` once ``peer`` is known. The shell moves bytes: ``receive`` what came, send
-``data_to_send``, call ``tick`` when ``tick_at_ms`` is over, close when ``is_over``. A ProtocolError from ``receive``
-ends the connection too; ``farewell`` tells the peer why.
+The driver passes incoming bytes to ``receive``, sends ``data_to_send``, calls ``tick`` at ``next_deadline_ms``, and
+closes the socket when ``is_closed`` is true. After a ProtocolError, it sends ``build_bye`` and closes. Messages may be
+pushed to ``send_queue`` once ``peer`` is set.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ ID_CHARS_MAX = limits.NAME_CHARS_MAX
 
 @attrs.frozen
 class Ident:
-    """Who a node says it is, and to whom it believes to speak.
+    """The identity that a node presents to a peer.
 
-    cluster_id: 16 bytes, or None: it belongs to none yet. incarnation: 16 bytes, of its data directory, or None: it has
-    none yet. admitted_index: of the entry of the log that admitted this directory; 0: it helped to form the cluster.
-    marks: of the directory; they follow in a message of their own, from who dialed.
+    Attributes:
+        cluster_id: 16 bytes, or None if the node belongs to no cluster yet.
+        incarnation: the 16 bytes that identify its data directory, or None if it has none yet.
+        to_id: the node that the sender expects to reach.
+        admitted_index: the log entry that admitted the directory, or 0 for a founder.
+        rollback_tokens: the directory's recent tokens. The initiator sends them in a separate message.
     """
 
     cluster_id: bytes | None
@@ -52,7 +55,7 @@ class Ident:
 
     @staticmethod
     def decode(data: bytes) -> Ident:
-        """Raises ProtocolError."""
+        """Parse the body of an IDENT frame. Raises ProtocolError."""
         try:
             fields: Any = cbor.loads(data)
         except ValueError as error:
@@ -73,6 +76,7 @@ def _is_id(value: object) -> bool:
 
 
 def _is_index(rest: list[object]) -> bool:
+    """Return whether the optional fields of an IDENT are absent or are one valid admission index."""
     return not rest or (len(rest) == 1 and type(rest[0]) is int and 0 < rest[0] < 1 << 63)
 
 
@@ -97,43 +101,49 @@ class Rejection:
 
 
 PeerValidator = Callable[[Ident], Rejection | None]
-"""Why a node that knows the secret is refused all the same, or None."""
+"""A callback that returns why an authenticated peer is rejected, or None to accept it."""
 
 
 class PeerConnection:
-    """
+    """One end of a connection between two nodes.
+
+    Its validator is called before any message is delivered, and again whenever the peer sends rollback tokens.
+
     Args:
-        ident: this node; its ``to_id`` is the peer that was dialed, or "" for one that accepts.
-        judge: asked before any message of the peer is given out; and again with each marks that it tells.
+        ident: this node's identity. ``to_id`` is the target on an outbound connection, and empty on an inbound one.
 
     Attributes:
-        farewell_code: what ``farewell_heard`` means for this node: REMOVED, OUTDATED, or nothing.
+        bye_reason: the text of the peer's BYE frame, if it sent one.
+        bye_code: the code in that frame: REMOVED, OUTDATED or empty.
     """
 
     def __init__(
-        self, side: Side, ident: Ident, secret: bytes, judge: PeerValidator, clock: Clock, random: Random
+        self, side: Side, ident: Ident, secret: bytes, validate_peer: PeerValidator, clock: Clock, random: Random
     ) -> None:
-        self.peer: Ident | None = None  # once it is known and judged
+        self.peer: Ident | None = None  # set once the peer is identified and accepted
         self.send_queue = SendQueue()
         self.is_closed = False
         self.bye_reason: str | None = None
         self.bye_code = b""
-        self._rejection_code = b""  # behind our own farewell
+        self._rejection_code = b""  # sent with this node's BYE
         self._side = side
         self._ident = ident
-        self._validate_peer = judge
+        self._validate_peer = validate_peer
         self._clock = clock
         self._handshake: Handshake | None = Handshake(side, secret, random)
         self._reader = MessageReader()
         self._opened_ms = self._last_received_ms = clock.monotonic_ms()
         self._ping_sent_ms: int | None = None
-        self._handshake_output = b""  # of the handshake, to be sent
+        self._handshake_output = b""
 
     # ---- bytes ------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> list[tuple[int, bytes]]:
-        """``(channel, message)`` of what became whole. Raises ProtocolError; the connection is then
-        over. One that is over gives nothing out."""
+        """Process incoming bytes, and return the complete (channel, message) pairs. A closed connection returns none.
+
+        Raises:
+            ProtocolError: the input is invalid or the peer is rejected. The connection is then closed.
+        """
         if self.is_closed:
             return []
         self._last_received_ms = self._clock.monotonic_ms()
@@ -156,7 +166,7 @@ class PeerConnection:
 
     @property
     def has_peer_hello(self) -> bool:
-        """The peer speaks our protocol; who it is may not be known yet."""
+        """Whether the peer has sent a valid first handshake message. It may not be authenticated yet."""
         return self._handshake is None or self._handshake.has_peer_hello
 
     @property
@@ -164,30 +174,30 @@ class PeerConnection:
         """The monotonic time at which data last arrived."""
         return self._last_received_ms
 
-    def send_tokens(self, marks: RollbackTokens) -> None:
-        """On a connection that was dialed from here."""
-        self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + marks.encode())
+    def send_tokens(self, tokens: RollbackTokens) -> None:
+        """Queue this node's rollback tokens. Only an outbound connection may send them."""
+        self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + tokens.encode())
 
     @property
     def has_output(self) -> bool:
-        """Whether ``data_to_send`` may have something."""
+        """Whether ``data_to_send`` may return any bytes."""
         return self._handshake is not None or bool(self._handshake_output) or not self.send_queue.is_empty
 
-    def build_bye(self, why: str) -> bytes:
-        """The last bytes to send. Nothing, to a peer that has not proved itself."""
+    def build_bye(self, reason: str) -> bytes:
+        """Close the connection, and return the last bytes to send. An unauthenticated peer is sent nothing."""
         self.is_closed = True
         if self._handshake is not None:
             return b""
         self.send_queue = SendQueue()
         self.send_queue.push_frame(
-            frames.BYE, why.encode()[: limits.KIB] + (b"\0" + self._rejection_code if self._rejection_code else b"")
+            frames.BYE, reason.encode()[: limits.KIB] + (b"\0" + self._rejection_code if self._rejection_code else b"")
         )
         return self._handshake_output + self.send_queue.take()
 
     # ---- time -------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Ask a silent peer, give up one that does not answer. Sets ``is_over``."""
+        """Ping a silent peer, and close the connection if the handshake or the keepalive has timed out."""
         now_ms = self._clock.monotonic_ms()
         if self.peer is None:
             self.is_closed = self.is_closed or now_ms - self._opened_ms >= limits.PEER_HANDSHAKE_MS
@@ -206,9 +216,10 @@ class PeerConnection:
         wait_ms = limits.PEER_PING_MS if self._ping_sent_ms is None else limits.PEER_SILENCE_MS
         return self._last_received_ms + wait_ms
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
     def _feed_handshake(self, handshake: Handshake, data: bytes) -> bytes:
+        """Advance the handshake. Once it is done, queue the initiator's IDENT and return the bytes that followed it."""
         handshake.receive(data)
         if not handshake.is_done:
             return b""
@@ -221,6 +232,7 @@ class PeerConnection:
         return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
+        """Process the frames in ``data``, and return the (channel, message) pairs for the node."""
         messages: list[tuple[int, bytes]] = []
         self._reader.receive(data)
         while (frame := self._reader.next()) is not None:
@@ -251,17 +263,18 @@ class PeerConnection:
         self.bye_reason = text.decode(errors="replace")
         self.is_closed = True
 
-    def _handle_tokens(self, peer: Ident, marks: RollbackTokens) -> None:
-        self._validate(attrs.evolve(peer, rollback_tokens=marks))
+    def _handle_tokens(self, peer: Ident, tokens: RollbackTokens) -> None:
+        self._validate(attrs.evolve(peer, rollback_tokens=tokens))
 
     def _validate(self, ident: Ident) -> None:
-        """Raises ProtocolError: it is refused."""
+        """Raise ProtocolError if the validator rejects the peer, and keep the rejection's code for the BYE frame."""
         rejection = self._validate_peer(ident)
         if rejection is not None:
             self._rejection_code = rejection.code
             raise ProtocolError(rejection.message)
 
     def _handle_ident(self, type_: int, body: bytes) -> None:
+        """Validate the peer's first frame, which must be its IDENT. An acceptor responds with its own."""
         if type_ != frames.IDENT:
             raise ProtocolError("a peer did not start with an IDENT frame")
         ident = Ident.decode(body)
@@ -279,5 +292,5 @@ class PeerConnection:
         self.peer = ident
         self._reader.allow_large_frames()
         if self._side is Side.ACCEPTOR:
-            answer = attrs.evolve(self._ident, to_id=ident.node_id)
-            self.send_queue.push_frame(frames.IDENT, answer.encode())
+            own_ident = attrs.evolve(self._ident, to_id=ident.node_id)
+            self.send_queue.push_frame(frames.IDENT, own_ident.encode())

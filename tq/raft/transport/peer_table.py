@@ -1,14 +1,16 @@
-"""Who of the other nodes is connected: decided here, without a socket. The shell (shell.py) and the simulator
-(tq/sim/peers.py) both drive it: they make connections, move bytes, wait, and tell what became of it.
+"""Tracks this node's connections to its peers, without I/O.
 
-- Each node dials each other one again and again; redial.py says when.
-- Who dials us is a stranger until it has said who it is. Strangers are bounded in number, and in time. At the bound,
-  who comes next gets in and the oldest has to go, those first that have said nothing of our protocol. A peer says it at
-  once and is known a moment later, so however many knock and wait, its turn does not come. (To refuse the newest, or to
-  let them wait, is what would keep a peer out.)
-- A known peer that dials again replaces its older connection, which may be half open.
-- **A peer is gone** if its machine answers that nobody listens there, and no connection is left on which something
-  could come from it. That is told again with each try.
+``tcp.py`` and the simulator (``tq/sim/peers.py``) both drive it. They open connections, move bytes and report the
+outcomes.
+
+- Each node keeps reconnecting to every peer, with the backoff in ``reconnect.py``.
+- Inbound connections that have not identified themselves are limited in number and in time. At the limit, a new
+  connection evicts the oldest one, preferring those that have not started the handshake. A real peer identifies itself
+  almost immediately, so idle connections cannot keep it out. Rejecting or delaying the newest connection would allow
+  that.
+- A peer's new connection replaces its older one, which may be half open.
+- **A peer has exited** if its address refuses connections and it has no inbound connection left. This is reported again
+  after each attempt.
 """
 
 from __future__ import annotations
@@ -27,28 +29,30 @@ from tq.raft.transport.rejected_peers import RejectedPeers
 from tq.system import Clock, Random
 
 UNLISTED_PEERS_MAX: Final = 32
-"""Nodes that have dialed this one, and that it has no reason to dial, such as new ones: the oldest has to go."""
+"""The limit on inbound connections from nodes that are not peers, such as new nodes. The oldest one is closed."""
 
 OnMessage = Callable[[Ident, int, bytes], None]
-"""(who says it, channel, message). A ProtocolError of it ends the connection, anything else the node."""
+"""A callback for (sender, channel, message). A ProtocolError closes the connection, and any other error stops the node.
+"""
 OnChange = Callable[[str, bool], None]
-"""(peer, whether messages can be sent to it now)."""
+"""A callback for (peer, whether messages can now be sent to it)."""
 OnPeerExit = Callable[[str], None]
-"""(peer): its process ended. Nobody listens at its address, and all that came from it has been given out."""
+"""A callback for a peer whose process has exited. All of its messages have already been delivered."""
 
 
 def _do_nothing() -> None:
-    """Until there is something to do."""
+    """Serve as the default for a callback that is not set."""
 
 
 @attrs.define(eq=False)
 class ConnectionHandle:
-    """
+    """A connection's protocol state, with the callbacks that control its driver.
+
     Attributes:
-        stop: makes whoever moves the bytes end it; may be called more than once, and from within ``PeerTable.receive``.
-        to: the peer that was dialed; None: it came from outside.
-        flush: sends what the link has to say, as far as that goes at once.
-        known: called once, when the peer is.
+        stop: makes the driver close the connection. It may be called repeatedly, and from within ``PeerTable.receive``.
+        target: the peer of an outbound connection, or None for an inbound one.
+        flush: sends as much pending output as possible without blocking.
+        on_identified: called once, when the peer has been identified and accepted.
     """
 
     protocol: PeerConnection
@@ -59,44 +63,44 @@ class ConnectionHandle:
     is_identified: bool = False
 
     def close(self) -> None:
-        """Nothing more is said or heard on it."""
+        """Stop sending and delivering messages, and make the driver close the connection."""
         self.protocol.is_closed = True
         self.stop()
 
 
 @attrs.define(eq=False)
 class OutboundPeer:
-    """The way to one peer."""
+    """The state of the outbound connection to one peer."""
 
     backoff: ReconnectBackoff
     connection: ConnectionHandle | None = None
-    reason: str = NOT_TRIED  # why it cannot be reached
-    is_refused: bool = False  # the last try found nobody who listens there
-    is_active: bool = False  # a try or a connection is under way
-    is_leaving: bool = False  # it is no peer any more when that has ended
-    bye_code: bytes = b""  # of its last one; see ``Link``
+    reason: str = NOT_TRIED  # why the peer is unreachable
+    is_refused: bool = False  # the peer's address refused the last attempt
+    is_active: bool = False  # an attempt is in progress or a connection is open
+    is_leaving: bool = False  # remove this peer when its connection or connection attempt ends
+    bye_code: bytes = b""  # the code in the BYE frame of the last connection
 
 
 class PeerTable:
-    """
+    """The inbound and outbound connections of one node.
+
     Args:
-        me: this node as it is now; ``to_id`` is filled in here.
-        peers: ids of the others.
-        judge: see ``link.Judge``.
-        stop: (peer): ends the pause, the try or the connection that is under way there:
-            it is dialed again when ``due_ms`` says.
+        get_ident: returns this node's current identity. The table fills in ``to_id``.
+        peers: the ids of the other nodes.
+        validate_peer: decides whether an authenticated node may connect.
+        stop: cancels a peer's current backoff, connection attempt or connection. The driver reconnects at ``due_ms``.
 
     Attributes:
-        on_farewell: called when another node says that this one is REMOVED, or OUTDATED, with its words.
-        on_rejected: called with a peer that has closed a connection dialed from here, and the reason that it gave.
-        refusals: the nodes that ``judge`` currently rejects.
+        on_bye: called with the code and the reason when a peer reports that this node is REMOVED or OUTDATED.
+        on_rejected: called with a peer that has rejected an outbound connection, and the reason that it gave.
+        rejections: the nodes that ``validate_peer`` currently rejects.
     """
 
     def __init__(
         self, *, get_ident: Callable[[], Ident], peers: Iterable[str], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
         on_change: OnChange, on_peer_exit: OnPeerExit, stop: Callable[[str], None], clock: Clock, random: Random,
     ) -> None:  # fmt: skip
-        self.on_bye: Callable[[bytes, str], None] = lambda _code, _words: None
+        self.on_bye: Callable[[bytes, str], None] = lambda _code, _reason: None
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
         self.rejections = RejectedPeers(clock)
         self._get_ident = get_ident
@@ -109,142 +113,149 @@ class PeerTable:
         self._clock = clock
         self._random = random
         self._outbound = {peer: OutboundPeer(ReconnectBackoff(clock, random)) for peer in peers}
-        self._inbound: dict[str, ConnectionHandle] = {}  # on which each peer talks to us
-        self._unidentified: dict[ConnectionHandle, None] = {}  # the oldest first
+        self._inbound: dict[str, ConnectionHandle] = {}  # the identified inbound connection of each node
+        self._unidentified: dict[ConnectionHandle, None] = {}  # an ordered set, oldest first
 
     @property
     def peers(self) -> list[str]:
-        return [peer for peer, dialed in self._outbound.items() if not dialed.is_leaving]
+        return [peer for peer, outbound in self._outbound.items() if not outbound.is_leaving]
 
     def set_peers(self, peers: Iterable[str]) -> None:
-        """The others are these now."""
-        wanted = set(peers)
-        for peer in sorted(wanted - self._outbound.keys()):
+        """Replace the set of peers. A removed peer is forgotten once its connection has closed."""
+        new_peers = set(peers)
+        for peer in sorted(new_peers - self._outbound.keys()):
             self._outbound[peer] = OutboundPeer(ReconnectBackoff(self._clock, self._random))
-        for peer, dialed in list(self._outbound.items()):
-            dialed.is_leaving = peer not in wanted
-            if dialed.is_leaving and not dialed.is_active:
+        for peer, outbound in list(self._outbound.items()):
+            outbound.is_leaving = peer not in new_peers
+            if outbound.is_leaving and not outbound.is_active:
                 del self._outbound[peer]
-            elif dialed.is_leaving:
+            elif outbound.is_leaving:
                 self._stop(peer)
 
-    # ---- for the node -----------------------------------------------------------------------------
+    # ---- methods for the node ---------------------------------------------------------------------
 
     def send(self, peer: str, channel: int, message: bytes, *, urgent: bool = False) -> bool:
-        """Queue a message. False: the peer cannot be reached now or reads too slowly, and nothing was taken."""
+        """Queue a message. Return False if it was dropped because the peer is unreachable or its queue is full."""
         connection = self._get_usable(peer)
         if connection is None:
             return False
-        taken = connection.protocol.send_queue.push(channel, message, urgent=urgent)
+        was_queued = connection.protocol.send_queue.push(channel, message, urgent=urgent)
         connection.flush()
-        return taken
+        return was_queued
 
     def reconnect_outbound(self) -> None:
-        """What this node says of itself has changed: every dialed connection begins anew with it."""
-        for dialed in self._outbound.values():
-            self._reconnect(dialed)
+        """Reopen every outbound connection, so that the peers receive this node's changed identity."""
+        for outbound in self._outbound.values():
+            self._reconnect(outbound)
 
     def close_inbound(self) -> None:
-        """Whoever has dialed this node does so anew, and says who it is."""
+        """Close every inbound connection, so that its node reconnects and is validated again."""
         for connection in list(self._inbound.values()):
             connection.close()
 
     def broadcast_tokens(self) -> None:
-        """This node has drawn another mark."""
-        marks = self._get_ident().rollback_tokens
+        """Send this node's current rollback tokens to all reachable peers."""
+        tokens = self._get_ident().rollback_tokens
         for connection in map(self._get_usable, self._outbound):
-            if connection is not None and marks is not None:
-                connection.protocol.send_tokens(marks)
+            if connection is not None and tokens is not None:
+                connection.protocol.send_tokens(tokens)
                 connection.flush()
 
-    def disconnect_rejected(self, is_refused: Callable[[Ident], bool]) -> None:
-        """End connections with who is refused now; nothing that they sent is given out any more."""
+    def disconnect_rejected(self, is_rejected: Callable[[Ident], bool]) -> None:
+        """Close the connections with nodes that are now rejected. Their remaining messages are not delivered."""
         for connection in list(self._inbound.values()):
-            if connection.protocol.peer is not None and is_refused(connection.protocol.peer):
+            if connection.protocol.peer is not None and is_rejected(connection.protocol.peer):
                 connection.close()
-        for dialed in self._outbound.values():
-            peer = None if dialed.connection is None else dialed.connection.protocol.peer
-            if peer is not None and is_refused(peer):
-                self._reconnect(dialed)
+        for outbound in self._outbound.values():
+            peer = None if outbound.connection is None else outbound.connection.protocol.peer
+            if peer is not None and is_rejected(peer):
+                self._reconnect(outbound)
 
     @property
     def reachable(self) -> list[str]:
         return [peer for peer in self._outbound if self._get_usable(peer) is not None]
 
     def get_bye_reasons(self, code: bytes) -> list[str]:
-        """Of those who last said that this node is REMOVED, or OUTDATED: in words."""
-        return [dialed.reason for dialed in self._outbound.values() if dialed.bye_code == code]
+        """Return the reasons from the peers whose last connection ended with ``code``, which is REMOVED or OUTDATED."""
+        return [outbound.reason for outbound in self._outbound.values() if outbound.bye_code == code]
 
     def statistics(self) -> dict[str, dict[str, object]]:
-        """By peer: whether it can be reached, why not, bytes that wait, messages dropped for want of room."""
-        found: dict[str, dict[str, object]] = {}
-        for peer, dialed in self._outbound.items():
+        """Return each peer's reachability, the reason if it is unreachable, its queued bytes and its
+        dropped messages.
+        """
+        by_peer: dict[str, dict[str, object]] = {}
+        for peer, outbound in self._outbound.items():
             connection = self._get_usable(peer)
-            found[peer] = {
+            by_peer[peer] = {
                 "reachable": connection is not None,
-                "reason": None if connection is not None else dialed.reason,
+                "reason": None if connection is not None else outbound.reason,
                 "waiting_bytes": 0 if connection is None else connection.protocol.send_queue.queued_bytes,
                 "dropped": 0 if connection is None else connection.protocol.send_queue.dropped,
             }
-        return found
+        return by_peer
 
     def report(self) -> dict[str, dict[str, Any]]:
         """Return ``statistics`` together with the current rejections, including those of nodes that are not peers."""
-        found = {peer: {**way, "refused": None, "refused_kind": None} for peer, way in self.statistics().items()}
-        for peer, refusal in self.rejections.current().items():
-            found.setdefault(peer, {}).update(refused=refusal.text, refused_kind=refusal.kind.value)
-        return found
+        by_peer = {
+            peer: {**connection, "refused": None, "refused_kind": None}
+            for peer, connection in self.statistics().items()
+        }
+        for peer, rejection in self.rejections.current().items():
+            by_peer.setdefault(peer, {}).update(refused=rejection.text, refused_kind=rejection.kind.value)
+        return by_peer
 
-    # ---- for who moves the bytes ------------------------------------------------------------------
+    # ---- methods for the driver -------------------------------------------------------------------
 
     def due_ms(self, peer: str) -> int:
-        """When to dial it, by the monotonic clock, while it is not dialed."""
+        """Return the monotonic time of the next attempt to connect to a disconnected peer."""
         return self._outbound[peer].backoff.due_ms
 
     def on_connecting(self, peer: str) -> None:
-        """A try begins: ``connected`` or ``ended`` follows."""
-        dialed = self._outbound[peer]
-        dialed.is_refused, dialed.is_active = False, True
-        dialed.backoff.on_attempt()
+        """Record the start of a connection attempt. ``on_connected`` or ``on_outbound_closed`` must follow."""
+        outbound = self._outbound[peer]
+        outbound.is_refused, outbound.is_active = False, True
+        outbound.backoff.on_attempt()
 
     def on_connected(self, peer: str) -> ConnectionHandle:
-        """Bytes can be moved; ``ended`` follows."""
+        """Create the state for a new outbound connection. ``on_outbound_closed`` must follow."""
         ident = attrs.evolve(self._get_ident(), to_id=peer)
         connection = ConnectionHandle(self._new_protocol(Side.INITIATOR, ident), lambda: self._stop(peer), peer)
         self._outbound[peer].connection = connection
         return connection
 
     def on_outbound_closed(self, peer: str, reason: str | None, *, is_refused: bool = False) -> bool:
-        """The try, or the connection that was dialed, is over. Returns whether that is worth a word.
+        """Record that an outbound connection or attempt has ended, and return whether to log that.
 
         Args:
-            reason: None if it ends from here.
-            is_refused: nobody listens there.
+            reason: why it ended, or None if this node ended it.
+            is_refused: the peer's address refused the connection.
         """
-        dialed = self._outbound[peer]
-        code = b"" if dialed.connection is None else dialed.connection.protocol.bye_code
-        if dialed.connection is not None:
-            dialed.bye_code = code
-            if (farewell := dialed.connection.protocol.bye_reason) is not None:
-                self.on_rejected(peer, farewell)
-        was_usable, dialed.connection = self._get_usable(peer) is not None, None
-        dialed.backoff.on_closed()
-        dialed.is_refused, dialed.is_active = is_refused, False
-        is_news = reason is not None and (was_usable or reason != dialed.reason)
-        dialed.reason = reason or dialed.reason
+        outbound = self._outbound[peer]
+        code = b"" if outbound.connection is None else outbound.connection.protocol.bye_code
+        if outbound.connection is not None:
+            outbound.bye_code = code
+            if (bye_reason := outbound.connection.protocol.bye_reason) is not None:
+                self.on_rejected(peer, bye_reason)
+        was_usable, outbound.connection = self._get_usable(peer) is not None, None
+        outbound.backoff.on_closed()
+        outbound.is_refused, outbound.is_active = is_refused, False
+        should_log = reason is not None and (was_usable or reason != outbound.reason)
+        outbound.reason = reason or outbound.reason
         if was_usable:
             self._on_change(peer, False)
         self._notify_if_exited(peer)
-        if dialed.is_leaving:
+        if outbound.is_leaving:
             del self._outbound[peer]
         if code:
-            self.on_bye(code, dialed.reason)
-        return is_news
+            self.on_bye(code, outbound.reason)
+        return should_log
 
     def on_accepted(self, stop: Callable[[], None]) -> ConnectionHandle:
-        """Somebody has dialed us; ``left`` follows."""
+        """Create the state for a new inbound connection, evicting an unidentified one at the limit.
+        ``on_inbound_closed`` must follow.
+        """
         if len(self._unidentified) >= limits.PEER_UNAUTHENTICATED_MAX:
-            silent = (stranger for stranger in self._unidentified if not stranger.protocol.has_peer_hello)
+            silent = (candidate for candidate in self._unidentified if not candidate.protocol.has_peer_hello)
             oldest = next(silent, None) or next(iter(self._unidentified))
             del self._unidentified[oldest]
             oldest.close()
@@ -253,7 +264,7 @@ class PeerTable:
         return connection
 
     def on_inbound_closed(self, connection: ConnectionHandle) -> None:
-        """One that was accepted is over."""
+        """Record that an inbound connection has closed."""
         self._unidentified.pop(connection, None)
         peer = connection.protocol.peer
         if peer is not None and self._inbound.get(peer.node_id) is connection:
@@ -261,29 +272,32 @@ class PeerTable:
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
-        """What came on it. Raises what ``on_message`` does, and ProtocolError: it is
-        over, and the last word is ``farewell``."""
-        link = connection.protocol
-        for channel, message in link.receive(data):
-            assert link.peer is not None
-            if not link.is_closed:  # by what the message before it brought
-                self._on_message(link.peer, channel, message)
-        if link.peer is not None and not link.is_closed and not connection.is_identified:
+        """Process a connection's incoming bytes, and deliver its messages. Exceptions from ``on_message`` propagate.
+
+        Raises:
+            ProtocolError: the driver must send the BYE frame and close the connection.
+        """
+        protocol = connection.protocol
+        for channel, message in protocol.receive(data):
+            assert protocol.peer is not None
+            if not protocol.is_closed:  # an earlier message may have closed it
+                self._on_message(protocol.peer, channel, message)
+        if protocol.peer is not None and not protocol.is_closed and not connection.is_identified:
             connection.is_identified = True
             if connection.target is None:
-                self._register_inbound(link.peer.node_id, connection)
+                self._register_inbound(protocol.peer.node_id, connection)
             else:
                 self._outbound[connection.target].backoff.on_established()
                 self._on_change(connection.target, True)
             connection.on_identified()
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
     def _new_protocol(self, side: Side, ident: Ident) -> PeerConnection:
         return PeerConnection(side, ident, self._secret, self._validate_and_record, self._clock, self._random)
 
     def _validate_and_record(self, ident: Ident) -> Rejection | None:
-        """Return the verdict of ``judge``, and record it."""
+        """Validate a peer, and record the outcome in ``rejections``."""
         rejection = self._validate_peer(ident)
         if rejection is None:
             self.rejections.on_accepted(ident)
@@ -299,31 +313,34 @@ class PeerTable:
         return rival.protocol.last_received_ms
 
     def _get_usable(self, peer: str) -> ConnectionHandle | None:
-        dialed = self._outbound.get(peer)
-        if dialed is None or dialed.connection is None or not dialed.connection.is_identified:
+        """Return the outbound connection to a peer if it is open and identified, or else None."""
+        outbound = self._outbound.get(peer)
+        if outbound is None or outbound.connection is None or not outbound.connection.is_identified:
             return None
-        return dialed.connection
+        return outbound.connection
 
     def _register_inbound(self, peer: str, connection: ConnectionHandle) -> None:
-        """``peer`` has dialed us: it is there."""
+        """Register a node's identified inbound connection. The node is evidently running, so end any backoff for it."""
         self._unidentified.pop(connection, None)
         older = self._inbound.get(peer)
         self._inbound[peer] = connection
         if older is not None:
             older.close()
-        guests = [name for name in self._inbound if name not in self._outbound]
-        if len(guests) > UNLISTED_PEERS_MAX:
-            self._inbound[guests[0]].close()
-        dialed = self._outbound.get(peer)
-        if dialed is not None and dialed.backoff.on_inbound_connection():
+        unlisted = [name for name in self._inbound if name not in self._outbound]
+        if len(unlisted) > UNLISTED_PEERS_MAX:
+            self._inbound[unlisted[0]].close()
+        outbound = self._outbound.get(peer)
+        if outbound is not None and outbound.backoff.on_inbound_connection():
             self._stop(peer)
 
-    def _reconnect(self, dialed: OutboundPeer) -> None:
-        if dialed.connection is not None:
-            dialed.backoff.reset()
-            dialed.connection.close()
+    def _reconnect(self, outbound: OutboundPeer) -> None:
+        """Close an outbound connection and reset its backoff, so that it is reopened soon."""
+        if outbound.connection is not None:
+            outbound.backoff.reset()
+            outbound.connection.close()
 
     def _notify_if_exited(self, peer: str) -> None:
-        dialed = self._outbound.get(peer)
-        if dialed is not None and dialed.is_refused and peer not in self._inbound:
+        """Call ``on_peer_exit`` if the peer's address refuses connections and it has no inbound connection."""
+        outbound = self._outbound.get(peer)
+        if outbound is not None and outbound.is_refused and peer not in self._inbound:
             self._on_peer_exit(peer)

@@ -1,18 +1,18 @@
-"""What strangers may cost: a share of one processor, for all that this process does for connections before it knows
-them. The port for clients has one, and the port for other nodes has one of its own.
-"Client" is who is known in the end.
+"""Limits the CPU time that unauthenticated connections can use.
 
-Who says nothing costs little, and is bounded by number (``room.py`` of the broker, ``peer_table.py``). Anybody else
-waits for a turn before its first bytes are read. What follows is measured: the handshake, the greeting, and the words
-with which it is sent away. Turns are given while strangers have time left, and who turns out to be a client gets back
-what it took. So a thousand workers that return at once wait for nobody but each other, and a flood of handshakes or
-guessed keys takes no more than SHARE from a loop that is busy, however long one of them takes on this machine.
+The client port and the peer port each have their own budget. Here, "client" means any connection that authenticates.
 
-When more come than that, the newest is served first, because the client behind the oldest has given up. And who comes
-from an address where clients have come from does not wait, as often as there were clients: so they return during a
-flood, too. Other nodes are expected from where they were reached.
+A connection that sends nothing costs little, and is limited by count (``broker/server/connection_limits.py`` and
+``peer_table.py``). Any other connection waits for a turn before its first bytes are read. Its handshake, greeting and
+rejection are then metered. Turns are granted while the budget is positive, and a connection that authenticates gets a
+refund. A thousand workers that reconnect together therefore wait only for each other, while a flood of handshakes or
+guessed keys takes at most ``CPU_SHARE`` of a busy event loop, on any hardware.
 
-Rejected: a bound on their number alone. A handshake takes from 0.4 ms to 4, as the stranger chooses.
+Under overload, the newest connection is served first, because the client of the oldest has probably given up. Each
+authentication earns its address one *pass*, which lets a later connection skip the wait, so that clients can reconnect
+during a flood. A peer's address earns a pass when this node reaches the peer there.
+
+A limit on the number of handshakes alone was rejected, because the sender can make each one cost from 0.4 ms to 4 ms.
 """
 
 from __future__ import annotations
@@ -29,42 +29,44 @@ from tq.system import thread_cpu_s
 
 CPU_SHARE: Final = 0.02
 IDLE_SHARE: Final = 0.1
-"""Of the time that the loop is idle: what nobody else wants, strangers may have, and among them are clients that come
-for the first time."""
+"""The additional share of the event loop's idle time. It helps clients that are connecting for the first time."""
 BURST_S: Final = 0.1
 ESTIMATED_COST_S: Final = 0.001
-"""What one is taken to cost until that is known."""
+"""The CPU time that is charged in advance for each connection."""
 POLL_S: Final = 0.02
-"""Clients that have come in give back their time meanwhile."""
+"""How often an exhausted budget is checked again. Refunds can replenish it in the meantime."""
 WAIT_TIMEOUT_S: Final = 5.0
-"""No client waits longer for the answer to HELLO."""
+"""The longest wait for a turn. No client waits longer than this for the response to HELLO."""
 
 REJECT_PAUSE_S: Final = 0.02
-"""After some were closed at the door, until the next are looked at."""
+"""How long a listener pauses after it has closed connections above the rate limit."""
 
 T = TypeVar("T")
 
 
 class PreauthBudget:
-    def __init__(self, used_s: Callable[[], float] = thread_cpu_s) -> None:
-        """used_s: processor time of this thread."""
-        self.cpu_time_s = used_s
+    """A token bucket of CPU seconds that all unauthenticated connections of one port share."""
+
+    def __init__(self, cpu_time_s: Callable[[], float] = thread_cpu_s) -> None:
+        """Create a full budget. ``cpu_time_s`` returns the CPU time of the event loop's thread."""
+        self.cpu_time_s = cpu_time_s
         self._balance_s = BURST_S
         self._refilled_s = 0.0
-        self._refill_cpu_s = 0.0  # what the loop had used then
-        self._waiting: dict[trio.Event, float] = {}  # since when; the newest last
+        self._refill_cpu_s = 0.0  # the thread's CPU time at the last refill
+        self._waiting: dict[trio.Event, float] = {}  # each waiter's arrival time, newest last
         self._is_dispatching = False
-        self._passes: Counter[str] = Counter()  # by address, those that may return without waiting
+        self._passes: Counter[str] = Counter()  # the unused passes of each address
 
     async def wait_for_turn(self) -> None:
-        """Returns when the next one may cost something; PRICE_S is taken for it.
-        Raises Backpressure: it takes too long."""
-        came_s = trio.current_time()
-        if not self._waiting and self._refill(came_s):
+        """Wait until the budget allows another connection, and charge its estimated cost. Raises Backpressure on a
+        timeout.
+        """
+        arrived_s = trio.current_time()
+        if not self._waiting and self._refill(arrived_s):
             self.charge(ESTIMATED_COST_S)
             return
         turn = trio.Event()
-        self._waiting[turn] = came_s
+        self._waiting[turn] = arrived_s
         if not self._is_dispatching:
             self._is_dispatching = True
             trio.lowlevel.spawn_system_task(self._dispatch_turns)
@@ -72,14 +74,18 @@ class PreauthBudget:
             await turn.wait()
         finally:
             self._waiting.pop(turn, None)
-        if trio.current_time() - came_s >= WAIT_TIMEOUT_S:
+        if trio.current_time() - arrived_s >= WAIT_TIMEOUT_S:
             raise Backpressure("too many connections are arriving that do not authenticate", retry_after=1)
 
     async def _dispatch_turns(self) -> None:
+        """Wake the waiters, newest first, as the budget allows.
+
+        Waiters that have timed out are woken without a turn.
+        """
         while self._waiting:
             now_s = trio.current_time()
-            oldest, came_s = next(iter(self._waiting.items()))
-            if now_s - came_s >= WAIT_TIMEOUT_S:
+            oldest, arrived_s = next(iter(self._waiting.items()))
+            if now_s - arrived_s >= WAIT_TIMEOUT_S:
                 del self._waiting[oldest]
                 oldest.set()
             elif not self._refill(now_s):
@@ -90,54 +96,57 @@ class PreauthBudget:
         self._is_dispatching = False
 
     def charge(self, seconds: float) -> None:
-        """Less than none: give back."""
+        """Charge CPU time to the budget. A negative amount is a refund."""
         self._balance_s = min(BURST_S, self._balance_s - seconds)
 
     def _refill(self, now_s: float) -> bool:
-        loop_s = self.cpu_time_s()
-        passed_s = now_s - self._refilled_s
-        idle_s = passed_s - (loop_s - self._refill_cpu_s)
-        self._refilled_s, self._refill_cpu_s = now_s, loop_s
-        self.charge(-passed_s * CPU_SHARE - max(0.0, idle_s) * IDLE_SHARE)
+        """Add the budget earned since the last call, and return whether any budget is available."""
+        cpu_s = self.cpu_time_s()
+        elapsed_s = now_s - self._refilled_s
+        idle_s = elapsed_s - (cpu_s - self._refill_cpu_s)
+        self._refilled_s, self._refill_cpu_s = now_s, cpu_s
+        self.charge(-elapsed_s * CPU_SHARE - max(0.0, idle_s) * IDLE_SHARE)
         return self._balance_s >= 0
 
-    # ---- where clients come from -------------------------------------------------------------------------
+    # ---- passes ------------------------------------------------------------------------------------------
 
     def add_pass(self, address: str) -> None:
+        """Let one later connection from ``address`` skip the wait."""
         self._passes[address] += 1
         if len(self._passes) > limits.CONNECTIONS_MAX:
             del self._passes[next(iter(self._passes))]
 
     def use_pass(self, address: str) -> bool:
-        """Whether one more may come from there as a client would."""
-        left = self._passes.pop(address, 0)
-        if left > 1:
-            self._passes[address] = left - 1
-        return left > 0
+        """Use one of the address's passes, and return whether it had one."""
+        passes = self._passes.pop(address, 0)
+        if passes > 1:
+            self._passes[address] = passes - 1
+        return passes > 0
 
 
 class PreauthTicket:
-    """Of one connection, until it is known or gone."""
+    """The CPU account of one connection, until it authenticates or closes."""
 
-    def __init__(self, strangers: PreauthBudget, address: str, *, has_pass: bool = False) -> None:
-        """is_expected: the address was recalled for it."""
-        self._budget = strangers
+    def __init__(self, budget: PreauthBudget, address: str, *, has_pass: bool = False) -> None:
+        """Open an account. ``has_pass`` means that a pass was already used for this connection."""
+        self._budget = budget
         self._address = address
         self._has_pass = has_pass
         self._is_metered = False
         self._charged_s = 0.0
         self._spent_s = 0.0
-        self._step_start_cpu_s = 0.0  # what the loop had used when it began to do something for this one
+        self._step_start_cpu_s = 0.0  # the thread's CPU time when the current step started
 
     async def wait_for_turn(self) -> None:
-        """Before its first bytes are read."""
+        """Wait for permission to read the connection's first bytes. Raises Backpressure on a timeout."""
         if not self._has_pass and not self._budget.use_pass(self._address):
-            self._step_start_cpu_s = self._budget.cpu_time_s()  # before it waits: that ends a step
+            self._step_start_cpu_s = self._budget.cpu_time_s()  # waiting ends the current step, which measure charges
             self._is_metered = True
             await self._budget.wait_for_turn()
             self._charged_s += ESTIMATED_COST_S
 
     def spend(self, seconds: float) -> None:
+        """Record CPU time that was used for this connection, and charge whatever exceeds the advance."""
         if self._is_metered:
             self._spent_s += seconds
             if self._spent_s > self._charged_s:
@@ -145,19 +154,19 @@ class PreauthTicket:
                 self._charged_s = self._spent_s
 
     def on_authenticated(self) -> None:
-        """It is a client."""
+        """Refund the connection's CPU time and give its address a pass, because it has authenticated."""
         self._budget.add_pass(self._address)
         self._spent_s = 0.0
         self.close()
 
     def close(self) -> None:
-        """Idempotent."""
+        """Stop metering, and refund any unused advance. This may be called more than once."""
         if self._is_metered:
             self._is_metered = False
             self._budget.charge(self._spent_s - self._charged_s)
 
     def measure(self, step: Callable[..., T], *arguments: Any) -> T:
-        """What the loop does for it."""
+        """Call ``step``, and charge its CPU time to this connection."""
         if self._is_metered:
             self._step_start_cpu_s = self._budget.cpu_time_s()
         try:
@@ -168,10 +177,10 @@ class PreauthTicket:
 
 
 class Metered(Generator[Any, Any, T]):
-    """To be awaited instead of ``work``: ``visit`` pays for each step."""
+    """An awaitable that wraps the coroutine ``work``, and charges the CPU time of each of its steps to a ticket."""
 
-    def __init__(self, visit: PreauthTicket, work: Coroutine[Any, Any, T]) -> None:
-        self._ticket = visit
+    def __init__(self, ticket: PreauthTicket, work: Coroutine[Any, Any, T]) -> None:
+        self._ticket = ticket
         self._work = work
 
     def __await__(self) -> Generator[Any, Any, T]:
@@ -185,25 +194,25 @@ class Metered(Generator[Any, Any, T]):
 
 
 class AcceptLimiter:
-    """With strangers: so many at once, and then KNOCKS_PER_S. Who turns out to be none does not count.
+    """A token bucket that limits the rate of new connections. Connections that authenticate are refunded.
 
-    Each costs the loop a fraction of a millisecond. Without this, who knocks fast enough would have all of
-    it. The others are accepted and closed at once, for a tenth of that: left to the kernel they would fill
-    its queue, and it would keep everybody out.
+    Each connection costs the event loop a fraction of a millisecond, so a fast enough flood could use all of its time.
+    Connections above the limit are accepted and closed immediately, which costs a tenth as much. Leaving them in the
+    kernel's backlog would fill it and block all clients.
 
-    The last KNOCKS_PER_S of them are for addresses from where nobody else has come within a second. So a flood out of
-    a few places keeps out nobody elsewhere.
+    The last ``KNOCKS_PER_S`` tokens are reserved for addresses that have not connected in the current second, so a
+    flood from a few addresses does not block the others.
     """
 
-    def __init__(self, strangers: PreauthBudget, now_s: float) -> None:
-        self._budget = strangers
+    def __init__(self, budget: PreauthBudget, now_s: float) -> None:
+        self._budget = budget
         self._tokens = float(limits.HANDSHAKES_MAX)
         self._refilled_s = now_s
-        self._recent_addresses: set[str] = set()  # from where, since then
+        self._recent_addresses: set[str] = set()  # those seen since _window_start_s
         self._window_start_s = now_s
 
     def admit(self, address: str, now_s: float) -> PreauthTicket | None:
-        """One more has come. None: it is to be closed."""
+        """Return a ticket for a new connection, or None if it exceeds the limit and must be closed."""
         self._tokens = min(limits.HANDSHAKES_MAX, self._tokens + (now_s - self._refilled_s) * limits.HANDSHAKES_PER_S)
         self._refilled_s = now_s
         if now_s - self._window_start_s >= 1:
@@ -216,5 +225,5 @@ class AcceptLimiter:
         return PreauthTicket(self._budget, address, has_pass=True) if self._budget.use_pass(address) else None
 
     def on_authenticated(self) -> None:
-        """One of them was a client."""
+        """Refund the token of a connection that has authenticated."""
         self._tokens += 1

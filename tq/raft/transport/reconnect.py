@@ -1,15 +1,13 @@
-"""When a peer is dialed again. Decides and waits for nothing: the shell and the simulator ask it.
+"""Decides when to reconnect to a peer. The TCP transport and the simulator do the waiting.
 
-- A connection that served for a while and ended is made anew at once: a process that was started anew is there already,
-  and the first try costs nothing.
-- Who cannot be reached, or refuses, is tried less and less often, up to once in PEER_DIAL_MS_MAX; a draw keeps the
-  nodes of a cluster from knocking in step.
-- **A peer that dials us is there**: however long the pause was going to be, it is over, and a try that has been under
-  way for a while is made anew: what it sent went to a machine that was off. Else a node that came back would be heard,
-  and hear nothing, for a second or for five.
+- A connection that was stable is reopened immediately, because a restarted peer may already be listening.
+- Failed attempts back off exponentially, up to ``PEER_DIAL_MS_MAX``. Jitter keeps the nodes from retrying in step.
+- **An inbound connection shows that the peer is running.** It ends the backoff, and restarts a stalled attempt, whose
+  packets probably went to a machine that was off. Otherwise, a returning node could send but would receive nothing for
+  up to five seconds.
 
-A peer whose connections end as soon as they are made does not make this node dial without pause: that is what "for a
-while" is about, and its own calls are as rare as its own pauses make them.
+A peer that closes connections immediately cannot cause a tight loop. Such connections do not count as stable, and the
+peer's own backoff limits its inbound connections.
 """
 
 from __future__ import annotations
@@ -18,15 +16,16 @@ from tq import limits
 from tq.system import Clock, Random
 
 STABLE_CONNECTION_MS = limits.PEER_RECONNECT_MS_MAX
-"""So long a connection must have been of use to be made anew at once."""
+"""How long a connection must have been established to be reopened without a backoff."""
 STALLED_ATTEMPT_MS = 250
-"""A try that takes longer is slow, or lost."""
+"""How long an attempt may take before it counts as stalled."""
 
 
 class ReconnectBackoff:
-    """
+    """The reconnection schedule for one peer.
+
     Attributes:
-        due_ms: when to dial, by the monotonic clock, while there is no connection.
+        due_ms: the monotonic time of the next attempt, while there is no connection.
     """
 
     def __init__(self, clock: Clock, random: Random) -> None:
@@ -34,24 +33,24 @@ class ReconnectBackoff:
         self._clock = clock
         self._random = random
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
-        self._attempt_started_ms: int | None = None  # of what is under way
+        self._attempt_started_ms: int | None = None  # None while there is no attempt or connection
         self._established_ms: int | None = None
 
     def on_attempt(self) -> None:
-        """The peer is dialed now."""
+        """Record the start of a connection attempt."""
         self._attempt_started_ms = self._clock.monotonic_ms()
 
     def on_established(self) -> None:
-        """The peer is known: the connection can be used from now on."""
+        """Record that the peer is identified and the connection is usable."""
         self._established_ms = self._clock.monotonic_ms()
 
     def on_closed(self) -> None:
-        """The connection is over, or there was none to be had."""
+        """Schedule the next attempt after a connection has closed or an attempt has failed."""
         now_ms = self._clock.monotonic_ms()
         self._attempt_started_ms = None
-        served_ms = 0 if self._established_ms is None else now_ms - self._established_ms
+        established_for_ms = 0 if self._established_ms is None else now_ms - self._established_ms
         self._established_ms = None
-        if served_ms >= STABLE_CONNECTION_MS:
+        if established_for_ms >= STABLE_CONNECTION_MS:
             self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
             self.due_ms = now_ms
             return
@@ -59,12 +58,14 @@ class ReconnectBackoff:
         self._backoff_ms = min(self._backoff_ms * 2, limits.PEER_RECONNECT_MS_MAX)
 
     def reset(self) -> None:
-        """It is this node that ends the connection or the try, to make it anew: no pause has grown."""
+        """Reset the backoff, because this node is closing the connection in order to reopen it."""
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
 
     def on_inbound_connection(self) -> bool:
-        """It has dialed us, and said who it is. Returns whether the pause is over, or the
-        try that is under way to be given up."""
+        """End the backoff, because the peer has connected to this node.
+
+        Return whether the driver should interrupt its wait or its stalled attempt, and connect now.
+        """
         now_ms = self._clock.monotonic_ms()
         self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
         self.due_ms = min(self.due_ms, now_ms)

@@ -68,7 +68,7 @@ class RejectedPeers:
     def current(self) -> dict[str, RejectedPeer]:
         """Return the rejections that have not expired, by node id."""
         oldest_ms = self._clock.monotonic_ms() - EXPIRY_MS
-        self._by_node = {name: found for name, found in self._by_node.items() if found.last_ms > oldest_ms}
+        self._by_node = {name: rejection for name, rejection in self._by_node.items() if rejection.last_ms > oldest_ms}
         return self._by_node
 
     def get_last_reason(self, name: str) -> str | None:
@@ -77,8 +77,8 @@ class RejectedPeers:
 
     def is_new(self, name: str, reason: str) -> bool:
         """Return whether the node was not yet being rejected for this reason."""
-        found = self.current().get(name)
-        return found is None or found.reason != reason
+        rejection = self.current().get(name)
+        return rejection is None or rejection.reason != reason
 
     def on_rejected(self, ident: Ident, reason: str, rival_heard_ms: int | None) -> None:
         """Record a rejection.
@@ -89,20 +89,22 @@ class RejectedPeers:
         self._last_reasons[ident.node_id] = reason
         if len(self._last_reasons) > NODES_MAX:
             del self._last_reasons[next(iter(self._last_reasons))]
-        refusals, now_ms = self.current(), self._clock.monotonic_ms()
-        found = refusals.get(ident.node_id)
-        if found is None and len(refusals) >= NODES_MAX:
+        rejections, now_ms = self.current(), self._clock.monotonic_ms()
+        rejection = rejections.get(ident.node_id)
+        if rejection is None and len(rejections) >= NODES_MAX:
             return
-        if found is None or found.ident.incarnation != ident.incarnation:
-            found = refusals[ident.node_id] = RejectedPeer(ident, reason, now_ms, now_ms)
-        found.ident, found.reason, found.last_ms = ident, reason, now_ms
+        if rejection is None or rejection.ident.incarnation != ident.incarnation:
+            rejection = rejections[ident.node_id] = RejectedPeer(ident, reason, now_ms, now_ms)
+        rejection.ident, rejection.reason, rejection.last_ms = ident, reason, now_ms
         # An open connection alone proves nothing: it outlives a machine that lost power by several seconds.
-        found.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > found.first_ms
+        rejection.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > rejection.first_ms
 
     def on_accepted(self, ident: Ident) -> None:
         """Forget the rejection of a node that has been accepted."""
         self._last_reasons.pop(ident.node_id, None)
-        found = self._by_node.get(ident.node_id)
+        rejection = self._by_node.get(ident.node_id)
         # An older copy of a directory passes the first check, and is rejected again when its marks arrive.
-        if found is not None and (ident.rollback_tokens is not None or ident.incarnation != found.ident.incarnation):
+        if rejection is not None and (
+            ident.rollback_tokens is not None or ident.incarnation != rejection.ident.incarnation
+        ):
             del self._by_node[ident.node_id]

@@ -1,7 +1,7 @@
-"""What a node says of its data directory behind IDENT; ``tq/raft/membership/rollback_detection.py`` has what for.
+"""The message with a node's rollback tokens, which follows its IDENT. See ``membership/rollback_detection.py``.
 
-It has the form of an answer to a question about status that nobody asks, number 0: nodes of the first release, which
-know no marks and refuse what is new to them, pass over it.
+The message has the form of a response to status request 0, which is never sent. Nodes of the first release reject
+unknown messages, but ignore such a response.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ MESSAGE_PREFIX: Final = cbor.dumps([1, 0, None])[:3]
 
 @attrs.frozen
 class RollbackTokens:
-    """``drawn``: the newest first; ``number`` is that of the first one, counted from 1."""
+    """A directory's recent tokens, newest first. ``number`` is the newest token's sequence number, starting at 1."""
 
     number: int
     recent: tuple[bytes, ...]
 
     def at(self, number: int) -> bytes | None:
-        """None: it is not known any more, or not drawn yet."""
-        place = self.number - number
-        return self.recent[place] if 0 <= place < len(self.recent) else None
+        """Return the token with a sequence number, or None if it was discarded or has not been generated."""
+        position = self.number - number
+        return self.recent[position] if 0 <= position < len(self.recent) else None
 
     def encode(self) -> bytes:
         return cbor.dumps([1, 0, {"number": self.number, "marks": list(self.recent)}])
 
     @staticmethod
     def decode(message: bytes) -> RollbackTokens:
-        """What else later versions say there is left out. Raises ProtocolError."""
+        """Parse the message, ignoring fields from later versions. Raises ProtocolError."""
         try:
             fields: Any = cbor.loads(message)
         except ValueError as error:
             raise ProtocolError(f"a peer sent data directory marks that are not valid CBOR: {error}") from error
         match fields:
-            case [1, 0, {"number": int(number), "marks": [_, *_] as drawn}] if (
-                len(drawn) <= TOKENS_MAX
-                and len(drawn) <= number < 1 << 63
-                and all(isinstance(mark, bytes) and len(mark) == TOKEN_BYTES for mark in drawn)
+            case [1, 0, {"number": int(number), "marks": [_, *_] as recent}] if (
+                len(recent) <= TOKENS_MAX
+                and len(recent) <= number < 1 << 63
+                and all(isinstance(token, bytes) and len(token) == TOKEN_BYTES for token in recent)
             ):
-                return RollbackTokens(number, tuple(drawn))
+                return RollbackTokens(number, tuple(recent))
         raise ProtocolError(
             "a peer sent malformed data directory marks: expected a sequence number and a list of recent marks"
         )

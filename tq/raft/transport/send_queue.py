@@ -1,12 +1,14 @@
-"""What waits to be sent to one peer: two lanes, so that a sign of life passes a large entry; bounded.
+"""The bounded queue of outgoing messages for one peer, with an urgent lane and a bulk lane.
 
-Theory. A message is sent whole if it is small, else in chunks, and between two chunks everything urgent goes first.
-One large message is under way at a time, so chunks need no name. Raft bears loss and reordering, and the node is told
-when there is no room, so a full outbox drops what comes and says so: nothing waits without bound for a peer that does
-not read. A message once begun is sent to its end.
+Large messages are split into chunks, and urgent frames are sent between chunks, so that a keepalive never waits for a
+large entry. Only one large message is in progress at a time, so chunks need no identifier. A message that has been
+started is always finished.
 
-``take`` gives the next bytes for the socket, some hundred KiB at most: what is urgent tomorrow must not stand behind
-all of today in the kernel's buffer.
+Raft tolerates lost and reordered messages. A full queue therefore drops new messages and reports that to the caller, so
+a peer that does not read cannot use unlimited memory.
+
+``take`` returns only a few hundred KiB at a time, so that a later urgent message does not wait behind the whole backlog
+in the kernel's buffer.
 """
 
 from __future__ import annotations
@@ -25,16 +27,16 @@ URGENT_FRAMES_MAX: Final = 10_000
 class SendQueue:
     def __init__(self, bytes_max: int = limits.PEER_OUT_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._urgent: deque[tuple[int, bytes]] = deque()  # bytes of the message, frame
+        self._urgent: deque[tuple[int, bytes]] = deque()  # (message size, encoded frame)
         self._bulk: deque[tuple[int, bytes]] = deque()  # channel, message
-        self._bulk_offset = 0  # of the first in bulk: what is sent already
+        self._bulk_offset = 0  # the bytes of the first bulk message that were already taken
         self._queued_bytes = 0
         self.dropped = 0
 
     def push(self, channel: int, message: bytes, *, urgent: bool = False) -> bool:
-        """False: there is no room, nothing was taken."""
+        """Queue a message, or drop it and return False if the queue is full."""
         size = len(message)
-        # Room for signs of life is kept when the bulk lane is full.
+        # Reserve capacity for urgent messages.
         bytes_max = self._bytes_max if urgent else self._bytes_max - limits.PEER_URGENT_BYTES_MAX
         if self._queued_bytes + size > bytes_max or (urgent and len(self._urgent) >= URGENT_FRAMES_MAX):
             self.dropped += 1
@@ -48,13 +50,13 @@ class SendQueue:
         return True
 
     def push_frame(self, type_: int, body: bytes) -> None:
-        """A frame of the transport itself, ahead of all. Dropped if the peer reads none of them."""
+        """Queue a control frame in the urgent lane. It is dropped if that lane is full."""
         if len(self._urgent) < URGENT_FRAMES_MAX:
             self._urgent.append((0, encode_frame(type_, body)))
 
     @property
     def queued_bytes(self) -> int:
-        """Of messages not yet taken."""
+        """The total size of the messages that have not been completely taken."""
         return self._queued_bytes
 
     @property
@@ -62,7 +64,7 @@ class SendQueue:
         return not self._urgent and not self._bulk
 
     def take(self) -> bytes:
-        """The next bytes to send; empty if nothing waits."""
+        """Remove and return the next bytes to send, which are empty if nothing is queued."""
         if self.is_empty:
             return b""
         parts: list[bytes] = []
@@ -76,6 +78,7 @@ class SendQueue:
         return b"".join(parts)
 
     def _next_frame(self) -> bytes | None:
+        """Remove and return the next urgent frame, or else the next frame of the first bulk message, or None."""
         if self._urgent:
             size, frame = self._urgent.popleft()
             self._queued_bytes -= size
@@ -87,11 +90,11 @@ class SendQueue:
             self._bulk.popleft()
             self._queued_bytes -= len(message)
             return encode_frame(WHOLE, bytes((channel,)) + message)
-        piece = message[self._bulk_offset : self._bulk_offset + limits.PEER_CHUNK_BYTES]
-        self._bulk_offset += len(piece)
+        chunk = message[self._bulk_offset : self._bulk_offset + limits.PEER_CHUNK_BYTES]
+        self._bulk_offset += len(chunk)
         is_last = self._bulk_offset == len(message)
         if is_last:
             self._bulk.popleft()
             self._queued_bytes -= len(message)
             self._bulk_offset = 0
-        return encode_frame(CHUNK, bytes((channel, LAST if is_last else MORE)) + piece)
+        return encode_frame(CHUNK, bytes((channel, LAST if is_last else MORE)) + chunk)

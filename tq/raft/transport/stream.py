@@ -1,8 +1,7 @@
-"""The bytes of one connection between nodes, plain or over TLS.
+"""The byte stream of one peer connection, with or without TLS.
 
-``send_now`` hands the kernel what it takes at once, from wherever the loop is: an entry shall be
-on its way to the others before this node syncs its own copy, and no task switch stands between.
-What is left is for a task to ``send_all``.
+``send_now`` writes to the socket synchronously, so that an entry is on its way to the peers before this node syncs its
+own copy, without a task switch in between. A task sends any remainder with ``send_all``.
 """
 
 from __future__ import annotations
@@ -22,40 +21,41 @@ Address = tuple[str, int]
 
 
 class PeerStream(Protocol):
-    """Errors of all: trio.BrokenResourceError, trio.ClosedResourceError, OSError, and over TLS SSLError."""
+    """A byte stream. Its methods raise OSError, SSLError, trio.BrokenResourceError or trio.ClosedResourceError."""
 
     def send_now(self, data: bytes) -> int:
-        """How many bytes the kernel took. Not while ``send_all`` is under way."""
+        """Send without blocking, and return how many bytes were accepted. Do not call this during ``send_all``."""
         ...
 
     async def send_all(self, data: bytes) -> None:
-        """One at a time."""
+        """Send all of ``data``. Only one task may do this at a time."""
         ...
 
     async def receive_some(self) -> bytes:
-        """What is there; empty at the end. Nothing is lost when it is cancelled."""
+        """Wait for data and return it, or return no bytes at the end of the stream. Cancellation loses no data."""
         ...
 
     async def aclose(self) -> None: ...
 
     @property
     def host(self) -> str:
-        """The address of the other end. Raises OSError."""
+        """The IP address of the other end. Raises OSError."""
         ...
 
 
 class SocketStream:
-    """
+    """A ``PeerStream`` on a socket.
+
     Args:
-        sock: connected and non-blocking; closed by ``aclose``.
-        tls: over it, after its handshake.
-        early: what came with the end of that.
+        sock: a connected, non-blocking socket, which ``aclose`` closes.
+        tls: the TLS layer on that socket, after its handshake.
+        early_data: the data that arrived with the end of the TLS handshake.
     """
 
-    def __init__(self, sock: socket.socket, tls: TlsSocket | None = None, early: bytes = b"") -> None:
+    def __init__(self, sock: socket.socket, tls: TlsSocket | None = None, early_data: bytes = b"") -> None:
         self._socket = sock
         self._channel = tls or sock
-        self._early_data = early
+        self._early_data = early_data
         self._is_sending = False
 
     def send_now(self, data: bytes) -> int:
@@ -99,16 +99,16 @@ class SocketStream:
 
 
 async def connect(address: Address, tls: SSLContext | None) -> PeerStream:
-    """To whichever of the name's addresses answers first; they are tried a moment apart
-    (RFC 8305). Raises OSError, SSLError."""
+    """Connect to whichever of the host's addresses responds first (RFC 8305). Raises OSError or SSLError."""
     host, port = address
     try:
         stream = await trio.open_tcp_stream(host, port)
     except OSError as error:
         causes = error.__cause__.exceptions if isinstance(error.__cause__, BaseExceptionGroup) else [error.__cause__]
-        # That nobody listens there is only known if all of them say so.
+        # Report "connection refused" only if every address refused, because it is taken as a sign that the peer has
+        # exited.
         raise (
-            next((one for one in causes if not isinstance(one, ConnectionRefusedError)), causes[0]) or error
+            next((cause for cause in causes if not isinstance(cause, ConnectionRefusedError)), causes[0]) or error
         ) from error
     return await open_stream(socket.socket(fileno=stream.socket.detach()), tls, host)
 
@@ -119,11 +119,10 @@ async def open_stream(
     host: str | None = None,
     spend: Callable[[float], object] = lambda _seconds: None,
 ) -> PeerStream:
-    """Of a socket that a listener gave, or that was dialed to a host. Raises OSError, SSLError; then it is closed.
+    """Configure a connected socket and perform the TLS handshake, if any. On any error, the socket is closed.
 
-    spend: see ``TlsSocket.shake_hands``.
-
-    Its buffers have megabytes in the kernel: a large entry shall not wait for this process to be scheduled.
+    ``host`` is the server name on an outbound connection. ``spend`` receives the handshake's CPU time. The kernel
+    buffers are several megabytes, so that a large entry does not wait for this process to be scheduled.
     """
     try:
         sock.setblocking(False)
@@ -132,15 +131,15 @@ async def open_stream(
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, limits.PEER_SOCKET_BYTES)
         if tls is None:
             return SocketStream(sock)
-        secure = TlsSocket(sock, tls, host)
+        tls_socket = TlsSocket(sock, tls, host)
         try:
-            return SocketStream(sock, secure, await secure.handshake(spend))
-        except (SSLEOFError, SSLZeroReturnError) as error:  # which of them depends on the version of Python
-            # Who speaks no TLS closes at the first words. Anybody else has answered
-            # them, unless the link was cut just then.
-            is_plain = host is not None and not secure.has_received
+            return SocketStream(sock, tls_socket, await tls_socket.handshake(spend))
+        except (SSLEOFError, SSLZeroReturnError) as error:  # depending on the Python version
+            # A server without TLS closes the connection without responding. A TLS server would have sent something,
+            # unless the network failed at that moment.
+            may_be_plaintext = host is not None and not tls_socket.has_received
             raise ConnectionResetError(
-                f"{HANDSHAKE_CLOSED}{f'; perhaps {TLS_MISMATCH}' if is_plain else ''}"
+                f"{HANDSHAKE_CLOSED}{f'; perhaps {TLS_MISMATCH}' if may_be_plaintext else ''}"
             ) from error
     except BaseException:
         sock.close()
@@ -160,12 +159,12 @@ TLS_ERROR_MESSAGES = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
     "WRONG_VERSION_NUMBER": TLS_MISMATCH,
 }
-"""What OpenSSL says, and what that means between nodes."""
+"""Explanations for fragments of OpenSSL's error messages."""
 
 
 def describe_error(error: BaseException) -> str:
-    """Why a connection ended, or never began, for people."""
+    """Return a human-readable reason why a connection failed."""
     text = str(error)
     if isinstance(error, SSLError):
-        return next((why for sign, why in TLS_ERROR_MESSAGES.items() if sign in text), text)
+        return next((message for fragment, message in TLS_ERROR_MESSAGES.items() if fragment in text), text)
     return strip_errno(text) or type(error).__name__

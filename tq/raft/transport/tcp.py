@@ -1,4 +1,4 @@
-"""The connections of a node to the others, over TCP: what peer_table.py decides, done with sockets and tasks."""
+"""The TCP driver for ``PeerTable``, which runs a node's peer connections with sockets and trio tasks."""
 
 from __future__ import annotations
 
@@ -19,27 +19,29 @@ from tq.raft.transport.preauth_throttle import REJECT_PAUSE_S, AcceptLimiter, Me
 from tq.raft.transport.stream import Address, PeerStream, connect, describe_error, open_stream
 from tq.system import Clock, Random
 
-ACCEPTS_MAX = 16  # before the loop goes on
+ACCEPTS_MAX = 16  # connections to accept before yielding to other tasks
 BYE_TIMEOUT_S = 0.5
 LOG_INTERVAL_MS = 1_000
 
 OnRead = Callable[[], None]
-"""Called after the messages of one read."""
+"""A callback that runs after the messages of one socket read have been delivered."""
 
 
 class Writer:
-    """Sends what a link has to say where that arises, as far as the kernel takes it. Once it does not, ``run`` sends,
-    alone and in order, until nothing is left."""
+    """Writes a connection's output directly from the calling task, for as long as the socket accepts it.
 
-    def __init__(self, link: PeerConnection, stream: PeerStream) -> None:
-        self._protocol = link
+    When the socket's buffer is full, ``run`` takes over and sends the rest in order.
+    """
+
+    def __init__(self, protocol: PeerConnection, stream: PeerStream) -> None:
+        self._protocol = protocol
         self._stream = stream
         self._unsent = b""
         self._blocked = trio.Event()
         self._send_lock = trio.Lock()
 
     def flush(self) -> None:
-        """Never blocks. A broken connection is for ``run`` to find."""
+        """Send as much as possible without blocking. ``run`` detects a broken connection."""
         while not self._unsent and not self._protocol.is_closed and (data := self._protocol.data_to_send()):
             try:
                 sent = self._stream.send_now(data)
@@ -50,6 +52,7 @@ class Writer:
             self._blocked.set()
 
     async def run(self) -> None:
+        """Send the output that ``flush`` could not, until cancelled."""
         while True:
             await self._blocked.wait()
             self._blocked = trio.Event()
@@ -58,25 +61,26 @@ class Writer:
                     await self._stream.send_all(self._unsent)
                     self._unsent = b"" if self._protocol.is_closed else self._protocol.data_to_send()
 
-    async def send_bye(self, why: str) -> None:
-        last = self._protocol.build_bye(why)
-        if last:
+    async def send_bye(self, reason: str) -> None:
+        """Send the BYE frame after any partly sent data, giving up after ``BYE_TIMEOUT_S``."""
+        bye = self._protocol.build_bye(reason)
+        if bye:
             with trio.move_on_after(BYE_TIMEOUT_S):
                 async with self._send_lock:
                     unsent, self._unsent = self._unsent, b""
-                    await self._stream.send_all(unsent + last)
+                    await self._stream.send_all(unsent + bye)
 
 
 class PeerTransport:
-    """
+    """Maintains the connections to all peers, and accepts connections from them.
+
     Args:
-        peers: where the others listen, by id. Later they may be said to listen elsewhere (``set_peers``); one that
-            is not found there is looked for here, too.
-        server_tls, client_tls: both or none.
-        me, judge, on_message, on_change, on_gone: see ``PeerTable``.
+        peers: the address of each peer. If a later address from ``set_peers`` fails, this one is tried too.
+        server_tls, client_tls: the TLS contexts. Pass both or neither.
+        get_ident, validate_peer, on_message, on_change, on_peer_exit: see ``PeerTable``.
 
     Attributes:
-        table: who is connected; what is sent goes there.
+        table: the connection state. Send messages through it.
     """
 
     def __init__(
@@ -91,29 +95,28 @@ class PeerTransport:
         )  # fmt: skip
         self._peers = dict(peers)
         self._initial_addresses = dict(peers)
-        self._failed_attempts = dict.fromkeys(
-            peers, 0
-        )  # tries that found nobody; every other one goes to the first address
+        self._failed_attempts = dict.fromkeys(peers, 0)  # after an odd number, the initial address is tried
         self._on_read = on_read
         self._clock = clock
         self._server_tls = server_tls
         self._client_tls = client_tls
-        self._connect_scopes = {peer: trio.CancelScope() for peer in peers}  # the pause, the try or the connection
+        # covers the backoff, attempt or connection
+        self._connect_scopes = {peer: trio.CancelScope() for peer in peers}
         self._nursery: trio.Nursery | None = None
         self._budget = PreauthBudget()
         self._next_log_ms = 0
-        self._suppressed_logs = 0  # ends of connections since the last that was told
+        self._suppressed_logs = 0  # closed connections since the last log line
         self._log = structlog.get_logger("tq.peers")
 
     def set_peers(self, peers: Mapping[str, Address]) -> None:
-        """Others belong to the group now, or listen elsewhere."""
-        before, self._peers = self._peers, dict(peers)
+        """Replace the peers and their addresses, and open or close connections accordingly."""
+        old_peers, self._peers = self._peers, dict(peers)
         self.table.set_peers(peers)
-        for peer in before.keys() - peers.keys():
+        for peer in old_peers.keys() - peers.keys():
             self._connect_scopes[peer].cancel()
         for peer, address in peers.items():
             if peer in self._connect_scopes:
-                if before.get(peer) != address:
+                if old_peers.get(peer) != address:
                     self._failed_attempts[peer] = 0
                     self._connect_scopes[peer].cancel()
             else:
@@ -123,35 +126,36 @@ class PeerTransport:
                     self._nursery.start_soon(self._maintain_connection, peer)
 
     def use_tls(self, server: SSLContext, client: SSLContext) -> None:
-        """For connections from now on."""
+        """Use these TLS contexts for all new connections."""
         self._server_tls, self._client_tls = server, client
 
     async def run(self, *listeners: socket.socket) -> None:
-        """Until cancelled."""
-        patience = AcceptLimiter(self._budget, trio.current_time())
+        """Connect to the peers and accept their connections, until cancelled."""
+        limiter = AcceptLimiter(self._budget, trio.current_time())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             for peer in self._peers:
                 nursery.start_soon(self._maintain_connection, peer)
             for listener in listeners:
-                nursery.start_soon(self._accept, listener, nursery, patience)
+                nursery.start_soon(self._accept, listener, nursery, limiter)
 
-    async def _accept(self, listener: socket.socket, nursery: trio.Nursery, patience: AcceptLimiter) -> None:
+    async def _accept(self, listener: socket.socket, nursery: trio.Nursery, limiter: AcceptLimiter) -> None:
+        """Accept connections, and immediately close those above the rate limit."""
         while True:
-            is_away = False
+            has_rejected = False
             for sock, address in await accept(listener, ACCEPTS_MAX):
-                visit = patience.admit(address.rpartition(":")[0], trio.current_time())
-                if visit is None:
-                    is_away = True
+                ticket = limiter.admit(address.rpartition(":")[0], trio.current_time())
+                if ticket is None:
+                    has_rejected = True
                     sock.close()
                     self._log_close(address, "too many connections are arriving that do not authenticate")
                 else:
-                    nursery.start_soon(self._serve, sock, address, patience, visit)
-            if is_away:
+                    nursery.start_soon(self._serve, sock, address, limiter, ticket)
+            if has_rejected:
                 await trio.sleep(REJECT_PAUSE_S)
 
     async def _maintain_connection(self, peer: str) -> None:
-        """As long as it belongs to the group."""
+        """Keep reconnecting to a node for as long as it is a peer."""
         while peer in self._peers:
             with trio.CancelScope() as self._connect_scopes[peer]:
                 await trio.sleep(max(0, self.table.due_ms(peer) - self._clock.monotonic_ms()) / 1000)
@@ -159,21 +163,21 @@ class PeerTransport:
         del self._connect_scopes[peer], self._failed_attempts[peer]
 
     async def _connect_once(self, peer: str) -> None:
-        """One connection, to its end, if there is one to be had."""
+        """Make one connection attempt, and run the connection until it closes."""
         reason, is_refused = None, False
         address, host = self._choose_address(peer), ""
         self._failed_attempts[peer] += 1
 
-        def know() -> None:
+        def on_identified() -> None:
             self._failed_attempts[peer] -= 1
-            self._budget.add_pass(host)  # from there it will dial
+            self._budget.add_pass(host)  # the peer will connect from this host too
 
         self.table.on_connecting(peer)
         try:
             with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
                 stream = await connect(address, self._client_tls)
             connection = self.table.on_connected(peer)
-            connection.on_identified, host = know, stream.host
+            connection.on_identified, host = on_identified, stream.host
             reason = await self._run_connection(connection, stream)
         except trio.TooSlowError:
             reason = f"connection timed out after {limits.PEER_HANDSHAKE_MS} ms"
@@ -185,21 +189,24 @@ class PeerTransport:
                 self._log.warning("cannot reach a peer", peer=peer, reason=reason)
 
     def _choose_address(self, peer: str) -> Address:
-        known = self._peers[peer]
-        return self._initial_addresses.get(peer, known) if self._failed_attempts[peer] % 2 else known
+        """Return the peer's current address, alternating with its initial address after failed attempts."""
+        current = self._peers[peer]
+        return self._initial_addresses.get(peer, current) if self._failed_attempts[peer] % 2 else current
 
-    async def _serve(self, sock: socket.socket, address: str, patience: AcceptLimiter, visit: PreauthTicket) -> None:
-        """One accepted connection, to its end."""
+    async def _serve(self, sock: socket.socket, address: str, limiter: AcceptLimiter, ticket: PreauthTicket) -> None:
+        """Run one inbound connection until it closes, charging its CPU time to ``ticket`` until the
+        peer is identified.
+        """
 
-        def know() -> None:
-            visit.on_authenticated()
-            patience.on_authenticated()
+        def on_identified() -> None:
+            ticket.on_authenticated()
+            limiter.on_authenticated()
 
         with sock, trio.CancelScope() as scope:
             connection = self.table.on_accepted(scope.cancel)
-            connection.on_identified = know
+            connection.on_identified = on_identified
             try:
-                self._log_close(address, await Metered(visit, self._admit(connection, sock, visit)))
+                self._log_close(address, await Metered(ticket, self._admit(connection, sock, ticket)))
             except trio.TooSlowError:
                 self._log_close(address, f"handshake timed out after {limits.PEER_HANDSHAKE_MS} ms")
             except Backpressure as error:
@@ -207,18 +214,19 @@ class PeerTransport:
             except OSError as error:
                 self._log_close(address, describe_error(error))
             finally:
-                visit.close()
+                ticket.close()
                 self.table.on_inbound_closed(connection)
 
-    async def _admit(self, connection: ConnectionHandle, sock: socket.socket, visit: PreauthTicket) -> str:
+    async def _admit(self, connection: ConnectionHandle, sock: socket.socket, ticket: PreauthTicket) -> str:
+        """Wait for the first bytes and for a turn, complete TLS, and run the connection. Return why it ended."""
         with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
             await trio.lowlevel.wait_readable(sock)
-            await visit.wait_for_turn()
-            stream = await open_stream(sock, self._server_tls, spend=visit.spend)
+            await ticket.wait_for_turn()
+            stream = await open_stream(sock, self._server_tls, spend=ticket.spend)
         return await self._run_connection(connection, stream)
 
     def _log_close(self, address: str, reason: str) -> None:
-        """At most once a second: whoever knocks without end must not fill the disk."""
+        """Log a closed inbound connection. At most one is logged per second, so that a flood cannot fill the disk."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_log_ms:
             self._suppressed_logs += 1
@@ -228,7 +236,7 @@ class PeerTransport:
         self._suppressed_logs = 0
 
     async def _run_connection(self, connection: ConnectionHandle, stream: PeerStream) -> str:
-        """One connection, to its end. Returns why it ended."""
+        """Run a connection's reader and writer until it closes, and return why it closed."""
         writer = Writer(connection.protocol, stream)
         connection.flush = writer.flush
         reason = ""
@@ -243,9 +251,9 @@ class PeerTransport:
         return reason
 
     async def _read(self, connection: ConnectionHandle, stream: PeerStream, writer: Writer) -> str:
-        """Until the connection is over; returns why."""
-        link = connection.protocol
-        while not link.is_closed:
+        """Read until the connection closes, and return why it closed."""
+        protocol = connection.protocol
+        while not protocol.is_closed:
             try:
                 await self._receive(connection, stream)
             except ProtocolError as error:
@@ -253,20 +261,24 @@ class PeerTransport:
                 return error.message
             except EOFError:
                 return "the peer closed the connection"
-        if link.bye_reason is not None:
-            return f"the peer rejected this node: {link.bye_reason}"
-        return "the peer stopped responding" if link.peer is not None else "the peer did not identify itself in time"
+        if protocol.bye_reason is not None:
+            return f"the peer rejected this node: {protocol.bye_reason}"
+        return (
+            "the peer stopped responding" if protocol.peer is not None else "the peer did not identify itself in time"
+        )
 
     async def _receive(self, connection: ConnectionHandle, stream: PeerStream) -> None:
-        """Until the link is over, or its time may have come. Raises ProtocolError; EOFError at the end of the stream.
+        """Read until the connection closes or its deadline may have passed. Raises ProtocolError, or EOFError at the
+        end.
 
-        One cancel scope for many reads: mostly, what comes moves that time to later, and to see so a wake a second is
-        cheaper than a scope a message. It moves to earlier when the peer is known, and with each answer to a ping.
+        One cancel scope covers many reads. Incoming data usually moves the deadline later, and one spurious wakeup per
+        second is cheaper than a scope per message. The deadline moves earlier only on identification and on a response
+        to a ping.
         """
-        link = connection.protocol
-        due_ms = link.next_deadline_ms
+        protocol = connection.protocol
+        due_ms = protocol.next_deadline_ms
         with trio.move_on_after(max(0, due_ms - self._clock.monotonic_ms()) / 1000):
-            while not link.is_closed and link.next_deadline_ms >= due_ms:
+            while not protocol.is_closed and protocol.next_deadline_ms >= due_ms:
                 data = await stream.receive_some()
                 if not data:
                     raise EOFError
@@ -275,12 +287,12 @@ class PeerTransport:
                 if connection.target is None:
                     self._on_read()
             return
-        link.tick()
+        protocol.tick()
         connection.flush()
 
 
 def _describe_cause(error: BaseException) -> str:
-    """What is behind it: trio says that a stream broke, and keeps why as the cause."""
+    """Describe the underlying error. trio reports only that a stream broke, and keeps the reason in ``__cause__``."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return describe_error(error.__cause__ or error)

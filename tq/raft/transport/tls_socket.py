@@ -1,13 +1,14 @@
-"""A socket that speaks TLS and never blocks: ``send`` and ``recv`` are as those of a socket.
+"""A non-blocking TLS layer whose ``send`` and ``recv`` behave like those of a socket.
 
-It carries what OpenSSL has put into memory: one system call takes or brings many records, as it does many frames. What
-was encrypted cannot be taken back, so where the kernel takes a part, ``send`` counts those bytes when the rest has
-gone; until then it is given them again, and does not look at them.
+It uses OpenSSL's memory buffers, so that one system call transfers many TLS records. Encryption cannot be undone. If
+the kernel accepts only part of an encrypted chunk, ``send`` does not count that chunk yet. The caller passes the same
+bytes again, and ``send`` counts them once the ciphertext has been written, without encrypting them twice.
 
-Handshakes are the work of threads. A thousand clients that come back at once would hold up the loop for longer than an
-election.
+Handshakes run on threads, because a thousand reconnecting clients would block the event loop for longer than an
+election timeout.
 
-Rejected: trio's SSLStream. Its ``send`` is a coroutine, and who refuses a certificate does not say so to the other end.
+trio's SSLStream was rejected because its ``send`` is a coroutine, and because it sends no alert when it rejects a
+certificate.
 """
 
 from __future__ import annotations
@@ -23,26 +24,28 @@ from tq import limits
 from tq.system import thread_cpu_s
 
 RECORD_BYTES: Final = 16 * limits.KIB
-"""The most that a record of TLS holds."""
+"""The maximum size of a TLS record's contents."""
 CHUNK_BYTES: Final = 3 * RECORD_BYTES
-"""Read or encrypted at once. OpenSSL's memory never shrinks, and there may be thousands of connections. And a kernel
-that has 64 KiB of room, as for a new connection, takes it whole."""
+"""The most that is read or encrypted at a time. OpenSSL's buffers never shrink, and there may be thousands of
+connections. A chunk also fits in the 64 KiB send buffer of a new connection.
+"""
 PROTOCOL_VERSION_ALERT: Final = b"\x15\x03\x01\x00\x02\x02\x46"
-"""Fatal: protocol_version."""
+"""A fatal protocol_version alert."""
 CONTROL_BYTES_MAX: Final = limits.MIB
-"""Of records that TLS itself answers with, and the peer does not read."""
+"""The limit on TLS's own responses, such as key updates, that the peer has not read."""
 HANDSHAKE_LIMITER: Final = trio.CapacityLimiter(2)
-"""At a time: threads, that leave the processor to the loop."""
+"""Limits the concurrent handshake threads, to leave CPU time for the event loop."""
 
 
 class TlsSocket:
-    """
+    """A TLS connection on a socket.
+
     Args:
-        sock: connected, non-blocking.
-        host: that was dialed; None: it was accepted.
+        sock: a connected, non-blocking socket.
+        host: the server name on an outbound connection, or None on an inbound one.
 
     Attributes:
-        has_heard: the peer has sent something.
+        has_received: the peer has sent at least one byte.
     """
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, host: str | None = None) -> None:
@@ -50,17 +53,18 @@ class TlsSocket:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self.has_received = False
-        self._unsent = b""  # encrypted
+        self._unsent = b""  # ciphertext that the kernel has not accepted yet
         self._step_cpu_s = 0.0
-        self._unreported_bytes = 0  # given to ``send``, and not counted yet: they are in ``_unsent``
+        self._unreported_bytes = 0  # plaintext that is encrypted, but that send has not counted yet
 
     async def handshake(self, spend: Callable[[float], object] = lambda _seconds: None) -> bytes:
-        """Returns what came with its end. spend: is told what each step takes of a processor, in seconds.
+        """Perform the handshake, and return any data that arrived with its end. ``spend`` receives each step's CPU
+        seconds.
 
         Raises:
-            ssl.SSLError: it failed, and the peer was told why.
-            OSError: the peer is gone.
-            trio.ClosedResourceError: the socket was closed meanwhile.
+            ssl.SSLError: the handshake failed, and an alert was sent to the peer.
+            OSError: the connection failed.
+            trio.ClosedResourceError: the socket was closed during the handshake.
         """
         while True:
             try:
@@ -81,7 +85,8 @@ class TlsSocket:
             self._fill(RECORD_BYTES)
 
     def _handshake_step(self) -> bool:
-        begun_s = thread_cpu_s()
+        """Advance the handshake on a worker thread, and return whether it is complete."""
+        started_s = thread_cpu_s()
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -90,84 +95,89 @@ class TlsSocket:
             self._send_alert()
             raise
         finally:
-            self._step_cpu_s = thread_cpu_s() - begun_s
+            self._step_cpu_s = thread_cpu_s() - started_s
         return True
 
     def _send_alert(self) -> None:
-        """The alert that TLS has for the peer, if the kernel takes it. OpenSSL has
-        none for who speaks no TLS at all."""
+        """Try to send OpenSSL's pending alert.
+
+        OpenSSL has none for a peer without TLS, so a fixed alert is sent then.
+        """
         try:
             self._socket.send(self._outgoing.read() or PROTOCOL_VERSION_ALERT)
         except OSError:
-            pass  # it is gone, and will not ask
+            pass  # the peer has already disconnected
 
-    # ---- as a socket ---------------------------------------------------------------------------------
+    # ---- socket interface ----------------------------------------------------------------------------
 
     def recv(self, size: int) -> bytes:
-        """All that ``size`` bytes of the socket hold. BlockingIOError: not a whole record yet."""
+        """Read up to ``size`` bytes from the socket, and return the plaintext. Raises BlockingIOError if no record is
+        complete.
+        """
         self._fill(size)
-        data, is_over = self._decrypt()
-        if self._outgoing.pending:  # new keys were asked for; the answer goes with what is sent next
+        data, is_eof = self._decrypt()
+        if self._outgoing.pending:  # a response to a key update, which goes out with the next send
             self._unsent += self._outgoing.read()
             if len(self._unsent) > self._unreported_bytes + CONTROL_BYTES_MAX:
                 raise ConnectionAbortedError("the peer keeps requesting TLS key updates without reading the responses")
-        if data or is_over:
+        if data or is_eof:
             return data
         raise BlockingIOError
 
     def _decrypt(self) -> tuple[bytes, bool]:
-        """What has been read, and whether nothing more will come."""
+        """Return the plaintext of all complete records, and whether the stream has ended."""
         parts: list[bytes] = []
-        is_over = False
+        is_eof = False
         try:
             while self._incoming.pending or self._tls.pending():
                 parts.append(self._tls.read(RECORD_BYTES))
                 if not parts[-1]:
-                    is_over = True
+                    is_eof = True
                     break
             else:
-                is_over = self._incoming.eof
+                is_eof = self._incoming.eof
         except ssl.SSLWantReadError:
             pass
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            is_over = True
-        return b"".join(parts), is_over
+            is_eof = True
+        return b"".join(parts), is_eof
 
     def send(self, data: bytes | memoryview) -> int:
-        """How much of it has gone. BlockingIOError: nothing now."""
-        taken = 0
+        """Send as much as possible, and return the number of bytes sent. Raises BlockingIOError if that is zero."""
+        sent_bytes = 0
         view = memoryview(data)
         try:
             while True:
                 if self._unsent:
                     self._flush()
-                counted = min(self._unreported_bytes, len(data) - taken)
+                counted = min(self._unreported_bytes, len(data) - sent_bytes)
                 self._unreported_bytes -= counted
-                taken += counted
-                if taken == len(data):
-                    return taken
-                self._encrypt(view[taken : taken + CHUNK_BYTES])
+                sent_bytes += counted
+                if sent_bytes == len(data):
+                    return sent_bytes
+                self._encrypt(view[sent_bytes : sent_bytes + CHUNK_BYTES])
         except BlockingIOError:
-            if taken:
-                return taken
+            if sent_bytes:
+                return sent_bytes
             raise
 
     def shutdown(self) -> None:
-        """Says so inside, too."""
+        """Send TLS's close notification, and shut down the sending side of the socket."""
         try:
             self._tls.unwrap()
         except ssl.SSLError:
-            pass  # it waits for the peer to say the same
+            pass  # unwrap would wait for the peer's own notification
         self._unsent += self._outgoing.read()
         try:
             self._flush()
         except BlockingIOError:
-            pass  # who does not read will not miss it
+            pass  # a peer that is not reading does not need the notification
         self._socket.shutdown(socket.SHUT_WR)
 
-    # ---- inside --------------------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------------------
 
     def _fill(self, size: int) -> None:
+        """Move bytes from the socket into OpenSSL's input buffer."""
         data = self._socket.recv(min(size, CHUNK_BYTES))
         if data:
             self.has_received = True
@@ -176,14 +186,14 @@ class TlsSocket:
             self._incoming.write_eof()
 
     def _encrypt(self, data: memoryview) -> None:
-        at = 0
-        while at < len(data):
-            at += self._tls.write(data[at:])
-        self._unreported_bytes = at
+        offset = 0
+        while offset < len(data):
+            offset += self._tls.write(data[offset:])
+        self._unreported_bytes = offset
         self._unsent = self._outgoing.read()
 
     def _flush(self) -> None:
-        """Raises BlockingIOError: something is left."""
+        """Write the pending ciphertext. Raises BlockingIOError if some of it remains."""
         sent = self._socket.send(self._unsent)
         if sent < len(self._unsent):
             self._unsent = self._unsent[sent:]

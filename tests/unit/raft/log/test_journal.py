@@ -30,7 +30,7 @@ def reopened(disk: SimDisk, **options) -> Journal:
     return open_test_journal(disk, **options)
 
 
-# ---- what it keeps -----------------------------------------------------------------------------------
+# ---- basic storage -----------------------------------------------------------------------------------
 
 
 def test_an_empty_disk_gets_an_empty_log():
@@ -277,7 +277,7 @@ def test_compaction_is_safe_at_every_step(seed):
     assert steps > 8
 
 
-# ---- damage, and what only looks like it ---------------------------------------------------------------
+# ---- corruption and torn writes ------------------------------------------------------------------------
 
 
 def test_a_torn_tail_is_cut_at_every_length():
@@ -453,7 +453,7 @@ def test_an_entry_that_rots_while_the_node_runs_is_not_handed_out():
         journal.read_payload(3)
 
 
-# ---- the disk fails ------------------------------------------------------------------------------------
+# ---- disk failures -------------------------------------------------------------------------------------
 
 
 def assert_refuses_everything(journal: Journal) -> None:
@@ -592,7 +592,7 @@ def test_a_lying_disk_is_found_out_by_what_the_store_has_applied():
     assert found > 10
 
 
-# ---- the cut of a follower ---------------------------------------------------------------------------------
+# ---- truncation --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("index", [2, 7, 8, 20, 41, 44])
@@ -692,7 +692,7 @@ def test_a_journal_that_spares_the_disk_can_be_cut_soon():
     assert journal.statistics().bytes < 200
 
 
-# ---- several at once ---------------------------------------------------------------------------------------
+# ---- batch reads -------------------------------------------------------------------------------------------
 
 
 def test_several_payloads_come_from_segments_and_memory_alike():

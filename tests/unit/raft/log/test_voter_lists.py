@@ -332,7 +332,7 @@ def test_when_the_log_says_that_a_node_does_not_vote_it_does_not_campaign(desk):
     assert (desk.syncobj_role, desk.sent()) == (Role.FOLLOWER, [])
 
 
-# ---- a group --------------------------------------------------------------------------------------------
+# ---- a simulated cluster --------------------------------------------------------------------------------
 
 
 def started(size: int = 3, **options: object) -> SimGroup:

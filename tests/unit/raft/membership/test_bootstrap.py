@@ -164,7 +164,7 @@ def test_a_changed_list_counts_for_nothing_once_formed() -> None:
     assert "has data of another cluster" in str(n1.validate_peer(attrs.evolve(n4, cluster_id=b"c" * 16)))
     removed = attrs.evolve(n4, cluster_id=n2.cluster_id)
     suspected = n1.validate_peer(removed)
-    n1.is_gone = lambda name, _index: name == "n4"
+    n1.is_peer_removed = lambda name, _index: name == "n4"
     confirmed = n1.validate_peer(removed)
     assert suspected is not None
     assert confirmed is not None
@@ -259,7 +259,7 @@ def test_the_power_may_go_at_any_step_of_forming() -> None:
         assert group.nodes["n1"].cluster_id == group.nodes["n2"].cluster_id is not None
 
 
-# ---- round a restored directory ------------------------------------------------------------------------
+# ---- bootstrap with a restored directory ---------------------------------------------------------------
 
 
 def restored(*ids: str) -> Group:

@@ -168,7 +168,7 @@ def test_who_does_not_say_who_it_is_has_little_time() -> None:
     assert pair.acceptor.is_closed
 
 
-# ---- marks -----------------------------------------------------------------------------------------------
+# ---- rollback tokens -------------------------------------------------------------------------------------
 
 MARKS = RollbackTokens(3, (b"c" * 8, b"b" * 8, b"a" * 8))
 

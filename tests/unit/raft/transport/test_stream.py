@@ -110,7 +110,7 @@ async def test_a_cancelled_connect_leaves_no_socket() -> None:
     assert scope.cancelled_caught  # a ResourceWarning would be an error
 
 
-# ---- who does not fit ------------------------------------------------------------------------------------
+# ---- TLS mismatches --------------------------------------------------------------------------------------
 
 
 async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) -> tuple[str, str]:
