@@ -622,10 +622,8 @@ class Node:
         journal = self.journal
         self._wall_ms = self._clock.wall_ms()
         self._finish_sync()
-        should_sync_first = (
-            self._syncobj.role is not Role.LEADER and not self._outbox
-            # A follower with nothing to send syncs before it ticks, because the leader is waiting for the acknowledgement.
-        )
+        # A follower with nothing to send syncs before it ticks, because the leader is waiting for its reply.
+        should_sync_first = self._syncobj.role is not Role.LEADER and not self._outbox
         if not (should_sync_first and journal.needs_sync and not journal.is_syncing):
             self._tick_and_send()
         while journal.needs_sync and not journal.is_syncing:
