@@ -142,10 +142,10 @@ class App(CopiedByReference):
         self._crons = CronRegistry()
         self._lock = threading.Lock()
         self._client: Client | None = None
-        self._client_pid = 0  # process of the client
-        self._open_blocks = 0  # ``with app:`` that are open, in all threads
+        self._client_pid = 0  # The process that created `_client`.
+        self._open_blocks = 0  # The number of open `with app:` blocks across all threads.
         self._client_overrides: list[Any] = []
-        self.stands_as = ""  # in its module, once that was asked for
+        self.stands_as = ""  # The app's name in its module, cached when it is first pickled.
         self._async_clients = AsyncClients()
         self.teller = PartPublisher(self)
         register_for_fork(self)
@@ -154,7 +154,7 @@ class App(CopiedByReference):
         return f"<App {self._brokers or brokers_default()} with {len(self._tasks)} tasks>"
 
     def __reduce__(self) -> str:
-        """By its name in a module, whose own name goes with it."""
+        """Pickle the app as a reference to its module-level name."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -171,7 +171,7 @@ class App(CopiedByReference):
     def brokers(self, brokers: str | None) -> None:
         self._brokers = brokers
 
-    # ---- tasks ---------------------------------------------------------------------------------------
+    # ---- Declarations --------------------------------------------------------------------------------
 
     @overload
     def task(self, function: Callable[P, Coroutine[Any, Any, Workflow[R]]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
@@ -252,6 +252,7 @@ class App(CopiedByReference):
     def _declare(
         self, function: Callable[..., Any], options: Mapping[str, Any]
     ) -> Task[..., Any] | AsyncTask[..., Any]:
+        """Validate a function and its options, and register it as a task."""
         if isinstance(function, staticmethod):
             function = function.__func__
         name = options.get("name") or _default_task_name(function)
@@ -261,9 +262,9 @@ class App(CopiedByReference):
                 f"cannot register task {name!r}: a promise already has this name. Give the task a different `name=`."
             )
         definition = Definition(name, function, options.get("codec") or self.codec)
-        sent = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
-        kind = AsyncTask if definition.is_async else Task
-        task: Task[..., Any] | AsyncTask[..., Any] = kind(self, definition, sent)
+        submission_options = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
+        task_class = AsyncTask if definition.is_async else Task
+        task: Task[..., Any] | AsyncTask[..., Any] = task_class(self, definition, submission_options)
         task.check()
         definition.check_declared()
         self._handlers.register(
@@ -434,7 +435,7 @@ class App(CopiedByReference):
             return task.definition.decode_result(data, content_type)
         return self.codec.decode(data, content_type, Any) if data or content_type else None
 
-    # ---- the client ----------------------------------------------------------------------------------
+    # ---- Clients -------------------------------------------------------------------------------------
 
     @property
     def client(self) -> Client:
@@ -443,8 +444,8 @@ class App(CopiedByReference):
         Use it to list tasks, manage queues, or submit task types that this app does not declare.
         """
         if self._client_overrides:
-            stand_in: Client = self._client_overrides[-1]
-            return stand_in
+            override: Client = self._client_overrides[-1]
+            return override
         client = self._client
         if client is not None and self._client_pid == os.getpid():
             return client
@@ -477,7 +478,7 @@ class App(CopiedByReference):
             self._client_overrides.remove(client)
 
     @property
-    def has_stand_in(self) -> bool:  # a test plays the brokers
+    def has_stand_in(self) -> bool:  # Whether `use` has replaced the client.
         return bool(self._client_overrides)
 
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
@@ -502,9 +503,10 @@ class App(CopiedByReference):
         return client
 
     def _current_async_client(self) -> AsyncClient | None:
+        """Return the ``AsyncClient`` for this event loop, or None. A client installed with ``use`` takes precedence."""
         if self._client_overrides:
-            stand_in: AsyncClient | None = getattr(self._client_overrides[-1], "async_client", None)
-            return stand_in
+            override: AsyncClient | None = getattr(self._client_overrides[-1], "async_client", None)
+            return override
         return self._async_clients.current()
 
     def close(self) -> None:
@@ -514,6 +516,7 @@ class App(CopiedByReference):
         self._close_client(client)
 
     def _close_client(self, client: Client | None) -> None:
+        """Close a client, unless it belongs to the parent of this forked process."""
         if client is not None and self._client_pid == os.getpid():
             client.close()
 
@@ -540,24 +543,26 @@ class App(CopiedByReference):
         client = None
         with self._lock:
             self._open_blocks -= 1
-            if not self._open_blocks:  # else other threads are within theirs
+            if not self._open_blocks:  # Other threads may still be inside their own blocks.
                 client, self._client = self._client, None
         self._close_client(client)
 
 
 def _default_task_name(function: Any) -> str:
+    """Return ``module.function``. Raises ``ConfigError`` if the object has no name."""
     try:
         return qualified_name(function)
     except AttributeError:
-        why = (
+        problem = (
             "has no name to use as the task type. Set one with `app.task(name=...)`."
             if callable(function)
             else "is not a function. Pass options as keyword arguments, as in `@app.task(queue=...)`."
         )
-        raise ConfigError(f"{function!r} {why}") from None
+        raise ConfigError(f"{function!r} {problem}") from None
 
 
 def _check_function(name: str, function: Any) -> None:
+    """Raise ``ConfigError`` if the object cannot be a task."""
     if isinstance(function, classmethod) or not callable(function):
         raise ConfigError(
             f"cannot register task {name}: {function!r} is not a function. Use a module-level function or a static "
@@ -571,6 +576,7 @@ def _check_function(name: str, function: Any) -> None:
 
 
 def _choose_executor(definition: Definition, options: Mapping[str, Any]) -> Executor | None:
+    """Return the executor for a task from its ``executor`` and ``runtime`` options. Raises ``ConfigError``."""
     executor, runtime = options.get("executor"), options.get("runtime")
     if definition.is_async:
         if executor is not None:

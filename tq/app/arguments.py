@@ -1,10 +1,10 @@
-"""The arguments of a call by the names of their parameters, and back.
+"""Converts between a call's arguments and a dict of them by parameter name.
 
-A payload has a member for each argument that was given, whether by place or by name, so functions may change the order
-of their parameters and gain new ones with defaults while tasks wait. Arguments that were left out stay out: who runs
-the task has the defaults. ``*args`` is one member with a list, ``**kwargs`` one with an object.
+A payload has one key for each argument that was passed, positionally or by keyword. A function can therefore reorder
+its parameters, and gain new ones with defaults, while tasks are queued. Omitted arguments are not sent, so the worker's
+defaults apply. ``*args`` is stored as one list, and ``**kwargs`` as one dict.
 
-``inspect`` could bind too, at ten times the cost; its rules are kept, and its words mostly.
+``inspect.Signature.bind`` would be ten times slower. This module follows its rules and most of its wording.
 """
 
 from __future__ import annotations
@@ -17,32 +17,39 @@ from tq.app.options import SUBMISSION_OPTIONS
 from tq.app.serialization.annotations import signature_of
 from tq.client.name_hints import OPTION_HINTS
 from tq.errors import InvalidRequest
+from tq.util.quantities import pluralize
 
 NO_DEFAULT: Final = inspect.Parameter.empty
 
 
 class Parameters:
-    """Of one function. name: as messages call it. filled: parameters that the worker fills, which are no arguments."""
+    """The parameters of one function.
 
-    def __init__(self, function: Callable[..., Any], name: str, filled: Collection[str] = ()) -> None:
+    Args:
+        name: The function's name in error messages.
+        injected: The parameters that the worker supplies, which callers cannot pass.
+    """
+
+    def __init__(self, function: Callable[..., Any], name: str, injected: Collection[str] = ()) -> None:
         self.name = name
-        self._injected = filled
+        self._injected = injected
         self._decorator_hint = _DECORATOR_HINT if hasattr(function, "__wrapped__") else ""
         self.var_args: str | None = None
         self.var_kwargs: str | None = None
-        self.positional: list[str] = []  # by place, or by place and name
+        self.positional: list[str] = []  # Parameters that can be passed by position.
         self.positional_only: set[str] = set()
-        self.keyword: set[str] = set()  # by name
+        self.keyword: set[str] = set()  # Parameters that can be passed by keyword.
         self.required: list[str] = []
         self.defaults: dict[str, Any] = {}
         for parameter in signature_of(function).parameters.values():
-            if parameter.name not in filled:
+            if parameter.name not in injected:
                 self._add(parameter)
         self.names = [*self.positional, *sorted(self.keyword - set(self.positional)), *self._variadic_names()]
         self._name_set = frozenset(self.names)
         self._is_simple = not self.positional_only and self.var_args is None and self.var_kwargs is None
 
     def _add(self, parameter: inspect.Parameter) -> None:
+        """Register one parameter according to its kind and default."""
         name, kind = parameter.name, parameter.kind
         if kind is parameter.VAR_POSITIONAL:
             self.var_args = name
@@ -64,28 +71,28 @@ class Parameters:
     def _variadic_names(self) -> list[str]:
         return [name for name in (self.var_args, self.var_kwargs) if name is not None]
 
-    # ---- at the submit -----------------------------------------------------------------------------
+    # ---- At submission -------------------------------------------------------------------------------
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """What was given, by name. Raises InvalidRequest, naming the argument, for what a call would refuse."""
+        """Return the passed arguments by parameter name. Raises ``InvalidRequest`` if the call would be invalid."""
         bound = dict(zip(self.positional, args, strict=False))
         if len(args) > len(self.positional):
             if self.var_args is None:
                 raise self._error(
-                    None, f"takes {_pluralize(len(self.positional), 'positional argument')}, but got {len(args)}"
+                    None, f"takes {pluralize(len(self.positional), 'positional argument')}, but got {len(args)}"
                 )
             bound[self.var_args] = list(args[len(self.positional) :])
         if kwargs:
-            more: dict[str, Any] = {}
+            extra: dict[str, Any] = {}
             for name, value in kwargs.items():
                 if name not in self.keyword:
-                    more[name] = value
+                    extra[name] = value
                 elif name in bound:
                     raise self._error(name, f"got two values for argument {name!r}")
                 else:
                     bound[name] = value
-            if more:
-                self._bind_extra_keywords(bound, more)
+            if extra:
+                self._bind_extra_keywords(bound, extra)
         for name in self.required:
             if name not in bound:
                 hint = _METHOD_HINT if self.positional[:1] == ["self"] else self._decorator_hint
@@ -95,25 +102,32 @@ class Parameters:
     def call_with_arguments(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Any:
-        """Call it with the arguments of this call that it names, or their defaults. One that names others, or
-        takes ``*args``, is called as the task is."""
+        """Call a key function, such as ``lambda account: account``, with the arguments of a task call.
+
+        If all of its parameters are parameters of the task, it receives just those, including defaults. Otherwise it is
+        called with the same arguments as the task.
+        """
         names = _keyword_parameters(function)
         if names is None or not self.keyword.issuperset(names):
             return function(*args, **kwargs)
         bound = {**self.defaults, **self.bind(args, kwargs)}
         return function(**{name: bound[name] for name in names})
 
-    def find_result_parameter(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], wanted: str | None) -> str:
-        """The parameter for a result that comes beside these arguments: the one that is wanted, else the
-        first that is free. Raises InvalidRequest."""
-        if wanted is not None:
-            if wanted not in self.names or wanted in self._variadic_names() or wanted in kwargs:
+    def find_result_parameter(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None) -> str:
+        """Return the parameter that receives the previous task's result: ``result_to``, or the first one not in
+        ``kwargs``.
+
+        Raises ``InvalidRequest`` if there is no such parameter.
+        """
+        if result_to is not None:
+            if result_to not in self.names or result_to in self._variadic_names() or result_to in kwargs:
                 raise self._error(
-                    wanted,
-                    f"cannot receive the previous result in `result_to={wanted!r}`: that parameter does not exist or "
+                    result_to,
+                    f"cannot receive the previous result in `result_to={result_to!r}`: that parameter does not exist "
+                    "or "
                     f"already has a value ({self._describe()})",
                 )
-            return wanted
+            return result_to
         for name in (*self.positional, *self.required):
             if name not in kwargs:
                 return name
@@ -123,22 +137,23 @@ class Parameters:
             "`then(task.task(...))`.",
         )
 
-    def bind_except(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], other: str) -> dict[str, Any]:
-        """``bind``, where one more argument comes later."""
-        at = self.positional.index(other) if other in self.positional else len(args) + 1
-        if at <= len(args):
-            args = (*args[:at], None, *args[at:])
+    def bind_except(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], omitted: str) -> dict[str, Any]:
+        """Like ``bind``, but leave out the parameter ``omitted``, which receives another task's result later."""
+        position = self.positional.index(omitted) if omitted in self.positional else len(args) + 1
+        if position <= len(args):
+            args = (*args[:position], None, *args[position:])
         else:
-            kwargs = {**kwargs, other: None}
+            kwargs = {**kwargs, omitted: None}
         bound = self.bind(args, kwargs)
-        del bound[other]
+        del bound[omitted]
         return bound
 
-    def _bind_extra_keywords(self, bound: dict[str, Any], more: dict[str, Any]) -> None:
+    def _bind_extra_keywords(self, bound: dict[str, Any], extra: dict[str, Any]) -> None:
+        """Bind keywords that match no parameter to ``**kwargs``. Raises ``InvalidRequest`` if the function has none."""
         if self.var_kwargs is not None:
-            bound[self.var_kwargs] = more
+            bound[self.var_kwargs] = extra
             return
-        name = next(iter(more))
+        name = next(iter(extra))
         if name in self._injected:
             raise self._error(
                 name, f"cannot be submitted with argument {name!r}, because the worker supplies that resource"
@@ -147,10 +162,10 @@ class Parameters:
             raise self._error(name, f"takes argument {name!r} as a positional argument only")
         raise self._error(name, f"has no argument {name!r} ({self._describe()}){_option_hint(name)}")
 
-    # ---- at the worker -----------------------------------------------------------------------------
+    # ---- In the worker -------------------------------------------------------------------------------
 
     def unbind(self, bound: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """(args, kwargs) of the call. Raises InvalidRequest for what this function cannot be called with."""
+        """Convert arguments by name back to ``(args, kwargs)``. Raises ``InvalidRequest`` if they do not match."""
         if not bound.keys() <= self._name_set:
             names = ", ".join(repr(name) for name in bound if name not in self._name_set)
             raise self._error(names, f"has no argument {names} ({self._describe()}): {_VERSION_HINT}")
@@ -162,28 +177,29 @@ class Parameters:
         return self._unbind_general(bound)
 
     def _unbind_general(self, bound: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Implement ``unbind`` for a function with positional-only parameters, ``*args`` or ``**kwargs``."""
         kwargs = {name: value for name, value in bound.items() if name in self.keyword}
-        more = [] if self.var_args is None else bound.get(self.var_args, [])
+        extra_args = [] if self.var_args is None else bound.get(self.var_args, [])
         args: list[Any] = []
-        for number, name in enumerate(self.positional):
-            if name in self.keyword and not more:
+        for index, name in enumerate(self.positional):
+            if name in self.keyword and not extra_args:
                 break
-            if name not in bound and not more and not any(later in bound for later in self.positional[number:]):
+            if name not in bound and not extra_args and not any(later in bound for later in self.positional[index:]):
                 break
             args.append(bound[name] if name in bound else self.defaults[name])
             if name in self.keyword:
                 kwargs.pop(name, None)
         if self.var_kwargs is not None:
             kwargs.update(bound.get(self.var_kwargs, {}))
-        return [*args, *more], kwargs
+        return [*args, *extra_args], kwargs
 
-    # ---- words -------------------------------------------------------------------------------------
+    # ---- Error messages ------------------------------------------------------------------------------
 
     def _describe(self) -> str:
         return f"its parameters: {', '.join(self.names) or 'none'}"
 
-    def _error(self, argument: str | None, why: str) -> InvalidRequest:
-        return InvalidRequest(f"{self.name}() {why}", detail={"field": argument or "arguments"})
+    def _error(self, argument: str | None, problem: str) -> InvalidRequest:
+        return InvalidRequest(f"{self.name}() {problem}", detail={"field": argument or "arguments"})
 
 
 _METHOD_HINT: Final = (
@@ -203,13 +219,11 @@ def _option_hint(name: str) -> str:
 
 
 def _keyword_parameters(function: Any) -> tuple[str, ...] | None:
-    """The names of its parameters; None: it is no plain function, or takes others, too."""
+    """Return a function's parameter names, or None unless it is a plain function with only
+    keyword-capable parameters.
+    """
     code = getattr(function, "__code__", None)
     if code is None or code.co_posonlyargcount or code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
         return None
     names: tuple[str, ...] = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     return names
-
-
-def _pluralize(number: int, what: str) -> str:
-    return f"1 {what}" if number == 1 else f"{number or 'no'} {what}s"

@@ -34,49 +34,50 @@ from tq.worker.durable.suspension import ActiveWait, WaitTracker
 T = TypeVar("T")
 
 FINAL_EVENTS: Final = sorted(FINAL_STATE_NAMES | {"purged", "group_ended", "group_purged"})
-"""Events after which a task or a group has ended."""
+"""The events that mean that a task or group has finished."""
 POLL_S_MIN: Final = 0.02
-POLLS_PER_TIMEOUT: Final = 50  # at the clock, where nothing happens until a time-out is over
+POLLS_PER_TIMEOUT: Final = 50  # How many times the deadline is checked during a timeout in which no event arrives.
 
 
 class Completed(Generic[T]):
     """The iterator that ``as_completed`` returns. It supports both ``for`` and ``async for``."""
 
     def __init__(self, handles: Iterable[TaskHandle[T]], timeout: float | None) -> None:
-        found = list(dict.fromkeys(handles))
-        for one in found:
-            if not isinstance(one, TaskHandle):
-                raise InvalidRequest.of("a handle", one, "must be a handle from `submit()` or `app.handle(id)`")
-        self._ready = deque(handle for handle in found if handle.error is not None)  # there is no task behind it
-        self._unfinished = {handle.id: handle for handle in found if handle.error is None}
+        unique_handles = list(dict.fromkeys(handles))
+        for candidate in unique_handles:
+            if not isinstance(candidate, TaskHandle):
+                raise InvalidRequest.of("a handle", candidate, "must be a handle from `submit()` or `app.handle(id)`")
+        # A rejected submission has no task to wait for.
+        self._ready = deque(handle for handle in unique_handles if handle.error is not None)
+        self._unfinished = {handle.id: handle for handle in unique_handles if handle.error is None}
         self._timeout = timeout
         self._poll_s = None if timeout is None else max(timeout / POLLS_PER_TIMEOUT, POLL_S_MIN)
         self._deadline_ms: int | None = None
         self._now_ms: Callable[[], int] | None = None
         self._events: Any = None
-        self._waits: WaitTracker | None = None  # of a function that remembers
+        self._waits: WaitTracker | None = None  # Set only in a durable task.
         self._key = digest(b"next\0", *sorted(to_bytes("id", id) for id in self._unfinished))
-        apps = {id(handle.app): handle.app for handle in found}
+        apps = {id(handle.app): handle.app for handle in unique_handles}
         if len(apps) > 1:
             raise InvalidRequest("as_completed() received handles from several apps. Call it once for each app.")
         self._app: Any = next(iter(apps.values()), None)
 
-    # ---- threads -------------------------------------------------------------------------------------
+    # ---- Blocking iteration --------------------------------------------------------------------------
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> TaskHandle[T]:
-        """Raises WaitTimeout."""
-        function = None if current_loop_library() else current_durable_context()
+        """Return the handle of the next finished task. Raises ``WaitTimeout``."""
+        context = None if current_loop_library() else current_durable_context()
         with waiting_for_tasks():
-            found = self.next_ended() if function is None else run_effects(self._next_durable(function))
-        if found is None:
+            handle = self.next_ended() if context is None else run_effects(self._next_durable(context))
+        if handle is None:
             raise StopIteration
-        return found
+        return handle
 
     def next_ended(self) -> TaskHandle[T] | None:
-        """The next one; None: there is no other."""
+        """Block until another task has finished and return its handle, or return None if no task is left."""
         while not self._ready and self._unfinished:
             client = self._app.client
             if self._events is None:
@@ -94,26 +95,27 @@ class Completed(Generic[T]):
             self._events.close()
         return None
 
-    # ---- coroutines ----------------------------------------------------------------------------------
+    # ---- Asynchronous iteration ----------------------------------------------------------------------
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> TaskHandle[T]:
-        """Raises WaitTimeout."""
-        function = current_durable_context()
+        """Return the handle of the next finished task. Raises ``WaitTimeout``."""
+        context = current_durable_context()
         with waiting_for_tasks():
-            found = await (self._anext_finished() if function is None else arun_effects(self._next_durable(function)))
-        if found is None:
+            handle = await (self._anext_finished() if context is None else arun_effects(self._next_durable(context)))
+        if handle is None:
             raise StopAsyncIteration
-        return found
+        return handle
 
     async def _anext_finished(self) -> TaskHandle[T] | None:
+        """Wait until another task has finished and return its handle, or return None if no task is left."""
         if self._app is None:
             return None
         try:
             client: Any = self._app.async_client
-        except InvalidState:  # outside of ``async with app``
+        except InvalidState:  # Outside `async with app`, wait in a thread.
             return await call_in_thread(self, "next_ended")  # type: ignore[no-any-return]
         while not self._ready and self._unfinished:
             if self._events is None:
@@ -131,50 +133,54 @@ class Completed(Generic[T]):
             await self._events.close()
         return None
 
-    # ---- both ----------------------------------------------------------------------------------------
+    # ---- Shared helpers ------------------------------------------------------------------------------
 
     def _next_durable(self, context: Context) -> Effects[TaskHandle[T] | None]:
-        """In a function that remembers."""
-        is_over = not (self._ready or self._unfinished)
-        if is_over or (self._ready and self._ready[0].error is not None):
+        """Return the next handle in a durable task, recording it so that a replay yields the same order."""
+        is_exhausted = not (self._ready or self._unfinished)
+        if is_exhausted or (self._ready and self._ready[0].error is not None):
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
-        one = DurableOperation(context, "as_completed", self._key)
-        yield from record_seen_errors(one)
-        is_known = one.find_record()
-        if one.has_outcome:  # by a time-out
-            yield from replay_outcome(one)
-        memory = one.step_log
-        self._waits, self._now_ms, self._poll_s = memory.waits, lambda: memory.log_ms, SUSPEND_POLL_MS / 1000
+        operation = DurableOperation(context, "as_completed", self._key)
+        yield from record_seen_errors(operation)
+        is_known = operation.find_record()
+        if operation.has_outcome:  # An earlier run timed out here.
+            yield from replay_outcome(operation)
+        step_log = operation.step_log
+        self._waits, self._now_ms, self._poll_s = step_log.waits, lambda: step_log.log_ms, SUSPEND_POLL_MS / 1000
         if is_known:
-            self._deadline_ms = one.ends_ms
-            if not one.is_open:
-                return self._pop_replayed(to_text(one.ids[0]))
-        elif (for_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
-            memory.append(step_record.encode_tasks(one.key, one.name, [], for_ms, is_open=True))
-            yield flush_step_log(memory)
-            self._deadline_ms = memory.stored_ms + for_ms
+            self._deadline_ms = operation.ends_ms
+            if not operation.is_open:
+                return self._pop_replayed(to_text(operation.ids[0]))
+        elif (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
+            step_log.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
+            yield flush_step_log(step_log)
+            self._deadline_ms = step_log.stored_ms + timeout_ms
         ids = dict.fromkeys([to_bytes("id", id) for id in self._unfinished], False)
-        with one, memory.waits.awaiting(ActiveWait(ids, self._deadline_ms, has_loop_timeout())):
-            found: TaskHandle[T] = yield Effect(self.next_ended, self._anext_finished)
-        memory.append(step_record.encode_tasks(one.key, one.name, [to_bytes("id", found.id)], None, self._deadline_ms))
-        return found
+        with operation, step_log.waits.awaiting(ActiveWait(ids, self._deadline_ms, has_loop_timeout())):
+            handle: TaskHandle[T] = yield Effect(self.next_ended, self._anext_finished)
+        step_log.append(
+            step_record.encode_tasks(
+                operation.key, operation.name, [to_bytes("id", handle.id)], None, self._deadline_ms
+            )
+        )
+        return handle
 
     def _pop_replayed(self, id: str) -> TaskHandle[T]:
-        """Which a run before this one got."""
+        """Remove and return the handle that an earlier run yielded at this point."""
         handle = self._unfinished.pop(id, None)
         if handle is None:
-            handle = next(one for one in self._ready if one.id == id)
+            handle = next(ready_handle for ready_handle in self._ready if ready_handle.id == id)
             self._ready.remove(handle)
         return handle
 
     def _start_timeout(self, client: Any) -> None:
-        """A client of the test kit has a clock of its own."""
+        """Set the deadline on first use. A ``tq.testing`` client supplies its own virtual clock."""
         if self._timeout is not None and self._now_ms is None:
             self._now_ms = (getattr(client, "clock", None) or SteadyClock()).monotonic_ms
             self._deadline_ms = self._now_ms() + round(self._timeout * 1000)
 
     def _collect_finished(self, states: list[str | None]) -> None:
-        """Those that have ended before, or are gone."""
+        """Mark the tasks that had already finished, or were purged, before the subscription started."""
         for id, state in zip([*self._unfinished], states, strict=True):
             if state is None or state in FINAL_STATE_NAMES:
                 self._mark_finished(id)
@@ -183,7 +189,10 @@ class Completed(Generic[T]):
         self._ready.append(self._unfinished.pop(id))
 
     def _on_event(self, event: TaskEvent | None) -> None:
-        """None: nothing has happened for a while. Raises WaitTimeout."""
+        """Process an event, or None after a poll interval without events. Raises ``WaitTimeout``.
+
+        If events were lost, drop the subscription so that the caller subscribes and reads all states again.
+        """
         if event is not None and event.kind in FINAL_EVENTS and event.id in self._unfinished:
             self._mark_finished(event.id)
         elif self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:

@@ -1,9 +1,10 @@
-"""Requests of an app from coroutines, on trio and on asyncio.
+"""Lets coroutines on trio or asyncio send an app's requests.
 
-Within ``async with app:`` they go through an ``AsyncClient`` of that event loop, for all of its tasks. Elsewhere the
-blocking client does them, each in a thread of its own: that is right too, in a handler that submits more work for
-example, and costs a thread and a tenth of a millisecond. Those threads are not counted with anyio's 40, which other
-code needs; one whose caller was cancelled is left behind, and ends within a second.
+Inside ``async with app:``, requests use the ``AsyncClient`` of that event loop. Elsewhere, for example in a task that
+submits more work, each request runs the blocking client in its own thread, which costs about 0.1 ms.
+
+These threads do not count against anyio's default limit of 40, which other code needs. If the caller is cancelled, its
+thread is abandoned and exits within a second.
 """
 
 from __future__ import annotations
@@ -20,51 +21,57 @@ if TYPE_CHECKING:
 
 
 class AsyncClients:
-    """Those that are open, by the thread that runs their loop: all of its tasks use the one that was opened last."""
+    """An app's open ``AsyncClient`` objects, by event loop thread. All coroutines on a loop use the most recent one."""
 
     def __init__(self) -> None:
         self._by_thread: dict[
             int, list[tuple[int, AsyncClient]]
-        ] = {}  # with the task that has entered it, and must leave it
+        ] = {}  # Each client is stored with the ID of the coroutine task that opened it.
 
     def current(self) -> AsyncClient | None:
-        """Of the loop that runs in this thread."""
-        rows = self._by_thread.get(threading.get_ident())
-        return rows[-1][1] if rows else None
+        """Return the client of this thread's event loop, or None."""
+        entries = self._by_thread.get(threading.get_ident())
+        return entries[-1][1] if entries else None
 
     async def enter(self, client: AsyncClient) -> None:
+        """Open a client and make it the current one for this event loop."""
         import anyio
 
         await client.__aenter__()
         self._by_thread.setdefault(threading.get_ident(), []).append((anyio.get_current_task().id, client))
 
     async def exit(self) -> None:
-        """The one that this task has entered last, or else the last one: on asyncio another task may leave it."""
+        """Close the client that this coroutine opened last.
+
+        If it opened none, close the most recent one, because on asyncio a different task may exit the block.
+        """
         import anyio
 
         thread = threading.get_ident()
-        rows = self._by_thread[thread]
-        me = anyio.get_current_task().id
-        at = next((at for at in reversed(range(len(rows))) if rows[at][0] == me), len(rows) - 1)
-        client = rows.pop(at)[1]
-        if not rows:
+        entries = self._by_thread[thread]
+        task_id = anyio.get_current_task().id
+        index = next(
+            (index for index in reversed(range(len(entries))) if entries[index][0] == task_id), len(entries) - 1
+        )
+        client = entries.pop(index)[1]
+        if not entries:
             del self._by_thread[thread]
         await client.__aexit__(None, None, None)
 
 
-async def call_inline(client: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-    """The blocking verb, where it asks nobody."""
-    return getattr(client, verb)(*args, **kwargs)
+async def call_inline(client: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+    """Call a blocking client's method directly. Use this only for calls that do no network I/O."""
+    return getattr(client, method)(*args, **kwargs)
 
 
-async def call_in_thread(client: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-    """The blocking verb, elsewhere."""
+async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+    """Call a blocking client's method in a new thread, which stops waiting if the coroutine is cancelled."""
     import anyio
     import anyio.to_thread
 
-    gone = threading.Event()
-    call = partial(call_for_coroutine, gone, partial(getattr(client, verb), *args, **kwargs))
+    abandoned = threading.Event()
+    call = partial(call_for_coroutine, abandoned, partial(getattr(client, method), *args, **kwargs))
     try:
         return await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(math.inf))
     finally:
-        gone.set()
+        abandoned.set()

@@ -54,20 +54,25 @@ NON_SCHEDULE_OPTIONS: Final = frozenset({"name", "args", "kwargs"})
 
 @attrs.frozen
 class CronDeclaration:
+    """One ``@app.cron`` declaration. Its arguments are serialized later, when all types are defined."""
+
     task: BoundTask[..., Any]
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
-    schedule: CronSpec  # with a task that has no arguments
+    schedule: CronSpec  # Its task is a placeholder without arguments.
 
     def spec(self) -> CronSpec:
         return attrs.evolve(self.schedule, task=self.task.spec(*self.args, **self.kwargs))
 
 
 class CronRegistry:
+    """The schedules that one app declares."""
+
     def __init__(self) -> None:
         self._declarations: dict[str, CronDeclaration] = {}
 
     def make_decorator(self, expression: str, options: Mapping[str, Any]) -> Callable[[T], T]:
+        """Return the decorator for ``@app.cron``, which validates the schedule and registers it."""
         check_names("@app.cron()", options, CronOptions.__annotations__, {})
 
         def declare(task: T) -> T:
@@ -79,43 +84,45 @@ class CronRegistry:
             name = options.get("name") or task.name
             if name in self._declarations:
                 raise ConfigError(f"two schedules are named {name!r}. Give one of them a different `name=`.")
-            when = {option: value for option, value in options.items() if option not in NON_SCHEDULE_OPTIONS}
-            found = CronDeclaration(
+            schedule_options = {
+                option: value for option, value in options.items() if option not in NON_SCHEDULE_OPTIONS
+            }
+            declaration = CronDeclaration(
                 task,
                 tuple(options.get("args", ())),
                 dict(options.get("kwargs", {})),
-                CronSpec(name, expression, TaskSpec(task.name), **when),
+                CronSpec(name, expression, TaskSpec(task.name), **schedule_options),
             )
             with _as_config_error(name):
-                odd = find_schedule_problem(found.schedule, encode_schedule(found.schedule))
-                task.definition.parameters.bind(found.args, found.kwargs)
-            if odd is not None:
-                warnings.warn(f"schedule {name}: {odd.message}", RuntimeWarning, stacklevel=2)
-            self._declarations[name] = found
+                problem = find_schedule_problem(declaration.schedule, encode_schedule(declaration.schedule))
+                task.definition.parameters.bind(declaration.args, declaration.kwargs)
+            if problem is not None:
+                warnings.warn(f"schedule {name}: {problem.message}", RuntimeWarning, stacklevel=2)
+            self._declarations[name] = declaration
             return task
 
         return declare
 
     def specs(self) -> list[CronSpec]:
-        """Raises ConfigError: the arguments of one cannot be carried."""
-        found = []
-        for name, declared in self._declarations.items():
+        """Return each schedule as a ``CronSpec``. Raises ``ConfigError`` if its arguments cannot be serialized."""
+        specs = []
+        for name, declaration in self._declarations.items():
             with _as_config_error(name):
-                found.append(declared.spec())
-        return found
+                specs.append(declaration.spec())
+        return specs
 
     def plans(self) -> list[tuple[str, dict[str, Any]]]:
-        """As a worker declares them. Raises ConfigError."""
-        found = []
+        """Return each schedule's name and wire format, as a worker declares it. Raises ``ConfigError``."""
+        plans = []
         for spec in self.specs():
             with _as_config_error(spec.name):
-                found.append((spec.name, encode_schedule(spec)))
-        return found
+                plans.append((spec.name, encode_schedule(spec)))
+        return plans
 
 
 @contextmanager
 def _as_config_error(name: str) -> Iterator[None]:
-    """What is wrong is the program's."""
+    """Report an invalid schedule as a ``ConfigError``, because the mistake is in the app's code."""
     try:
         yield
     except (InvalidRequest, PayloadTooLarge) as error:

@@ -1,4 +1,4 @@
-"""A task as it was declared: one function, its name, and how its calls and results become bytes."""
+"""``Definition``, which holds a task's function and name, and serializes its calls and results."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ from tq.worker.resource_marker import requested_resources
 
 
 class BadArguments(Fatal):
-    """The task cannot be run: its payload does not fit the function. No other attempt will change that, unless a worker
-    with another version of it makes that one."""
+    """The task's payload does not match the function's signature, so retrying on this worker cannot help.
+
+    ``may_fit_elsewhere`` is true if a worker with another version of the function might accept the payload.
+    """
 
     def __init__(self, error: InvalidRequest, *, may_fit_elsewhere: bool = False) -> None:
         super().__init__(error.message)
@@ -29,11 +31,11 @@ class BadArguments(Fatal):
 
 
 class BadResult(Fatal):
-    """The function returned what cannot be carried."""
+    """The function returned a value that cannot be serialized."""
 
 
 class Definition:
-    """name: the type of its tasks. function: as the user wrote it."""
+    """A declared function with its name (the task type), parameters, type hints and codec."""
 
     def __init__(self, name: str, function: Callable[..., Any], codec: Codec) -> None:
         self.name = name
@@ -42,12 +44,11 @@ class Definition:
         self.is_async = is_async_callable(function)
         self.resources = _find_resources(function)
         self.parameters = Parameters(function, name, self.resources)
-        self._partial_hints: dict[
-            frozenset[str], Hints
-        ] = {}  # of the arguments that are given, by those that are results
+        self._partial_hints: dict[frozenset[str], Hints] = {}  # The cache of `hints_except`.
 
     @cached_property
     def _hints(self) -> tuple[Hints, Any]:
+        """The parameter types and the result type, resolved on first use."""
         hints, result = resolve_hints(self.function, self.resources)
         return hints, final_result_hint(result)
 
@@ -61,86 +62,107 @@ class Definition:
 
     @cached_property
     def result_iterable_type(self) -> type | None:
-        """What the result is declared as, if that is ``Iterable`` or the like."""
+        """The abstract type if the result is declared as ``Iterable``, ``Collection`` or ``Sequence``,
+        otherwise None.
+        """
         return abstract_iterable_type(self.result_hint)
 
     @cached_property
     def _iterable_parameters(self) -> dict[str, type]:
-        """Of arguments that are declared as ``Iterable`` and the like; mostly none."""
+        """The abstract type of each parameter that is declared as ``Iterable``, ``Collection`` or ``Sequence``."""
         return {
-            name: promise for name, hint in self.hints.items() if (promise := abstract_iterable_type(hint)) is not None
+            name: iterable_type
+            for name, hint in self.hints.items()
+            if (iterable_type := abstract_iterable_type(hint)) is not None
         }
 
     def check_declared(self) -> None:
-        """Raises ConfigError for a type that can never be carried. Names that are not
-        there yet may come: ``check`` asks again."""
+        """Raise ``ConfigError`` for a type that can never be serialized.
+
+        This runs at declaration, so undefined names are allowed. ``check`` rejects them later.
+        """
         hints, result = resolve_hints(self.function, self.resources)
         self._check(hints, final_result_hint(result), allow_unresolved=True)
 
     def check(self) -> None:
-        """Raises ConfigError if a call or a result could never be carried; a worker begins with this."""
+        """Raise ``ConfigError`` if the arguments or the result can never be serialized.
+
+        Workers call this at startup.
+        """
         self._check(self.hints, self.result_hint, allow_unresolved=False)
 
     def _check(self, hints: Hints, result: Any, *, allow_unresolved: bool) -> None:
-        """Not what has a default: it need not be sent."""
+        """Check the types of the result and the required parameters. Parameters with defaults may never be sent."""
         if not isinstance(self.codec, JsonCodec):
             return
         try:
             for name in self.parameters.required:
                 if stream_type(hints[name], is_async=True) is not None:
-                    continue  # only a group can fill it, an item at a time
+                    continue  # Only a group can supply this parameter, one item at a time.
                 self.codec.check(hints[name], f"argument {name!r}", may_be_unknown=allow_unresolved)
             self.codec.check(result, "the result", may_be_unknown=allow_unresolved)
         except InvalidRequest as error:
             raise ConfigError(f"task {self.name}: {error.message}") from error
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
-        """(content type, payload). Raises InvalidRequest, naming the argument."""
+        """Serialize a call, and return ``(content type, payload)``.
+
+        Raises ``InvalidRequest`` for an invalid argument.
+        """
         bound = self.parameters.bind(args, kwargs)
         self._materialize_iterables(bound)
         if not bound and len(self.hints) == 1:
             self._fill_bytes_default(bound, self.hints)
         return self.codec.encode(bound, self.hints)
 
-    def encode_partial_call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], takes: str) -> tuple[str, bytes]:
-        """``encode_call``, where the argument ``takes`` is the result of another task."""
-        bound = self.parameters.bind_except(args, kwargs, takes)
+    def encode_partial_call(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str
+    ) -> tuple[str, bytes]:
+        """Like ``encode_call``, but leave out the parameter ``result_to``, which receives another task's result."""
+        bound = self.parameters.bind_except(args, kwargs, result_to)
         self._materialize_iterables(bound)
-        hints = self.hints_except(frozenset({takes}))
+        hints = self.hints_except(frozenset({result_to}))
         if not bound and len(hints) == 1:
             self._fill_bytes_default(bound, hints)
         return self.codec.encode(bound, hints)
 
     def _materialize_iterables(self, bound: dict[str, Any]) -> None:
-        """A generator is refused: a call may be looked at more than once before it is sent."""
-        for name, promise in self._iterable_parameters.items():
-            if name in bound and not isinstance(bound[name], Iterator):
-                bound[name] = materialize(bound[name], promise)
+        """Convert iterable arguments to lists in place.
 
-    def hints_except(self, taken: frozenset[str]) -> Hints:
-        """The same object each time, as codecs may want it."""
-        found = self._partial_hints.get(taken)
-        if found is None:
-            found = self._partial_hints[taken] = Hints(
-                {name: hint for name, hint in self.hints.items() if name not in taken}
+        Iterators are left for the codec to reject, because a call may be serialized more than once before it is sent.
+        """
+        for name, iterable_type in self._iterable_parameters.items():
+            if name in bound and not isinstance(bound[name], Iterator):
+                bound[name] = materialize(bound[name], iterable_type)
+
+    def hints_except(self, excluded: frozenset[str]) -> Hints:
+        """Return the parameter types without ``excluded``.
+
+        The result is cached, because codecs cache by its identity.
+        """
+        hints = self._partial_hints.get(excluded)
+        if hints is None:
+            hints = self._partial_hints[excluded] = Hints(
+                {name: hint for name, hint in self.hints.items() if name not in excluded}
             )
-        return found
+        return hints
 
     def _fill_bytes_default(self, bound: dict[str, Any], hints: Hints) -> None:
-        """Bytes are carried bare, so a payload cannot say that they were left out."""
+        """Insert the default of an omitted ``bytes`` parameter, because a raw payload cannot express omission."""
         name, hint = next(iter(hints.items()))
         if hint is bytes:
             bound[name] = self.parameters.defaults[name]
 
     def decode_result(self, data: bytes, content_type: str) -> Any:
-        """Raises InvalidRequest if it is not what the function declares."""
+        """Deserialize a result. Raises ``InvalidRequest`` if it does not match the declared type."""
         if not data and not content_type:
             return None
         return self.codec.decode(data, content_type, self.result_hint)
 
 
 def _find_resources(function: Callable[..., Any]) -> dict[str, str]:
+    """Return the resource name for each parameter whose default is ``tq.resource(...)``."""
     try:
         return requested_resources(SignatureProxy(function))
-    except (TypeError, ValueError):  # a callable without a signature, such as some of C
+    except (TypeError, ValueError):  # Some callables, such as those written in C, have no signature.
         return {}

@@ -23,6 +23,7 @@ from tq.errors import (
 )
 from tq.model.enums import PROMISE_HEADERS, PROMISE_KEY_HEADER, final_error
 from tq.util.event_loop import current_loop_library
+from tq.util.quantities import pluralize
 from tq.worker.context import waiting_for_tasks
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._decode = decode
 
     def __reduce__(self) -> Any:
-        """With the task that knows what its function returns, or with the app."""
+        """Pickle the handle with its task, which knows the result type, or else with its app."""
         return _handle_of, (getattr(self._decode, "__self__", self._app), self._submitted)
 
     @property
@@ -112,16 +113,16 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         """
         from tq.app.durable import await_tasks
 
-        function = None if current_loop_library() else await_tasks.current_durable_context()
-        if function is None:
+        context = None if current_loop_library() else await_tasks.current_durable_context()
+        if context is None:
             try:
                 return self.result_here(timeout)
             except WaitTimeout as error:
                 run_effects(self._add_explanation(error, timeout))
                 raise
         self._raise_if_rejected()
-        found: T = await_tasks.wait_for_handle(function, self, timeout)
-        return found
+        value: T = await_tasks.wait_for_handle(context, self, timeout)
+        return value
 
     def status(self) -> TaskInfo:
         """Fetch the task's current state, attempts, progress and other details as a ``TaskInfo``.
@@ -244,22 +245,22 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return self._app.client.fail(self._submitted.raw_id, text)
 
-    # ---- from coroutines ---------------------------------------------------------------------------
+    # ---- Asynchronous methods ------------------------------------------------------------------------
 
     async def aresult(self, timeout: float | None = None) -> T:
         """Wait up to ``timeout`` seconds for the result of the task or group, on trio or asyncio. See ``result``."""
         from tq.app.durable import await_tasks
 
-        function = await_tasks.current_durable_context()
-        if function is None:
+        context = await_tasks.current_durable_context()
+        if context is None:
             try:
                 return await self.aresult_here(timeout)
             except WaitTimeout as error:
                 await arun_effects(self._add_explanation(error, timeout))
                 raise
         self._raise_if_rejected()
-        found: T = await await_tasks.await_handle(function, self, timeout)
-        return found
+        value: T = await await_tasks.await_handle(context, self, timeout)
+        return value
 
     async def astatus(self) -> TaskInfo:
         """Fetch the current state and details of the task or group from a coroutine. See ``status``."""
@@ -325,7 +326,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         is_new: bool = await self._app.ask("fail", self._submitted.raw_id, text)
         return is_new
 
-    # ---- inside --------------------------------------------------------------------------------------
+    # ---- Internal ------------------------------------------------------------------------------------
 
     def result_here(self, timeout: float | None) -> T:
         """Wait for the result without ever suspending the calling task."""
@@ -335,6 +336,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         return self._extract_result(info)
 
     async def aresult_here(self, timeout: float | None) -> T:
+        """Await the result without ever suspending the calling task."""
         self._raise_if_rejected()
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)
@@ -364,12 +366,14 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         error.args = (error.message,)
 
     def _encode_result(self, result: T) -> tuple[bytes, str]:
+        """Serialize a promise's value, and return ``(data, content type)``."""
         definition = self.definition
         codec, hint = (self._app.codec, Any) if definition is None else (definition.codec, definition.result_hint)
         content_type, data = codec.encode(result, hint)
         return data, content_type
 
     def _extract_result(self, info: TaskInfo) -> T:
+        """Return the deserialized result of a finished task, or raise the error that describes why it has none."""
         error = outcome_error(info)
         if error is not None:
             raise error from error.remote
@@ -385,44 +389,48 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             )
         try:
             value: T = self._decode(info)
-        except InvalidRequest as wrong:  # of a promise: whoever answered first could not know what it must be
-            mend = f"\nTo replace the promise's value, run `tq purge {info.id}`, complete the promise again, and retry the tasks that failed because of it."
-            said = f"cannot deserialize the result of {info.type} {info.id}: {wrong.message}{mend if PROMISE_KEY_HEADER in info.headers else ''}"
-            raise InvalidRequest(said, detail=wrong.detail) from wrong
+        except InvalidRequest as mismatch:  # A promise may have been completed before its type was known.
+            advice = f"\nTo replace the promise's value, run `tq purge {info.id}`, complete the promise again, and retry the tasks that failed because of it."
+            message = f"cannot deserialize the result of {info.type} {info.id}: {mismatch.message}{advice if PROMISE_KEY_HEADER in info.headers else ''}"
+            raise InvalidRequest(message, detail=mismatch.detail) from mismatch
         return value
 
     def _raise_if_rejected(self) -> None:
-        """There is no task behind a refused item of a batch."""
+        """Raise the submission's error if this handle is a rejected item of a batch, and so has no task."""
         if self._submitted.error is not None:
             raise self._submitted.error
 
 
 def _handle_of(owner: Any, submitted: Submitted) -> TaskHandle[Any]:
-    """owner: a task or an app."""
+    """Unpickle a handle. ``owner`` is a task or an app. Pickles refer to this function by name."""
     handle: TaskHandle[Any] = owner.handle(submitted.id)
     return handle.submitted_as(submitted)
 
 
-# ---- how it ended, if it did not complete ----------------------------------------------------------------
+# ---- Errors for tasks that did not complete ----------------------------------------------------------
 
 
 def outcome_error(info: TaskInfo) -> TaskFailed | TaskCancelled | TaskExpired | TaskSkipped | None:
-    """Of an ended task; None if it completed. Its ``remote`` says the same wherever an error stands for the task."""
+    """Return the exception for a finished task, or None if the task completed.
+
+    The exception's ``remote`` equals the ``RemoteError`` that represents the task elsewhere, such as in a group's
+    results.
+    """
     if info.state == "completed":
         return None
     detail: dict[str, object] = {"id": info.id, "type": info.type, "state": info.state, "reason": info.reason}
     name = f"task {info.id} ({info.type})"
-    why = f": {info.reason}" if info.reason else ""
+    reason_suffix = f": {info.reason}" if info.reason else ""
     error: TaskFailed | TaskCancelled | TaskExpired | TaskSkipped
     match info.state:
         case "cancelled":
-            error = TaskCancelled(f"{name} was cancelled{why}", detail=detail)
+            error = TaskCancelled(f"{name} was cancelled{reason_suffix}", detail=detail)
         case "expired":
-            is_question = not PROMISE_HEADERS.isdisjoint(info.headers)
-            late = "the promise was not completed in time" if is_question else "it did not start in time"
-            error = TaskExpired(f"{name} expired: {late}", detail=detail)
+            is_promise = not PROMISE_HEADERS.isdisjoint(info.headers)
+            cause = "the promise was not completed in time" if is_promise else "it did not start in time"
+            error = TaskExpired(f"{name} expired: {cause}", detail=detail)
         case "skipped":
-            error = TaskSkipped(f"{name} was skipped{why}", detail=detail)
+            error = TaskSkipped(f"{name} was skipped{reason_suffix}", detail=detail)
         case _:
             error = _task_failed_error(info, name, detail)
     error.remote = remote_error(info)
@@ -430,7 +438,7 @@ def outcome_error(info: TaskInfo) -> TaskFailed | TaskCancelled | TaskExpired | 
 
 
 def remote_error(info: TaskInfo) -> RemoteError:
-    """Why a task did not complete."""
+    """Return the error of a task that did not complete, or a description of its final state if it raised none."""
     type_, message, trace = (*(info.error or final_error(info.state, info.reason)), "", "", "")[:3]
     return RemoteError(type_, message, trace)
 
@@ -443,31 +451,35 @@ _DEAD_REASONS: Final = {
     "poison": "its workers crashed too often",
     "deadline": "its deadline passed",
 }
-"""Why a task is dead."""
+"""The explanation of each ``reason`` that a dead task can have."""
 
 
 def _task_failed_error(info: TaskInfo, name: str, detail: dict[str, object]) -> TaskFailed:
-    """The message has all there is, for logs that know nothing of causes."""
-    why = f": {_DEAD_REASONS.get(info.reason, info.reason)}" if info.reason else ""
-    is_refused = info.reason == "permanent" and info.attempt == 0  # of a promise: somebody has said why
-    text = (
+    """Build ``TaskFailed``.
+
+    Its message includes the remote traceback, for logs that do not print an exception's cause.
+    """
+    reason_suffix = f": {_DEAD_REASONS.get(info.reason, info.reason)}" if info.reason else ""
+    is_failed_promise = info.reason == "permanent" and info.attempt == 0  # Only a promise fails without an attempt.
+    message = (
         f"{name} is a promise that was marked as failed"
-        if is_refused
-        else f"{name} failed after {_describe_attempts(info)}{why}"
+        if is_failed_promise
+        else f"{name} failed after {_describe_attempts(info)}{reason_suffix}"
     )
     if info.error is not None:
         remote = remote_error(info)
         detail |= {"error_type": remote.type, "error_message": remote.message, "traceback": remote.traceback}
-        text += f"\n{remote}"
+        message += f"\n{remote}"
         if remote.traceback:
-            text += "\n\nTraceback from the worker:\n" + "".join(
+            message += "\n\nTraceback from the worker:\n" + "".join(
                 f"  {line}\n" for line in remote.traceback.splitlines()
             )
-    return TaskFailed(text.rstrip("\n"), detail=detail)
+    return TaskFailed(message.rstrip("\n"), detail=detail)
 
 
 def _describe_attempts(info: TaskInfo) -> str:
-    counts = [f"{info.attempt} attempt{'' if info.attempt == 1 else 's'}"]
+    """Return a phrase such as ``5 attempts and 1 crash``."""
+    counts = [pluralize(info.attempt, "attempt")]
     if info.crashes:
-        counts.append(f"{info.crashes} crash{'' if info.crashes == 1 else 'es'}")
+        counts.append(pluralize(info.crashes, "crash", "crashes"))
     return " and ".join(counts)

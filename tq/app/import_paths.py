@@ -1,7 +1,7 @@
-"""Where apps and tasks stand in a module: by that they are named, and found in other processes.
+"""Finds the import paths of apps and tasks, which name them and let other processes locate them.
 
-A process pool sends objects as bytes. What these hold (connections, functions) cannot be sent, and need not be: the
-other process imports the module as this one did. So a task goes as functions do, by its name.
+A process pool pickles objects. Apps and tasks hold connections and functions that cannot be pickled. They do not need
+to be, because the other process can import the same module. They are therefore pickled by reference, like functions.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MAIN_MODULES: Final = ("__main__", "__mp_main__")
 
 
 class CopiedByReference:
-    """Copies are the thing itself, as with functions."""
+    """A base class for objects that ``copy`` and ``deepcopy`` return unchanged, as they do with functions."""
 
     __slots__ = ()
 
@@ -27,28 +27,32 @@ class CopiedByReference:
         return self
 
 
-def find_import_path(value: object, likely: tuple[str, str]) -> tuple[str, str]:
-    """(module, name) where it stands; looked for at a likely place first. Raises
-    TypeError, as for all that cannot be sent."""
-    if _look_up(*likely) is value:
-        return likely
-    found = None
-    for module, names in [(name, getattr(module, "__dict__", {})) for name, module in list(sys.modules.items())]:
-        name = next((name for name, other in list(names.items()) if other is value), None)
+def find_import_path(value: object, likely_path: tuple[str, str]) -> tuple[str, str]:
+    """Return the ``(module, name)`` of a top-level variable that holds ``value``, trying ``likely_path`` first.
+
+    Raises ``TypeError`` if there is none, as pickle does for any object that it cannot handle.
+    """
+    if _look_up(*likely_path) is value:
+        return likely_path
+    path = None
+    for module, module_globals in [
+        (name, getattr(module, "__dict__", {})) for name, module in list(sys.modules.items())
+    ]:
+        name = next((name for name, candidate in list(module_globals.items()) if candidate is value), None)
         if name is not None:
-            found = module, name
-            if module not in MAIN_MODULES:  # the program itself may have another name elsewhere
+            path = module, name
+            if module not in MAIN_MODULES:  # Prefer a real module, because `__main__` differs between processes.
                 break
-    if found is None:
+    if path is None:
         raise TypeError(
             f"cannot pickle {value!r}: another process can find it only at the top level of a module. Move it there, "
             "or send the task's ID and use `app.handle(id)`."
         )
-    return found
+    return path
 
 
 def _look_up(module: str, name: str) -> object:
-    """Name: also of a class, and what stands in it."""
+    """Return the object with this dotted name in an imported module, or None."""
     try:
         return attrgetter(name)(sys.modules[module])
     except (KeyError, AttributeError):
@@ -56,7 +60,7 @@ def _look_up(module: str, name: str) -> object:
 
 
 def qualified_name(function: Callable[..., Any]) -> str:
-    """``module.function``. Raises AttributeError for what has no name."""
+    """Return ``module.function``, with ``__main__`` replaced by its importable name. Raises ``AttributeError``."""
     module = function.__module__
     if module in MAIN_MODULES:
         main = sys.modules[module]
@@ -66,10 +70,10 @@ def qualified_name(function: Callable[..., Any]) -> str:
 
 
 def module_name(module: str, spec_name: str | None, file: str | None) -> str:
-    """What the program that runs as ``__main__`` is called by those who import it.
+    """Return the name under which other programs import the module that is running as ``__main__``.
 
-    ``python -m shop.mail`` knows it; of ``python shop/mail.py`` it is the path through all folders that are packages. A
-    session without a file has no other name.
+    With ``python -m shop.mail``, the module's spec has that name. With ``python shop/mail.py``, it is derived from the
+    enclosing package directories. An interactive session keeps the name ``module``.
     """
     if spec_name is not None and spec_name not in MAIN_MODULES:
         return spec_name.removesuffix(".__main__") if spec_name.endswith(".__main__") else spec_name
@@ -77,8 +81,8 @@ def module_name(module: str, spec_name: str | None, file: str | None) -> str:
         return module
     path = Path(file).resolve()
     parts = [path.stem]
-    for folder in path.parents:
-        if not (folder / "__init__.py").exists():
+    for directory in path.parents:
+        if not (directory / "__init__.py").exists():
             break
-        parts.insert(0, folder.name)
+        parts.insert(0, directory.name)
     return ".".join(parts)

@@ -1,8 +1,8 @@
-"""What a worker calls for a task: with a payload, for a result in bytes.
+"""The handler that a worker calls for an app's task. It decodes the payload, calls the function and encodes the result.
 
-A function may return a workflow instead of a value: then its task ends when that has, with its result. The worker
-submits it and leaves the task to it (``tq/statemachine/workflows/delegation.py``). When it has ended, the task is
-granted once more, and what it came to is reported without a call of the function.
+A function may return a workflow instead of a value. The worker then submits the workflow and delegates the task to it
+(see ``tq/statemachine/workflows/delegation.py``). When the workflow has finished, the task is assigned once more, and
+the handler reports the workflow's result without calling the function again.
 """
 
 from __future__ import annotations
@@ -41,41 +41,48 @@ _ASYNCIO_ERROR_PATTERN: Final = re.compile(
     "^(no running event loop|There is no current event loop|trio.run received unrecognized yield message)"
 )
 _NONE_HINTS: Final = (None, type(None), Any)
-"""Types of results for which None is no bytes at all."""
+"""The result types for which None is stored as an empty result."""
 _GROUP_MARKERS: Final = {
     "stop": DELEGATED_MARKER + "!",
     "skip": DELEGATED_MARKER + SKIP_FAILED_MARKER,
     "keep": DELEGATED_MARKER + KEEP_FAILED_MARKER,
 }
-"""What a task is left to a group for, by what becomes of failed members."""
+"""The input marker of a task that delegates to a group, by the group's ``failed`` policy."""
 
 
 class WorkflowFailed(Fatal):
-    """What the handler has left its task to did not complete."""
+    """The workflow that a task returned did not complete."""
 
     __module__ = "tq.app.running"  # Task errors and step records store this path.
 
 
 def make_handler(definition: Definition, app: App | None = None) -> Callable[..., Any]:
-    running = _TaskInvoker(definition, app)
-    return running.arun if definition.is_async else running.run
+    """Return the worker handler for a task: a coroutine function if the task is ``async def``, otherwise a function."""
+    invoker = _TaskInvoker(definition, app)
+    return invoker.arun if definition.is_async else invoker.run
 
 
 class _TaskInvoker:
-    def __init__(self, task: Definition, app: App | None) -> None:
-        self._definition = task
+    """Calls one task's function on behalf of the worker."""
+
+    def __init__(self, definition: Definition, app: App | None) -> None:
+        self._definition = definition
         self._app = app
         self._publisher = None if app is None else app.teller
 
     def run(self, payload: bytes, context: Context, **resources: Any) -> Any:
+        """Run one attempt of a ``def`` function.
+
+        Return its encoded result, or a delegation if it returned a workflow.
+        """
         if _is_delegation_finished(context.inputs):
             fetch_all_inputs(context)
             return self._delegated_result(context.inputs)
         try:
-            taken = {} if context.inputs is None else self._parent_results.bind(context)
+            parent_results = {} if context.inputs is None else self._parent_results.bind(context)
         except InvalidRequest as error:
             raise BadArguments(error) from error
-        args, kwargs = self._decode_arguments(payload, context, taken)
+        args, kwargs = self._decode_arguments(payload, context, parent_results)
         context.codec, context.teller = self._definition.codec, self._publisher
         try:
             value = self._definition.function(*args, **kwargs, **resources)
@@ -92,22 +99,24 @@ class _TaskInvoker:
                 value = []
             return self._encode_result(
                 materialize(value, self._definition.result_iterable_type)
-            )  # a generator runs now
+            )  # A returned generator is consumed here.
         finally:
             if self._publisher is not None:
                 self._publisher.end(context)
 
     async def arun(self, payload: bytes, context: Context, **resources: Any) -> Any:
+        """Run one attempt of an ``async def`` function. See ``run``."""
         if _is_delegation_finished(context.inputs):
             await afetch_all_inputs(context)
             return self._delegated_result(context.inputs)
         try:
-            taken = {} if context.inputs is None else await self._parent_results.abind(context)
+            parent_results = {} if context.inputs is None else await self._parent_results.abind(context)
         except InvalidRequest as error:
             raise BadArguments(error) from error
-        args, kwargs = self._decode_arguments(payload, context, taken)
+        args, kwargs = self._decode_arguments(payload, context, parent_results)
         context.codec, context.teller = self._definition.codec, self._publisher
-        if self._app is not None and is_undo(context):  # charge.result() must not block the event loop
+        # Fetch the step now, so that its `result()` does not block the event loop.
+        if self._app is not None and is_undo(context):
             context.undone = await arun_effects(find_compensated_step(self._app, context))
         enter_async_handler()
         try:
@@ -131,7 +140,7 @@ class _TaskInvoker:
         return self._encode_result(materialize(value, self._definition.result_iterable_type))
 
     def _delegated_result(self, inputs: Inputs) -> Any:
-        """Of what the function has left its task to."""
+        """Return the encoded result of the finished workflow that this task delegated to."""
         try:
             value = _workflow_result(
                 inputs, self._result_converter, Any if self._returns_none else self._definition.result_hint
@@ -146,22 +155,22 @@ class _TaskInvoker:
 
     @property
     def _returns_none(self) -> bool:
-        """Nobody asks for the result of what it leaves its task to."""
+        """Whether the function is declared to return None, in which case a returned workflow's result is ignored."""
         return self._definition.result_hint in (None, type(None))
 
-    def _check_workflow(self, flow: Workflow[Any], context: Context) -> None:
-        """Before it is submitted."""
+    def _check_workflow(self, workflow: Workflow[Any], context: Context) -> None:
+        """Raise ``BadResult`` if a returned workflow has the wrong result type or would deadlock."""
         try:
-            why = (
+            mismatch = (
                 None
                 if self._returns_none
-                else find_mismatch(flow.nodes[flow.last].result_hint, self._definition.result_hint)
+                else find_mismatch(workflow.nodes[workflow.last].result_hint, self._definition.result_hint)
             )
-            if why is not None:
+            if mismatch is not None:
                 raise InvalidRequest(
-                    f"the workflow's result is {why[0]}, but the function's declared result is {why[1]}"
+                    f"the workflow's result is {mismatch[0]}, but the function's declared result is {mismatch[1]}"
                 )
-            _check_order_key(flow, context)
+            _check_order_key(workflow, context)
         except InvalidRequest as error:
             raise BadResult(
                 f"{self._definition.name}() returned a workflow that cannot be submitted: {error.message}"
@@ -176,9 +185,9 @@ class _TaskInvoker:
         return ParentResults(self._result_converter, self._definition.hints, is_async=self._definition.is_async)
 
     def _decode_arguments(
-        self, payload: bytes, context: Context, taken: dict[str, Any]
+        self, payload: bytes, context: Context, parent_results: dict[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:
-        """The arguments of the call: those that were submitted, and those that are results of others."""
+        """Combine the payload and the parents' results into ``(args, kwargs)``. Raises ``BadArguments``."""
         hints = (
             self._definition.hints
             if context.inputs is None
@@ -186,41 +195,47 @@ class _TaskInvoker:
         )
         try:
             bound: dict[str, Any] = self._definition.codec.decode(payload, context.content_type, hints)
-            return self._definition.parameters.unbind(bound | taken if taken else bound)
-        except InvalidRequest as error:  # with a field: it can be read, and names or types are others
-            is_of_app = context.content_type != CONTENT_TYPE_DEFAULT  # bare bytes were typed by somebody
-            raise BadArguments(error, may_fit_elsewhere=is_of_app and "field" in error.detail) from error
+            return self._definition.parameters.unbind(bound | parent_results if parent_results else bound)
+        # A `field` in the detail means that the payload is readable, but its names or types differ.
+        except InvalidRequest as error:
+            # A payload without a content type was written manually.
+            has_content_type = context.content_type != CONTENT_TYPE_DEFAULT
+            raise BadArguments(error, may_fit_elsewhere=has_content_type and "field" in error.detail) from error
 
     def _encode_result(self, value: Any) -> Any:
+        """Serialize the function's result. Raises ``BadResult`` unless the failure may be temporary."""
         if value is None and self._definition.result_hint in _NONE_HINTS:
             return None
         try:
             return Result(*self._definition.codec.encode(value, self._definition.result_hint))
         except InvalidRequest as error:
             raise BadResult(invalid_result_message(f"{self._definition.name}()", error)) from error
-        except OSError:  # of a codec that asks somebody else, for a key perhaps: another attempt may help
+        except OSError:  # The codec may depend on a service, such as a key store, so a retry may help.
             raise
-        except Exception as error:  # a codec of the user's own raises what it likes
+        except Exception as error:  # A custom codec can raise anything.
             raise BadResult(
                 f"cannot serialize the result of {self._definition.name}(): its codec raised {type(error).__name__}: {error}"
             ) from error
 
 
 def _is_delegation_finished(inputs: Inputs | None) -> TypeGuard[Inputs]:
-    """The task was left to others, and they have ended."""
+    """Return whether this assignment only reports the result of a workflow that the task returned earlier."""
     return inputs is not None and inputs.parameters[0][:1] == DELEGATED_MARKER
 
 
 def _delegate_to(handle: WorkflowHandle[Any]) -> Delegation:
-    to = _GROUP_MARKERS[handle.failed] if isinstance(handle, GroupHandle) else DELEGATED_MARKER
-    return Delegation(to_bytes("id", handle.id), to)
+    """Return the outcome that delegates the task to a submitted workflow."""
+    marker = _GROUP_MARKERS[handle.failed] if isinstance(handle, GroupHandle) else DELEGATED_MARKER
+    return Delegation(to_bytes("id", handle.id), marker)
 
 
-def _check_order_key(flow: Workflow[Any], context: Context) -> None:
-    """Before it is submitted: the task keeps its order key until all of it has ended. Raises InvalidRequest."""
+def _check_order_key(workflow: Workflow[Any], context: Context) -> None:
+    """Raise ``InvalidRequest`` if a returned workflow needs the order key that its task holds until the workflow
+    finishes.
+    """
     if context.order_key is None:
         return
-    for node in flow.nodes:
+    for node in workflow.nodes:
         if isinstance(node, GroupNode) or node.role is Role.ERROR_HANDLER or node.task.queue != context.queue:
             continue
         if node.order_key == context.order_key:
@@ -231,22 +246,27 @@ def _check_order_key(flow: Workflow[Any], context: Context) -> None:
             )
 
 
-def _workflow_result(inputs: Inputs, gathering: ResultConverter, hint: Any) -> Any:
-    """What they came to: the result of the one, or those of a group as ``hint``, what the function declares, has them.
-    inputs: all of them. Raises WorkflowFailed."""
-    (to,) = inputs.parameters
-    if to != _GROUP_MARKERS["skip"]:
+def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> Any:
+    """Return the result of a finished workflow: its last task's encoded result, or a group's results converted to
+    ``hint``.
+
+    All ``inputs`` must have been fetched. Raises ``WorkflowFailed`` if a required result is missing.
+    """
+    (marker,) = inputs.parameters
+    if marker != _GROUP_MARKERS["skip"]:
         for parent in inputs.parents():
-            if parent.result is None and (parent.error is None or to != _GROUP_MARKERS["keep"]):
+            if parent.result is None and (parent.error is None or marker != _GROUP_MARKERS["keep"]):
                 raise WorkflowFailed(
                     f"the workflow that this task returned has no result because of task {parent.id}: "
                     f"{parent.error or 'its result is no longer retained'}"
                 ) from parent.error
-    if to == DELEGATED_MARKER:
+    if marker == DELEGATED_MARKER:
         (parent,) = inputs.parents()
         assert parent.result is not None, "a missing result raises WorkflowFailed above"
         return Result(parent.content_type, parent.result) if parent.content_type else None
     rows = (
-        inputs.rows if to == _GROUP_MARKERS["keep"] else [row for row in inputs.rows if row[2] in ("completed", GROUP)]
+        inputs.rows
+        if marker == _GROUP_MARKERS["keep"]
+        else [row for row in inputs.rows if row[2] in ("completed", GROUP)]
     )
-    return gathering.convert(list(iter_member_results(inputs, [rows])), hint)
+    return converter.convert(list(iter_member_results(inputs, [rows])), hint)

@@ -15,9 +15,9 @@ from tq.worker.handlers import GivesUp
 from tq.worker.middleware import MiddlewareFailed
 
 UniqueKey = Unique | Debounce | str | Callable[..., Unique | Debounce | str]
-"""A key, or what makes one of the arguments of the call."""
+"""A deduplication key, or a function that computes one from a call's arguments."""
 Key = str | Callable[..., str | None]
-"""The same for the keys of limits. None: this call has none."""
+"""A key for a limit, or a function that computes one. The function may return None to give a call no key."""
 Tags = Iterable[str] | Callable[..., Iterable[str]]
 ErrorMatcher = type[BaseException] | Callable[[BaseException], bool]
 
@@ -112,101 +112,114 @@ class TaskOptions(DeclarableOptions, ComputedOptions, total=False):
 
 
 EXECUTION_OPTIONS: Final = frozenset({"name", "executor", "runtime", "retry_on", "give_up_on", "codec"})
-"""Those of a declaration that say how it runs, and are not sent."""
+"""The declaration options that control how the function runs. They are not sent to the broker."""
 KEY_OPTIONS: Final = tuple(name for name in ComputedOptions.__annotations__ if name != "tags")
 PER_CALL_OPTIONS: Final = frozenset({*KEY_OPTIONS, "undo"})
 DECLARATION_OPTIONS: Final = frozenset(TaskOptions.__annotations__)
 SUBMISSION_OPTIONS: Final = frozenset(Options.__annotations__)
 
 
-def check_names(where: str, given: Iterable[str], known: frozenset[str]) -> None:
+def check_names(where: str, names: Iterable[str], valid_names: frozenset[str]) -> None:
     """Raise ``TypeError`` for an unknown task option, with a hint for a misspelling or one of Celery's options."""
-    name_hints.check_names(where, given, known, name_hints.OPTION_HINTS)
+    name_hints.check_names(where, names, valid_names, name_hints.OPTION_HINTS)
 
 
-def merge_options(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of a submit: later ones win, headers are joined. None takes back what was said before."""
-    both = {**before, **changes}
-    if before.get("headers") and changes.get("headers"):
-        both["headers"] = {**before["headers"], **changes["headers"]}
+def merge_options(options: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply ``changes`` to a task's options.
+
+    Headers are merged, and None restores a default. ``delay`` and ``not_before`` replace each other.
+    """
+    merged = {**options, **changes}
+    if options.get("headers") and changes.get("headers"):
+        merged["headers"] = {**options["headers"], **changes["headers"]}
     if "not_before" in changes and "delay" not in changes:
-        both.pop("delay", None)
+        merged.pop("delay", None)
     if "delay" in changes and "not_before" not in changes:
-        both.pop("not_before", None)
-    return both
+        merged.pop("not_before", None)
+    return merged
 
 
 def static_spec_fields(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of a TaskSpec that are the same for each call, iterables made lasting. What is None has the broker's
-    default and is left out."""
-    found = {name: value for name, value in options.items() if value is not None and name not in PER_CALL_OPTIONS}
-    if callable(found.get("tags")):
-        del found["tags"]
-    elif "tags" in found:
-        found["tags"] = check_tags(found["tags"])
-    if found.get("headers") is not None:
-        if not isinstance(found["headers"], Mapping):
-            raise InvalidRequest.of("headers", found["headers"], "must be a dict with string keys and values")
-        found["headers"] = dict(found["headers"])
-    return found
+    """Return the ``TaskSpec`` fields that are the same for every call.
+
+    Tags and headers are copied, so that they can be reused. Options that are None are left to the broker's defaults.
+    """
+    fields = {name: value for name, value in options.items() if value is not None and name not in PER_CALL_OPTIONS}
+    if callable(fields.get("tags")):
+        del fields["tags"]
+    elif "tags" in fields:
+        fields["tags"] = check_tags(fields["tags"])
+    if fields.get("headers") is not None:
+        if not isinstance(fields["headers"], Mapping):
+            raise InvalidRequest.of("headers", fields["headers"], "must be a dict with string keys and values")
+        fields["headers"] = dict(fields["headers"])
+    return fields
 
 
-def check_tags(given: Any) -> tuple[str, ...]:
-    """Raises InvalidRequest for one text, which has letters."""
-    if isinstance(given, str) or not isinstance(given, Iterable):
-        raise InvalidRequest.of("tags", given, "must be a list of strings")
-    return tuple(given)
+def check_tags(tags: Any) -> tuple[str, ...]:
+    """Return the tags as a tuple. A single string raises ``InvalidRequest``, because it would split into characters."""
+    if isinstance(tags, str) or not isinstance(tags, Iterable):
+        raise InvalidRequest.of("tags", tags, "must be a list of strings")
+    return tuple(tags)
 
 
 def make_permanence_check(retry_on: Any, give_up_on: Any) -> GivesUp | None:
-    """Whether an exception is permanent, and why; None if that is never asked. Raises ConfigError for what is no
-    test."""
+    """Return a function that decides whether an exception fails the task permanently, or None if neither option is set.
+
+    Raises ``ConfigError`` if an option contains something other than exception classes and predicates.
+    """
     retried, given_up = _check_matchers("retry_on", retry_on), _check_matchers("give_up_on", give_up_on)
     if retried is None and given_up is None:
         return None
 
     def is_permanent(error: BaseException) -> str:
-        """An exception group is what it holds, and the error of a middleware its cause, unless a test names their own
-        class."""
+        """Return the reason why the error is permanent, or an empty string if it should be retried.
+
+        An exception group is judged by its contents, and a middleware error by its cause, unless a matcher names the
+        wrapper's own class.
+        """
         cause = error.__cause__ if isinstance(error, MiddlewareFailed) else None
         parts = parts_of(cause or error)
         if given_up is not None:
-            named = (
+            fatal_errors = (
                 [error] if _matches_by_class(given_up, error) else [part for part in parts if _matches(given_up, part)]
             )
-            if named:
-                return _matcher_reason(given_up, named[0]) or f"{type(named[0]).__name__} is in give_up_on"
+            if fatal_errors:
+                return (
+                    _matcher_reason(given_up, fatal_errors[0]) or f"{type(fatal_errors[0]).__name__} is in give_up_on"
+                )
         if retried is not None and not _matches_by_class(retried, error):
-            others = [part for part in parts if not _matches(retried, part)]
-            if others:
-                return f"{type(others[0]).__name__} is not in retry_on"
+            unlisted_errors = [part for part in parts if not _matches(retried, part)]
+            if unlisted_errors:
+                return f"{type(unlisted_errors[0]).__name__} is not in retry_on"
         return ""
 
     return is_permanent
 
 
-def _check_matchers(field: str, given: Any) -> tuple[Any, ...] | None:
-    if given is None:
+def _check_matchers(field: str, value: Any) -> tuple[Any, ...] | None:
+    """Normalize ``retry_on`` or ``give_up_on`` to a tuple of matchers, or None. Raises ``ConfigError``."""
+    if value is None:
         return None
-    tests = tuple(given) if isinstance(given, Iterable) and not isinstance(given, (type, str)) else (given,)
-    for test in tests:
-        if not callable(test) or (isinstance(test, type) and not issubclass(test, BaseException)):
+    matchers = tuple(value) if isinstance(value, Iterable) and not isinstance(value, (type, str)) else (value,)
+    for matcher in matchers:
+        if not callable(matcher) or (isinstance(matcher, type) and not issubclass(matcher, BaseException)):
             raise ConfigError(
-                f"invalid value {test!r} in `{field}=`. Pass exception classes, or functions that take an exception "
+                f"invalid value {matcher!r} in `{field}=`. Pass exception classes, or functions that take an exception "
                 "and return True or False."
             )
-    return tests
+    return matchers
 
 
-def _matcher_reason(tests: tuple[Any, ...], error: BaseException) -> str | None:
-    """A test may answer with its reason."""
-    answers = [test(error) for test in tests if not isinstance(test, type)]
-    return next((answer for answer in answers if answer and isinstance(answer, str)), None)
+def _matcher_reason(matchers: tuple[Any, ...], error: BaseException) -> str | None:
+    """Return the reason that a predicate gave by returning a string instead of True, or None."""
+    results = [matcher(error) for matcher in matchers if not isinstance(matcher, type)]
+    return next((result for result in results if result and isinstance(result, str)), None)
 
 
-def _matches_by_class(tests: tuple[Any, ...], error: BaseException) -> bool:
-    return any(isinstance(test, type) and isinstance(error, test) for test in tests)
+def _matches_by_class(matchers: tuple[Any, ...], error: BaseException) -> bool:
+    return any(isinstance(matcher, type) and isinstance(error, matcher) for matcher in matchers)
 
 
-def _matches(tests: tuple[Any, ...], error: BaseException) -> bool:
-    return any(isinstance(error, test) if isinstance(test, type) else test(error) for test in tests)
+def _matches(matchers: tuple[Any, ...], error: BaseException) -> bool:
+    return any(isinstance(error, matcher) if isinstance(matcher, type) else matcher(error) for matcher in matchers)

@@ -80,7 +80,7 @@ class Promise(CopiedByReference, Generic[R]):
         return f"<Promise {self.name}>"
 
     def __reduce__(self) -> str:
-        """By its name in a module."""
+        """Pickle the promise as a reference to its module-level name."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
@@ -98,8 +98,8 @@ class Promise(CopiedByReference, Generic[R]):
         Raises:
             InvalidRequest: The question cannot be serialized, or the key is invalid.
         """
-        asked = {} if question is None else {"question": question}
-        return _PromiseRequest(self.question(key).task(**asked).nodes)
+        arguments = {} if question is None else {"question": question}
+        return _PromiseRequest(self.question(key).task(**arguments).nodes)
 
     def handle(self, *, key: str) -> TaskHandle[R]:
         """Return a handle for the promise with this key, without contacting the broker.
@@ -135,7 +135,10 @@ class Promise(CopiedByReference, Generic[R]):
         return is_new
 
     def _prepare_completion(self, key: str, result: R) -> tuple[TaskSpec, bytes, str]:
-        """The promise goes with its answer, since it may not be there yet."""
+        """Return the promise's spec and serialized value.
+
+        The spec is sent too, because the promise may not exist yet.
+        """
         content_type, data = self.encoded(result)
         return self.question(key).spec(), data, content_type
 
@@ -150,8 +153,10 @@ class Promise(CopiedByReference, Generic[R]):
 
 
 class _PromiseRequest(Workflow[R]):
+    """The workflow that ``Promise.task`` returns."""
+
     def __bool__(self) -> bool:
-        """A forgotten ``await`` would be a yes."""
+        """Raise, because otherwise a forgotten ``await`` would count as an approval."""
         raise InvalidState(
             f"cannot use {self.name}.task() as a boolean: it is a request for the promise's value, not the value. "
             "Await it, or call its `result()` method."
@@ -159,7 +164,7 @@ class _PromiseRequest(Workflow[R]):
 
 
 class _PromiseTask(BoundTask[..., Any]):
-    """What is submitted for a promise."""
+    """The task that is submitted to create a promise."""
 
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any], promise: Promise[Any]) -> None:
         super().__init__(app, definition, options)
@@ -169,6 +174,7 @@ class _PromiseTask(BoundTask[..., Any]):
         return _question_of, (self._promise, self.chosen.get("headers", {}).get(PROMISE_KEY_HEADER))
 
     def with_key(self, key: str) -> _PromiseTask:
+        """Return a copy whose ID is derived from ``key``, so that all callers with that key share one promise."""
         id = promise_id(self.queue, self.name, key)
         headers = {**self.chosen["headers"], PROMISE_KEY_HEADER: key}
         return _PromiseTask(
@@ -177,14 +183,15 @@ class _PromiseTask(BoundTask[..., Any]):
 
 
 def _question_of(promise: Promise[Any], key: str | None) -> BoundTask[..., Any]:
+    """Unpickle a promise's task. Pickles refer to this function by name."""
     return promise.question(key)
 
 
 def _make_signature_stub(name: str, hint: Any) -> Callable[..., Any]:
-    """A function that declares what is asked and what is answered. Nobody calls it."""
+    """Return a function whose signature declares the promise's argument and result types. It is never called."""
 
-    def ask(question: Any = None) -> Any: ...
+    def stub(question: Any = None) -> Any: ...
 
-    ask.__name__ = ask.__qualname__ = name
-    ask.__annotations__ = {"question": Any, "return": hint}
-    return ask
+    stub.__name__ = stub.__qualname__ = name
+    stub.__annotations__ = {"question": Any, "return": hint}
+    return stub

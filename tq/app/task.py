@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 CallArguments = tuple[Any, ...] | Mapping[str, Any]
-"""Arguments of one call: a tuple of those by place, or a mapping of those by name."""
+"""The arguments of one call: a tuple of positional arguments, or a mapping of keyword arguments."""
 RETAINED_PAYLOAD_BYTES_MAX: Final = 256
 
 
@@ -56,12 +56,13 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any]) -> None:
         self.app = app
         self.definition = definition
-        self.chosen = options  # what its submits have
+        self.chosen = options  # The options that each submission uses.
         self._static_fields = static_spec_fields(options)
         self._per_call_options = {name: key for name in KEY_OPTIONS if (key := options.get(name)) is not None}
         if callable(tags := options.get("tags")):
             self._per_call_options["tags"] = tags
-        self._template: tuple[str, SpecTemplate] | None = None  # of submit_many, and for which content type
+        # The cached template of `submit_many`, with its content type.
+        self._template: tuple[str, SpecTemplate] | None = None
 
     @property
     def name(self) -> str:
@@ -77,7 +78,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         return f"<{type(self).__name__} {self.name}>"
 
     def __reduce__(self) -> Any:
-        """As the declared task, and what these options change."""
+        """Pickle this object as the declared task plus the options that differ from it."""
         task = self.app.tasks[self.name]
         changed = {name: value for name, value in self.chosen.items() if task.chosen.get(name, _UNSET) is not value}
         return _with_options, (task, changed, [name for name in task.chosen if name not in self.chosen])
@@ -222,17 +223,17 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
 
     def check(self) -> None:
         """Raise ``InvalidRequest`` if a broker would reject the name or options, and warn about conflicting options."""
-        said: dict[str, Any] = {
+        keys: dict[str, Any] = {
             name: "key" if callable(key) else key for name, key in self._per_call_options.items() if name != "tags"
         }
-        spec = TaskSpec(self.definition.name, **said, **self._static_fields)
+        spec = TaskSpec(self.definition.name, **keys, **self._static_fields)
         try:
             parse(encode(spec, bytes(16)))
         except (InvalidRequest, PayloadTooLarge) as error:
             raise InvalidRequest(f"task {self.name}: {error.message}", detail=error.detail) from error
         warn_about_conflicts(spec, stacklevel=5)
 
-    # ---- inside --------------------------------------------------------------------------------------
+    # ---- Internal ------------------------------------------------------------------------------------
 
     def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], takes: str | None) -> TaskSpec:
         """Build a ``TaskSpec``. ``takes`` names the parameter that will receive another task's result, if any."""
@@ -254,43 +255,48 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         )
 
     def _build_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
+        """Build the ``TaskSpec`` for one call, evaluating the options that are functions of the arguments."""
         content_type, payload = self.definition.encode_call(args, kwargs)
         if not self._per_call_options:
             return TaskSpec(self.definition.name, payload, content_type=content_type, **self._static_fields)
-        give = self.definition.parameters.call_with_arguments
-        made = {name: give(key, args, kwargs) if callable(key) else key for name, key in self._per_call_options.items()}
-        fields = {**self._static_fields, **made}
-        if "tags" in made:
-            fields["tags"] = check_tags(made["tags"] or ())
+        call_key_function = self.definition.parameters.call_with_arguments
+        computed = {
+            name: call_key_function(key, args, kwargs) if callable(key) else key
+            for name, key in self._per_call_options.items()
+        }
+        fields = {**self._static_fields, **computed}
+        if "tags" in computed:
+            fields["tags"] = check_tags(computed["tags"] or ())
         for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
-            if name in made and made[name] is None:  # this call has no such limit
+            if name in computed and computed[name] is None:  # This call has no key, so the limit does not apply.
                 fields.pop(limit, None)
         return TaskSpec(self.definition.name, payload, content_type=content_type, **fields)
 
     def _build_batch_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
-        """As ``_spec``. What the calls have in common is put into bytes once."""
+        """Like ``_build_spec``, but encode the fields that all calls share only once."""
         if self._per_call_options:
             return self._build_spec(args, kwargs)
         content_type, payload = self.definition.encode_call(args, kwargs)
-        known = self._template
-        if known is None or known[0] != content_type:
+        cached = self._template
+        if cached is None or cached[0] != content_type:
             try:
                 template = SpecTemplate(
                     TaskSpec(self.definition.name, content_type=content_type, **self._static_fields)
                 )
-            except InvalidRequest:  # an option is wrong: each call is told so by the client
+            except InvalidRequest:  # An option is invalid. The client reports that for each call.
                 return self._build_spec(args, kwargs)
-            known = self._template = (content_type, template)
-        return known[1].spec(payload)
+            cached = self._template = (content_type, template)
+        return cached[1].spec(payload)
 
     def _build_specs(self, calls: Iterable[CallArguments]) -> list[TaskSpec]:
+        """Build one ``TaskSpec`` per call for ``submit_many``. An error names the position of the invalid call."""
         if self.chosen.get("undo"):
             raise InvalidRequest(
                 f"cannot use `submit_many()` for {self.name} because it has an `undo`. Submit each call separately, "
                 "or submit a `group()` of calls."
             )
         specs = []
-        for number, call in enumerate(calls):
+        for index, call in enumerate(calls):
             try:
                 if isinstance(call, Mapping):
                     specs.append(self._build_batch_spec((), dict(call)))
@@ -301,55 +307,66 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
                         "a call", call, "must be a tuple of positional arguments or a dict of keyword arguments"
                     )
             except InvalidRequest as error:
-                detail = {**error.detail, "item": number}
-                raise InvalidRequest(f"call {number} of the batch: {error.message}", detail=detail) from error
+                detail = {**error.detail, "item": index}
+                raise InvalidRequest(f"call {index} of the batch: {error.message}", detail=detail) from error
         return specs
 
     def _make_handle(self, submitted: Submitted) -> TaskHandle[R]:
         return TaskHandle(self.app, submitted, self.decode)
 
-    def _to_task_handle(self, flow: TaskHandle[R]) -> TaskHandle[R]:
-        """Of a workflow of one task, which a function that remembers does not submit again."""
-        return self.handle(flow.id).submitted_as(Submitted(to_bytes("id", flow.id), flow.outcome, None))
+    def _to_task_handle(self, workflow_handle: TaskHandle[R]) -> TaskHandle[R]:
+        """Convert the handle of a single-task workflow, which a durable task uses for its submissions, to a task
+        handle.
+        """
+        return self.handle(workflow_handle.id).submitted_as(
+            Submitted(to_bytes("id", workflow_handle.id), workflow_handle.outcome, None)
+        )
 
     def _make_handles(self, submitted: list[Submitted]) -> list[TaskHandle[R]]:
-        handles = [self._make_handle(one) for one in submitted]
-        refused = [number for number, one in enumerate(submitted) if one.error is not None]
-        if refused:
-            first = submitted[refused[0]]
-            named = ", ".join(map(str, refused[:10])) + (", ..." if len(refused) > 10 else "")
-            why = "" if first.error is None else f": {first.error.message}"
-            text = f"{len(refused)} of {len(handles)} calls were not accepted (positions {named}). Call {refused[0]} has the outcome {first.outcome!r}{why}"
-            raise BatchRefused(text, items=handles)
+        """Return a handle for each outcome of a batch. Raises ``BatchRefused`` if any call was rejected."""
+        handles = [self._make_handle(outcome) for outcome in submitted]
+        rejected = [index for index, outcome in enumerate(submitted) if outcome.error is not None]
+        if rejected:
+            first = submitted[rejected[0]]
+            positions = ", ".join(map(str, rejected[:10])) + (", ..." if len(rejected) > 10 else "")
+            reason_suffix = "" if first.error is None else f": {first.error.message}"
+            message = f"{len(rejected)} of {len(handles)} calls were not accepted (positions {positions}). Call {rejected[0]} has the outcome {first.outcome!r}{reason_suffix}"
+            raise BatchRefused(message, items=handles)
         return handles
 
     def decode(self, info: TaskInfo) -> Any:
+        """Deserialize a task's result to the declared return type."""
         return self.definition.decode_result(info.result or b"", info.result_content_type or "")
 
 
 _UNSET: Final = object()
 
 
-def _with_options(task: BoundTask[P, R], changed: dict[str, Any], gone: list[str]) -> BoundTask[P, R]:
-    options = {name: value for name, value in task.chosen.items() if name not in gone}
+def _with_options(task: BoundTask[P, R], changed: dict[str, Any], removed: list[str]) -> BoundTask[P, R]:
+    """Unpickle a ``BoundTask``. Pickles refer to this function by name."""
+    options = {name: value for name, value in task.chosen.items() if name not in removed}
     return BoundTask(task.app, task.definition, {**options, **changed})
 
 
 def _note_early_submission(context: Context, spec: TaskSpec, submitted: Submitted) -> None:
-    """Its key takes time, which only a function with steps is to spend; what is large is not held for that."""
+    """Note a submission by a task that has no step log yet.
+
+    Computing the step key is deferred, because only durable tasks need it. A large payload is hashed immediately
+    instead, so that it need not stay in memory.
+    """
     is_large = len(spec.payload) > RETAINED_PAYLOAD_BYTES_MAX
-    what = submit_key([task_key(spec.type, spec.payload)]) if is_large else (spec.payload,)
-    note_submission(context, (spec.type, what, [submitted.raw_id]))
+    key_or_payload = submit_key([task_key(spec.type, spec.payload)]) if is_large else (spec.payload,)
+    note_submission(context, (spec.type, key_or_payload, [submitted.raw_id]))
 
 
 class _DeclaredTask(BoundTask[P, R]):
-    """What stands in a module, under the name of its function."""
+    """The base class of the objects that ``@app.task`` leaves in a module under the function's name."""
 
     __qualname__: str
     stands_as = ""
 
     def __reduce__(self) -> str:
-        """As a function."""
+        """Pickle the task as a reference to its module-level name, like a function."""
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as or self.__qualname__))
         return self.stands_as
 

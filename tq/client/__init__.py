@@ -1,1 +1,1 @@
-"""The low-level clients. ``blocking`` and ``asynchronous`` expose the methods of ``verbs`` and ``session``."""
+"""The low-level clients, ``Client`` and ``AsyncClient``, which expose the methods defined in ``operations``."""

@@ -1,4 +1,4 @@
-"""What a task was called with, on one line: out of the first bytes of its payload, and without keys of tq."""
+"""Builds a one-line preview of a task's arguments from the start of its payload, with API key secrets masked."""
 
 from __future__ import annotations
 
@@ -14,23 +14,30 @@ ELLIPSIS: Final = "…"
 
 
 def preview_arguments(payload: bytes, key: str | None = None) -> str:
-    """As one would write the call: ``to='ana', n=3``. Of what is no call its text; empty: it has none.
-    key: of a promise."""
-    start = payload[: limits.LIST_PAYLOAD_BYTES_MAX]
-    headers = celery_tasks.parse_headers(start)
-    text = _format_call(start) if headers is None else celery_tasks.format_arguments(headers)
+    """Format a payload like the arguments of a call, such as ``to='ana', n=3``.
+
+    Other payloads are shown as text, and binary ones as an empty string. ``key`` is a promise's key, which is shown
+    first.
+    """
+    prefix = payload[: limits.LIST_PAYLOAD_BYTES_MAX]
+    headers = celery_tasks.parse_headers(prefix)
+    text = _format_call(prefix) if headers is None else celery_tasks.format_arguments(headers)
     if key is not None:
         text = f"key={key!r}" + (f", {text}" if text else "")
     line = mask_secrets(" ".join(text.encode(errors="replace").decode().split()))
     return line if len(line) <= CHARS_MAX else line[: CHARS_MAX - 1] + ELLIPSIS
 
 
-def _format_call(start: bytes) -> str:
+def _format_call(prefix: bytes) -> str:
+    """Format a JSON object as keyword arguments.
+
+    Return any other text as it is, and an empty string for binary data.
+    """
     try:
-        value = json.loads(start)
-    except (RecursionError, ValueError):  # it is longer, or no JSON
-        text = start.decode(errors="ignore")
-        return text if text.encode() == start[: len(text.encode())] and "\0" not in text else ""
+        value = json.loads(prefix)
+    except (RecursionError, ValueError):  # The payload is truncated or is not JSON.
+        text = prefix.decode(errors="ignore")
+        return text if text.encode() == prefix[: len(text.encode())] and "\0" not in text else ""
     if isinstance(value, dict):
         return ", ".join([f"{name}={item!r}" for name, item in value.items()])
-    return start.decode()
+    return prefix.decode()

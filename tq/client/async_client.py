@@ -1,8 +1,7 @@
 """The asynchronous client for asyncio and trio, with its worker session and event iterator.
 
-``client/operations/tasks.py`` and ``client/operations/session.py`` define and document the methods, ``core`` implements
-the protocol logic, and ``async_shell`` runs the background tasks. Concurrent requests share one connection and do not
-block each other.
+``operations`` defines and documents the methods, ``core`` implements the protocol logic, and ``io.async_driver`` runs
+the background tasks. Concurrent requests share one connection and do not block each other.
 """
 
 from __future__ import annotations
@@ -46,15 +45,15 @@ class OperationHost(Generic[V_co]):
 
 
 def client_method(
-    of: Callable[Concatenate[V, P], Operation[T]],
+    operation: Callable[Concatenate[V, P], Operation[T]],
 ) -> Callable[Concatenate[OperationHost[V], P], Coroutine[Any, Any, T]]:
     """Wrap a request generator in a coroutine method that returns its result."""
-    name = of.__name__
-    may_be_kept = name in SUBMIT_METHODS
+    name = operation.__name__
+    may_use_outbox = name in SUBMIT_METHODS
 
     async def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        steps = of(self._operations, *args, **kwargs)
-        outbox = current_outbox() if may_be_kept else None
+        steps = operation(self._operations, *args, **kwargs)
+        outbox = current_outbox() if may_use_outbox else None
         if outbox is not None:
             steps = write_to_outbox(steps, outbox, self._operations)
         if self._chain is not None:
@@ -62,7 +61,7 @@ def client_method(
         result: T = await (self._run(steps) if outbox is None else call_and_await_writes(self._run, steps))
         return result
 
-    copy_signature(call, of)
+    copy_signature(call, operation)
     return call
 
 
@@ -98,7 +97,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
     def _create_driver(self) -> None:
         self._driver = AsyncDriver(self._core, self._clock, self._open_socket)
         self._run = self._driver.run
-        self._tasks: Any = None  # a task group of anyio, or what plays one
+        self._tasks: Any = None  # An anyio task group or an `AsyncioHost`.
 
     async def close(self) -> None:
         """Close the connection. Calls in progress raise ``BrokerUnavailable``.
@@ -125,7 +124,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._driver.close()
-        # The error of the block is not the group's: it goes on as it is, not in an ExceptionGroup.
+        # The block's exception is not passed to the task group, which would wrap it in an ExceptionGroup.
         await self._tasks.__aexit__(None, None, None)
 
     submit = client_method(Operations.submit)
@@ -273,11 +272,11 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
         Returns:
             An object that opens an ``AsyncSession``. Use it with ``async with``, or await it and call ``close`` later.
         """
-        verbs = self._new_session(types, queues, name, on_cancel)
-        opening = verbs.open(info or {}, timeout)
+        operations = self._new_session(types, queues, name, on_cancel)
+        opening = operations.open(info or {}, timeout)
         if self._chain is not None:
             opening = self._chain.around("register_worker", opening)
-        return SessionOpener(AsyncSession(verbs, self._chain, self._driver), opening, self._driver)
+        return SessionOpener(AsyncSession(operations, self._chain, self._driver), opening, self._driver)
 
     def session(self, id: TaskId) -> AsyncSession:
         """Attach to an existing worker session, possibly from another process, without contacting the broker.
@@ -306,10 +305,10 @@ class AsyncSession(SessionBase, OperationHost[SessionOperations]):
         ```
     """
 
-    def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: AsyncDriver) -> None:
-        self._operations = verbs
+    def __init__(self, operations: SessionOperations, chain: MiddlewareChain | None, driver: AsyncDriver) -> None:
+        self._operations = operations
         self._chain = chain
-        self._run = shell.run
+        self._run = driver.run
 
     claim = client_method(SessionOperations.claim)
     heartbeat = client_method(SessionOperations.heartbeat)
@@ -342,16 +341,16 @@ class AsyncSession(SessionBase, OperationHost[SessionOperations]):
             await self.close()
         except TqError:
             if error is None:
-                raise  # else the block's own error is the one to see
+                raise  # If the block failed, its own error is the more useful one.
 
 
 class SessionOpener(Awaitable[AsyncSession]):
     """A session that is opened when this is awaited or entered."""
 
-    def __init__(self, session: AsyncSession, opening: Operation[None], shell: AsyncDriver) -> None:
+    def __init__(self, session: AsyncSession, opening: Operation[None], driver: AsyncDriver) -> None:
         self._session = session
         self._open_operation = opening
-        self._driver = shell
+        self._driver = driver
 
     def __await__(self) -> Generator[Any, Any, AsyncSession]:
         yield from self._driver.run(self._open_operation).__await__()
@@ -375,8 +374,8 @@ class AsyncEvents(EventsBase):
 
     def __init__(
         self,
-        shell: AsyncDriver,
-        verbs: Operations,
+        driver: AsyncDriver,
+        operations: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
@@ -384,8 +383,8 @@ class AsyncEvents(EventsBase):
     ) -> None:
         self._rows: deque[ListOf[Any] | TqError] = deque()
         super().__init__(id, after, self._enqueue, self._rows.__len__, only)
-        self._driver = shell
-        self._operations = verbs
+        self._driver = driver
+        self._operations = operations
         self._timeout = None if timeout is None else max(0, to_ms("timeout", timeout) / 1000)
         self._is_open = False
         self._row_arrived = anyio.Event()

@@ -1,8 +1,8 @@
 """The base classes that ``Client`` and ``AsyncClient`` share.
 
-Client methods are defined and documented once, in ``Verbs`` and ``SessionVerbs``. Each client exposes one with
-``get = verb(Verbs.get)``, which creates a method with the same name, arguments, defaults and docstring. Type checkers
-see the signature through ``ParamSpec``, and ``help()`` sees it through ``dress``.
+Client methods are defined and documented once, in ``Operations`` and ``SessionOperations``. Each client exposes one
+with ``get = client_method(Operations.get)``, which creates a method with the same name, arguments, defaults and
+docstring. Type checkers see the signature through ``ParamSpec``, and ``help()`` sees it through ``copy_signature``.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 BROKERS_DEFAULT = f"127.0.0.1:{limits.PORT_CLIENT}"
 TIMEOUT_DEFAULT = 30.0
-NAME_CHARS_MAX = 256  # of a client; the rest is left off
+NAME_CHARS_MAX = 256  # Longer client names are truncated.
 
 
 def brokers_default() -> str:
@@ -57,10 +57,10 @@ def current_user() -> str:
     return f"{name}@{socket.gethostname()}"
 
 
-def copy_signature(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
-    """Copy the name, docstring and signature of ``verb`` to the ``method`` that runs it."""
-    update_wrapper(method, verb)
-    signature = inspect.signature(verb)
+def copy_signature(method: Callable[..., Any], operation: Callable[..., Any]) -> None:
+    """Copy the name, docstring and signature of ``operation`` to the ``method`` that runs it."""
+    update_wrapper(method, operation)
+    signature = inspect.signature(operation)
     result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
     method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
 
@@ -94,11 +94,11 @@ class ClientBase(Unpicklable):
         random: Random | None = None,
         pins: Pins | None = None,
     ) -> None:
-        given = brokers_default() if brokers is None else brokers
+        addresses = brokers_default() if brokers is None else brokers
         self._clock = clock or SteadyClock()
         self._random = random or RealRandom()
         self._access = ConnectionOptions(
-            given if isinstance(given, str) else check_texts("brokers", given),
+            addresses if isinstance(addresses, str) else check_texts("brokers", addresses),
             api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure, pins=pins,
         )  # fmt: skip
         self._name = sanitize_text("name", name or f"tq-python/{os.getpid()}")[:NAME_CHARS_MAX]
@@ -126,9 +126,9 @@ class ClientBase(Unpicklable):
             client.once("purge-2026-12-22").purge_where(state="completed", older_than=3600)
             ```
         """
-        found = object.__new__(type(self))
-        vars(found).update(vars(self), _operations=self._operations.once(key))
-        return found
+        view = object.__new__(type(self))
+        vars(view).update(vars(self), _operations=self._operations.once(key))
+        return view
 
     def new_ids(self, count: int) -> list[str]:
         """Generate ``count`` task IDs without contacting the broker.
@@ -147,7 +147,7 @@ class ClientBase(Unpicklable):
         )
 
     def _create_driver(self) -> None:
-        """Create the shell, which performs the network I/O."""
+        """Create the driver, which performs the network I/O."""
         raise NotImplementedError
 
     @property
@@ -178,6 +178,7 @@ class ClientBase(Unpicklable):
         name: str | None,
         on_cancel: Callable[[list[CancelRequest]], None] | None,
     ) -> SessionOperations:
+        """Create the state of a worker session that is not open yet."""
         if name is None:
             name = replace_surrogates(f"{socket.gethostname()}-{os.getpid()}-{self._random.bytes(4).hex()}")
         return SessionOperations(
@@ -189,9 +190,10 @@ class ClientBase(Unpicklable):
         )
 
     def _attach_session(self, id: TaskId) -> SessionOperations:
-        verbs = SessionOperations(self._operations, (), (), "")
-        verbs.id = to_bytes("id", id)
-        return verbs
+        """Create the state for using an existing worker session by its ID."""
+        operations = SessionOperations(self._operations, (), (), "")
+        operations.id = to_bytes("id", id)
+        return operations
 
 
 class SessionBase(Unpicklable):
@@ -228,7 +230,7 @@ class SessionBase(Unpicklable):
 class EventsBase(Unpicklable):
     """A subscription with a limited buffer of unread events, shared by ``Events`` and ``AsyncEvents``."""
 
-    _is_closed = True  # until it is made
+    _is_closed = True  # Stays true if the constructor fails, so that `__del__` does nothing.
 
     def __init__(
         self,
@@ -245,8 +247,8 @@ class EventsBase(Unpicklable):
                 "after", [after], "an event's `position`, which is an (index, ordinal) pair"
             )
             after = check_integer("after", index), check_integer("after", ordinal)
-        wanted = encode_event_filters(only)
-        self._subscription = Subscription(raw, after, _make_bounded_sink(put, count, wanted), only=wanted)
+        event_filter = encode_event_filters(only)
+        self._subscription = Subscription(raw, after, _make_bounded_sink(put, count, event_filter), only=event_filter)
         self._is_closed = False
 
     @property
@@ -265,13 +267,14 @@ class EventsBase(Unpicklable):
 
     @staticmethod
     def _to_event(row: list[Any] | TqError) -> TaskEvent:
+        """Decode a buffered event, or raise the buffered error that ended the subscription."""
         if isinstance(row, TqError):
             raise row
         return TaskEvent.of(row)
 
 
 def _make_bounded_sink(
-    put: Callable[[list[Any] | TqError], None], count: Callable[[], int], only: EventFilter | None
+    put: Callable[[list[Any] | TqError], None], count: Callable[[], int], event_filter: EventFilter | None
 ) -> Callable[[list[list[Any]] | TqError], None]:
     """Return the core's event callback, which must not reference the iterator so that it can be garbage-collected."""
     is_full = False
@@ -280,8 +283,8 @@ def _make_bounded_sink(
         nonlocal is_full
         if is_full:
             return
-        if only is not None and not isinstance(rows, TqError):
-            rows = [row for row in rows if only.matches_row(row)]
+        if event_filter is not None and not isinstance(rows, TqError):
+            rows = [row for row in rows if event_filter.matches_row(row)]
         if isinstance(rows, TqError):
             put(rows)
         elif count() + len(rows) > 2 * limits.SUBSCRIBER_EVENTS_MAX:

@@ -1,5 +1,7 @@
-"""Blocking waits in a coroutine: its event loop stands still meanwhile. Who harms
-himself so is warned, a handler is refused."""
+"""Detects blocking waits on an event loop's thread, which would stall every coroutine on that loop.
+
+In a user's own event loop, such a wait causes a warning. In a worker's event loop, it raises an error.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +23,17 @@ EVENTS_ALTERNATIVES: Final = (
 
 
 class CallerGone(BaseException):
-    """Ends a wait that a thread does for a coroutine, when that was cancelled and nobody wants the answer. No
-    ``Exception``: nothing is repeated for it."""
+    """Ends a thread's wait after the coroutine that it was waiting for has been cancelled.
+
+    It is not an ``Exception``, so that no retry logic catches it.
+    """
 
 
 class _CallerState(threading.local):
-    """gone: set when the coroutine is for which this thread waits; None: it waits for itself."""
+    """Per-thread state. ``cancelled`` is set when the coroutine that this thread serves is cancelled.
+
+    It is None if the thread is not serving a coroutine.
+    """
 
     cancelled: threading.Event | None = None
 
@@ -34,9 +41,12 @@ class _CallerState(threading.local):
 CALLER: Final = _CallerState()
 
 
-def call_for_coroutine(gone: threading.Event, call: Callable[[], Any]) -> Any:
-    """In the thread that does it."""
-    CALLER.cancelled = gone
+def call_for_coroutine(cancelled: threading.Event, call: Callable[[], Any]) -> Any:
+    """Run ``call`` in this thread on behalf of a coroutine.
+
+    Its waits raise ``CallerGone`` once ``cancelled`` is set.
+    """
+    CALLER.cancelled = cancelled
     try:
         return call()
     finally:
@@ -44,10 +54,9 @@ def call_for_coroutine(gone: threading.Event, call: Callable[[], Any]) -> Any:
 
 
 class _ActiveHandlers(threading.local):
-    """
-    Attributes:
-        count: coroutines of handlers that are under way in this thread. No context variable: a worker gives
-            up the runner of a job that has set one.
+    """The number of ``async def`` handlers that are in progress in this thread.
+
+    This is not a context variable, because a worker discards the runner of an attempt that has set one.
     """
 
     count = 0
@@ -57,10 +66,12 @@ _ACTIVE_HANDLERS: Final = _ActiveHandlers()
 
 
 def is_in_event_loop() -> bool:
-    """An event loop runs in this thread, and has something else to do. That of a
-    notebook, which runs each cell, has not."""
-    loop = current_loop_library()
-    return loop == "trio" or (loop == "asyncio" and "ipykernel" not in sys.modules)
+    """Return whether blocking this thread would stall an event loop.
+
+    Jupyter's loop does not count, because it runs every cell and has nothing else to do.
+    """
+    library = current_loop_library()
+    return library == "trio" or (library == "asyncio" and "ipykernel" not in sys.modules)
 
 
 def enter_async_handler() -> None:
@@ -72,16 +83,18 @@ def exit_async_handler() -> None:
 
 
 def is_in_async_handler() -> bool:
-    """A worker's event loop runs here: a wait would hold up other tasks, or for ever the one that is waited for."""
+    """Return whether this thread runs a worker's event loop, where blocking could stall the very task being awaited."""
     return _ACTIVE_HANDLERS.count > 0 and is_in_event_loop()
 
 
-def report_blocking_wait(instead: str) -> None:
-    """Who is about to wait so. Raises InvalidState in a handler, where others would pay for it."""
-    text = f"this synchronous wait blocks the event loop and every coroutine on it. Use {instead}."
+def report_blocking_wait(alternatives: str) -> None:
+    """Warn that the caller is about to block an event loop. In a handler, raise ``InvalidState`` to protect other
+    tasks.
+    """
+    message = f"this synchronous wait blocks the event loop and every coroutine on it. Use {alternatives}."
     if is_in_async_handler():
-        raise InvalidState(text, detail={"instead": instead})
+        raise InvalidState(message, detail={"instead": alternatives})
     frame, level = sys._getframe(), 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tq."):
         frame, level = frame.f_back, level + 1
-    warnings.warn(text, RuntimeWarning, stacklevel=level)  # at the line of who called us
+    warnings.warn(message, RuntimeWarning, stacklevel=level)  # Attribute the warning to the first frame outside tq.

@@ -1,9 +1,9 @@
 """Decoding of tasks sent through tq's Celery transport, so that they can be displayed in Celery's terms.
 
 The payload of such a task is a kombu message in JSON. Its headers identify the task, and its body holds the arguments
-(``tq/contrib/celery_transport/messages.py``). Celery's results are stored as notes (``results.py`` in that package).
-This module reads both without importing Celery. The data is untrusted: reads are limited in size, a malformed message
-is treated as an ordinary payload, and only JSON is decoded, never pickle.
+(``tq/contrib/celery_transport/messages.py``). Celery's results are stored in the broker's key-value store
+(``results.py`` in that package). This module reads both without importing Celery. The data is untrusted: reads are
+limited in size, a malformed message is treated as an ordinary payload, and only JSON is decoded, never pickle.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from tq import limits
 from tq.util.redact import mask_secrets
 
 READ_BYTES_MAX: Final = limits.MIB
-"""Of a message, or of a result: what is longer has its headers, or its state, alone."""
+"""The size limit for parsing. Only the headers of a larger message, or the state of a larger result, are read."""
 HEADERS_PREFIX: Final = '{"headers": '
-"""How a message begins; those of older versions begin with the body."""
+"""The start of a Celery message. Messages from older tq versions start with ``BODY_PREFIX`` instead."""
 BODY_PREFIX: Final = b'{"body": "'
 RESULT_KEY: Final = "celery-task-meta-"
 NO_TAG: Final = "00000000-0000-0000-0000-000000000000"
-"""Tag of a message that has the id of its task: a schedule submits it again and again."""
+"""The delivery tag of a message that takes its ID from its tq task, such as one that a schedule submits repeatedly."""
 TEXT_CHARS_MAX: Final = 2_048
 CHAIN_LENGTH_MAX: Final = 100
 ERROR_STATES: Final = ("FAILURE", "RETRY", "REVOKED")
-"""Their result is an error, which tq knows, too."""
+"""The Celery states whose result is an error. tq shows its own record of that error instead."""
 
 _STATE_PATTERN: Final = re.compile(rb'\{"status": "(\w{1,64})"')
 _TOKEN_PATTERN: Final = re.compile(
@@ -66,14 +66,18 @@ class CeleryTask:
     chain: tuple[tuple[str, str], ...] = ()
 
 
-def parse_headers(start: bytes) -> dict[str, Any] | None:
+def parse_headers(prefix: bytes) -> dict[str, Any] | None:
     """Return the Celery headers from the start of a payload, or None if they are absent or incomplete."""
-    is_new = start.startswith(HEADERS_PREFIX.encode())
-    if not is_new and not start.startswith(BODY_PREFIX):
+    starts_with_headers = prefix.startswith(HEADERS_PREFIX.encode())
+    if not starts_with_headers and not prefix.startswith(BODY_PREFIX):
         return None
     try:
-        text = start.decode(errors="ignore")  # it may be cut within a character
-        headers = json.JSONDecoder().raw_decode(text, len(HEADERS_PREFIX))[0] if is_new else json.loads(text)["headers"]
+        text = prefix.decode(errors="ignore")  # The prefix may end in the middle of a character.
+        headers = (
+            json.JSONDecoder().raw_decode(text, len(HEADERS_PREFIX))[0]
+            if starts_with_headers
+            else json.loads(text)["headers"]
+        )
     except (LookupError, RecursionError, TypeError, ValueError):
         return None
     is_task = isinstance(headers, dict) and isinstance(headers.get("task"), str) and "lang" in headers
@@ -85,51 +89,57 @@ def parse_task(payload: bytes, id: str) -> CeleryTask | None:
     headers = parse_headers(payload[:READ_BYTES_MAX])
     if headers is None:
         return None
-    _args, _kwargs, then = _parse_body(payload) or ([], {}, {})
-    retries, chain = headers.get("retries"), then.get("chain")
-    steps = chain[::-1][:CHAIN_LENGTH_MAX] if isinstance(chain, list) else []
+    _args, _kwargs, embedded = _parse_body(payload) or ([], {}, {})
+    retries, chain = headers.get("retries"), embedded.get("chain")
+    signatures = chain[::-1][:CHAIN_LENGTH_MAX] if isinstance(chain, list) else []
     return CeleryTask(
-        _sanitize_text(headers.get("id")) or id,  # a schedule submits one message again and again
+        _sanitize_text(headers.get("id")) or id,  # A scheduled message has no ID of its own.
         format_arguments(headers),
         retries if type(retries) is int and 0 <= retries < 1 << 31 else 0,
         eta=_sanitize_text(headers.get("eta")),
         parent=_sanitize_text(headers.get("parent_id")),
         root=_sanitize_text(headers.get("root_id")),
         group=_sanitize_text(headers.get("group")),
-        chord=_parse_signature(then.get("chord")),
-        chain=tuple(filter(None, map(_parse_signature, steps))),
+        chord=_parse_signature(embedded.get("chord")),
+        chain=tuple(filter(None, map(_parse_signature, signatures))),
     )
 
 
-def with_state(task: CeleryTask, note: bytes | None) -> tuple[CeleryTask, bytes | None]:
-    """The same with its state, and its result in JSON. note: what stands under RESULT_KEY and its id."""
-    found = _STATE_PATTERN.match(note or b"")
-    if note is None or found is None:  # or Celery writes results in another way
+def with_state(task: CeleryTask, stored_result: bytes | None) -> tuple[CeleryTask, bytes | None]:
+    """Return the task with its Celery state filled in, and its result as JSON.
+
+    ``stored_result`` is the value in the key-value store under ``RESULT_KEY`` plus the task's Celery ID.
+    """
+    match = _STATE_PATTERN.match(stored_result or b"")
+    if stored_result is None or match is None:  # There is no result, or Celery uses another serializer.
         return task, None
-    state = found[1].decode(errors="replace")
+    state = match[1].decode(errors="replace")
     result = None
-    if state not in ERROR_STATES and len(note) <= READ_BYTES_MAX:
+    if state not in ERROR_STATES and len(stored_result) <= READ_BYTES_MAX:
         try:
-            result = json.dumps(json.loads(note)["result"]).encode()
+            result = json.dumps(json.loads(stored_result)["result"]).encode()
         except (LookupError, RecursionError, ValueError):
             pass
     return attrs.evolve(task, state=state), result
 
 
 def extract_arguments(payload: bytes) -> bytes | None:
-    """The arguments alone, in JSON. None: they are in another form, or too long."""
+    """Return a message's arguments as JSON for editing, or None if they are not JSON or are too large."""
     body = _parse_body(payload)
     return None if body is None else json.dumps({"args": body[0], "kwargs": body[1]}).encode()
 
 
 def build_resubmission(payload: bytes, arguments: bytes) -> bytes:
-    """The message for a run by itself, without the chain or chord that it was in, with these arguments (``editable``).
-    Celery takes the id of the task for its own. Raises ValueError: they are none."""
-    given = json.loads(arguments)
-    kinds = {name: type(value) for name, value in given.items()} if isinstance(given, dict) else {}
-    if kinds != {"args": list, "kwargs": dict}:
+    """Return a copy of a message with new ``arguments``, in the format of ``extract_arguments``.
+
+    The copy is detached from its chain or chord, and uses its tq task's ID as its Celery ID. Raises ``ValueError`` if
+    the arguments have the wrong form.
+    """
+    edited = json.loads(arguments)
+    types = {name: type(value) for name, value in edited.items()} if isinstance(edited, dict) else {}
+    if types != {"args": list, "kwargs": dict}:
         raise ValueError('the arguments of a Celery task must have the form {"args": [...], "kwargs": {...}}')
-    message, args, kwargs = json.loads(payload), given["args"], given["kwargs"]
+    message, args, kwargs = json.loads(payload), edited["args"], edited["kwargs"]
     message["headers"] |= dict.fromkeys(("id", "root_id", "parent_id", "group", "group_index", "eta", "expires"))
     message["headers"] |= {"retries": 0, "argsrepr": repr(tuple(args)), "kwargsrepr": repr(kwargs)}
     message["properties"] |= {"delivery_tag": NO_TAG, "correlation_id": None, "expiration": None}
@@ -138,8 +148,10 @@ def build_resubmission(payload: bytes, arguments: bytes) -> bytes:
 
 
 def format_arguments(headers: dict[str, Any]) -> str:
-    """As one would write the call: ``20, 22, to='ana'``. They are those that Celery shows, which hides what it was told
-    to hide."""
+    """Format the arguments like a call, such as ``20, 22, to='ana'``.
+
+    This uses Celery's display strings, so arguments that the sender chose to hide stay hidden.
+    """
     args, kwargs = (_sanitize_text(headers.get(name)) or "" for name in ("argsrepr", "kwargsrepr"))
     if args.startswith("(") and args.endswith(")"):
         args = args[1:-1].removesuffix(",")
@@ -147,32 +159,33 @@ def format_arguments(headers: dict[str, Any]) -> str:
 
 
 def _format_kwargs(text: str) -> str:
-    """``{'to': 'ana', 'n': 3}`` as ``to='ana', n=3``."""
+    """Reformat ``{'to': 'ana', 'n': 3}`` as ``to='ana', n=3``."""
     if not (text.startswith("{") and text.endswith("}")):
         return text
-    found, depth, is_first = [], 0, True
-    for part in _TOKEN_PATTERN.finditer(text[1:-1]):
-        mark = part[0]
-        found.append(f"{part[1]}=" if part[1] and is_first and not depth else mark)
-        depth += (mark in "[({") - (mark in "])}")
-        is_first = mark == ", "
-    return "".join(found)
+    pieces, depth, is_item_start = [], 0, True
+    for match in _TOKEN_PATTERN.finditer(text[1:-1]):
+        token = match[0]
+        pieces.append(f"{match[1]}=" if match[1] and is_item_start and not depth else token)
+        depth += (token in "[({") - (token in "])}")
+        is_item_start = token == ", "
+    return "".join(pieces)
 
 
 def _parse_body(payload: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | None:
-    """Arguments by place and by name, and what Celery does when the task is done. None: it is pickle, for example."""
+    """Return a message's args, kwargs and follow-up tasks, or None if the body is too large or is not JSON."""
     if len(payload) > READ_BYTES_MAX:
         return None
     try:
-        args, kwargs, then = json.loads(json.loads(payload)["body"])
+        args, kwargs, embedded = json.loads(json.loads(payload)["body"])
     except (LookupError, RecursionError, TypeError, ValueError):
         return None
-    if isinstance(args, list) and isinstance(kwargs, dict) and isinstance(then, dict):
-        return args, kwargs, then
+    if isinstance(args, list) and isinstance(kwargs, dict) and isinstance(embedded, dict):
+        return args, kwargs, embedded
     return None
 
 
 def _parse_signature(signature: Any) -> tuple[str, str] | None:
+    """Return the task name and ID of a Celery signature, or None if it is malformed."""
     if not isinstance(signature, dict):
         return None
     options = signature.get("options")
@@ -181,5 +194,8 @@ def _parse_signature(signature: Any) -> tuple[str, str] | None:
 
 
 def _sanitize_text(value: Any) -> str | None:
-    """Half a surrogate pair, which only an escape can write, is replaced."""
+    """Truncate a string and replace unpaired surrogates, which JSON escapes can produce.
+
+    Return None for other values.
+    """
     return value[:TEXT_CHARS_MAX].encode(errors="replace").decode() if isinstance(value, str) else None

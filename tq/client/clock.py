@@ -1,8 +1,8 @@
-"""The client's clock: real time, also in a program that stops or moves its own, as tests do that freeze time.
+"""The client's clock, which follows real time even if the program freezes or shifts its own, as some tests do.
 
-A time-out, a backoff and a silent broker are matters of real time. So what the clock says is compared with the kernel's
-ticks: when a second seems to be over, when time seems to run back, and when it seems to stand. (The ticks are too
-coarse and cost too much to be the clock.)
+Timeouts, backoff and failure detection need real time. The clock is therefore compared with the kernel's tick counter
+once a second, and whenever it appears to run backwards or stand still. The ticks are too coarse and too slow to read to
+serve as the clock itself.
 """
 
 from __future__ import annotations
@@ -11,19 +11,22 @@ import os
 
 from tq.system import Clock, RealClock
 
-CHECK_INTERVAL_MS = 1_000  # behind the last comparison
-EQUAL_READINGS_MAX = 32  # readings that found no time gone since the one before: it may stand
-DRIFT_MS_MAX = 50  # well above a tick
+CHECK_INTERVAL_MS = 1_000  # How long the clock is trusted after a comparison.
+EQUAL_READINGS_MAX = 32  # After this many equal readings, the clock may be frozen.
+DRIFT_MS_MAX = 50  # A larger difference is corrected. This is well above one tick.
 
 
 class SteadyClock:
-    """Any thread may ask, also in the middle of asking. A correction may take it back by less than a second."""
+    """A self-correcting monotonic clock that is thread-safe and reentrant.
+
+    A correction can move it backwards by less than a second.
+    """
 
     def __init__(self, clock: Clock | None = None) -> None:
-        given = clock or RealClock()
-        self.wall_ms = given.wall_ms
-        self._read_ms = given.monotonic_ms
-        self._offset_ms = 0  # of the clock
+        source = clock or RealClock()
+        self.wall_ms = source.wall_ms
+        self._read_ms = source.monotonic_ms
+        self._offset_ms = 0  # The correction that is added to each reading.
         self._reference = (self._read_ms(), _ticks_ms())
         self._last_ms = self._reference[0]
         self._next_check_ms = self._last_ms + CHECK_INTERVAL_MS
@@ -43,13 +46,14 @@ class SteadyClock:
         return self._check_against_ticks(now_ms)
 
     def _check_against_ticks(self, now_ms: int) -> int:
+        """Compare a reading with the kernel's ticks, correct the offset if it has drifted, and return the time."""
         ticks_ms = _ticks_ms()
-        since_ms, since_ticks_ms = self._reference
-        real_ms = since_ms + ticks_ms - since_ticks_ms
+        reference_ms, reference_ticks_ms = self._reference
+        real_ms = reference_ms + ticks_ms - reference_ticks_ms
         if abs(real_ms - now_ms) > DRIFT_MS_MAX:
             self._offset_ms = real_ms - self._read_ms()
             now_ms = real_ms
-        if real_ms - since_ms >= CHECK_INTERVAL_MS:
+        if real_ms - reference_ms >= CHECK_INTERVAL_MS:
             self._reference = (now_ms, ticks_ms)
         self._equal_readings = 0
         self._last_ms = now_ms
@@ -58,4 +62,5 @@ class SteadyClock:
 
 
 def _ticks_ms() -> int:
+    """Return the kernel's elapsed time, which libraries that freeze time do not patch."""
     return round(os.times().elapsed * 1000)

@@ -54,12 +54,12 @@ def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
     if not _resolve_addresses(addresses).isdisjoint(_resolve_addresses(client.known_addresses)):
         return Match.SAME
     tls = client.tls_settings
-    found = _identify(addresses, tls)
-    if isinstance(found, Match):
-        return found
-    if found == _KEY_REQUIRED:
+    identity = _identify(addresses, tls)
+    if isinstance(identity, Match):
+        return identity
+    if identity == _KEY_REQUIRED:
         return Match.ALIKE if _identify(client.known_addresses, tls) == _KEY_REQUIRED else Match.UNKNOWN
-    return Match.SAME if found == _fingerprint_of(client) else Match.OTHER
+    return Match.SAME if identity == _fingerprint_of(client) else Match.OTHER
 
 
 def restored_at_ms(client: Client, timeout: float) -> int | None:
@@ -73,19 +73,20 @@ def restored_at_ms(client: Client, timeout: float) -> int | None:
 
 
 @client_method
-def _applied_index(verbs: SubmitOperations, timeout: float) -> Operation[int]:
-    return (yield from verbs.request(m.Ping, m.PingReply, timeout)).index
+def _applied_index(operations: SubmitOperations, timeout: float) -> Operation[int]:
+    """Ping the client's broker, and return the log index that it has applied."""
+    return (yield from operations.request(m.Ping, m.PingReply, timeout)).index
 
 
 def _resolve_addresses(addresses: Iterable[Address]) -> set[Address]:
     """Return the addresses together with the IP addresses of their host names."""
-    found = set(addresses)
-    for host, port in [address for address in found if not address[0].startswith(UNIX)]:
+    resolved = set(addresses)
+    for host, port in [address for address in resolved if not address[0].startswith(UNIX)]:
         try:
-            found.update((str(info[4][0]), port) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+            resolved.update((str(info[4][0]), port) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
         except (OSError, UnicodeError):  # The name may exist only on another network. It is still compared as text.
             continue
-    return found
+    return resolved
 
 
 def _identify(addresses: Sequence[Address], own_tls: ClientTls | None) -> str | Match:
@@ -105,10 +106,13 @@ def _identify(addresses: Sequence[Address], own_tls: ClientTls | None) -> str | 
 
 
 def _fingerprint_of(client: Client) -> str | None:
+    """Return the fingerprint of the client's cluster, or None if the client has not connected yet."""
     return None if client.cluster_id is None else fingerprint(to_bytes("cluster_id", client.cluster_id))
 
 
 class _AnonymousAccess(ConnectionOptions):
+    """Connection settings that never send an API key."""
+
     def read_auth(self) -> None:
         return None
 

@@ -1,39 +1,48 @@
-"""The client without its socket: what to send, where to connect, what may be sent again, when to give up.
+"""The client's protocol logic, without I/O: what to send, where to connect, when to retry and when to give up.
 
-Theory. The core owns the calls. A *call* is one request that somebody waits for: it stands in the queue, then
-is in flight on the present connection, then has a reply or an error. The shell owns the socket and the waiting:
+A *call* is one request that a caller is waiting for. It is queued, then in flight on the current connection, and
+finally has a reply or an error. The core owns the calls. A *driver* (see ``io``) owns the socket and does the waiting.
+It uses this interface:
 
-    start(make, ...) -> Call      a caller wants something; or in two steps, if callers are threads:
-    prepare(make, ...) -> Call    on the caller's thread, at any time: its bytes, or its error
-    begin(call)                   on the thread that has the core
-    step() -> Connect | Close | Wait     what the shell must do now; the clock enters here
-    connected / connect_failed / received / lost        what happened to the shell's socket
-    take_output() -> bytes        to be written to the present connection
-    finished                      calls that are done, for the shell to wake their callers
+    start(make_request, ...)      Starts a call. Threaded callers do this in two steps:
+    prepare(make_request, ...)    Encodes the request, on the caller's thread.
+    begin(call)                   Starts the prepared call, on the thread that owns the core.
+    step()                        Advances time, and returns the driver's next action: Connect, Close or Wait.
+    on_connected, on_connect_failed, on_data, on_connection_lost
+                                  Report what happened to the socket.
+    take_output()                 Returns the bytes to write to the current connection.
+    finished                      Lists the finished calls, whose callers the driver must wake.
 
-Rules
-- Every request may be sent again on a new connection: submits carry task ids, reports carry fences, claims their
-  number, retries and purges an operation id, the rest reads. So a lost connection is not an error of a call: its
-  calls go back to the queue, in the order they were started. A call ends by a reply, by an error of the broker
-  that is about it, or by its deadline. Its caller gives it up then; one that could not is forgotten LATE_MS later.
-- NOT_LEADER and UNAVAILABLE as answers mean "not done, ask again": the call is sent again a little later, to the
-  leader if one is named. Who finds no leader for longer than an election takes may be cut off: then another address is
-  tried. RATE_LIMITED says how long to wait, and that is done if the call has the time. Other
-  errors, overload too, are the caller's to see.
-- A broker that will never let us in, because of our key for one, may know less than the others: only when each address
-  was tried do the calls that wait end with its error.
-- Who was let in once has the right settings. If a broker then has a wrong certificate, or none, somebody is about to
-  mend that: calls wait, as for a broker that is away. A key that is refused ends them all the same.
-- A call that is given up is forgotten here, and the broker is told if it may have it parked.
-- GOAWAY: no new request enters that connection; what is in flight has DRAIN_MS to be answered.
-- A peer that is silent while it owes an answer is asked (PING), then taken for dead; sooner if there is another one.
-- ``last_index`` is the highest index any reply named; reads ask for it, so a client never goes back in time. It
-  belongs to one cluster, and starts again at 0 in a replacement.
+Rules:
+
+- Every request is safe to resend on a new connection. Submissions carry task IDs, reports carry fencing tokens, claims
+  carry a sequence number, retries and purges carry an operation ID, and the rest are reads. A lost connection therefore
+  fails no call. Its calls return to the queue in their original order.
+- A call ends with a reply, with a broker error about that call, or at its deadline. The caller gives up the call at the
+  deadline. If it cannot, the core drops the call ``OVERDUE_GRACE_MS`` later.
+- NOT_LEADER and UNAVAILABLE mean that the request was not applied. The call is resent shortly, to the leader if the
+  error names one. A node that has no leader for longer than an election may be partitioned, so the client tries another
+  address.
+- RATE_LIMITED is retried after the suggested delay if the deadline allows it. All other errors, including overload, go
+  to the caller.
+- A broker that rejects the client permanently, for example because of its API key, may have stale data. Waiting calls
+  fail with that error only after every address has been tried.
+- A client that has connected once has valid settings. If a broker later has an invalid certificate or none, an operator
+  will probably fix that, so calls wait as they do for an unavailable broker. A rejected API key still fails them.
+- A call that is given up is dropped, and the broker is notified if it may be holding the request as a long poll.
+- After GOAWAY, the connection takes no new requests. Those in flight have ``DRAIN_MS`` to finish.
+- A broker that is silent while it owes a reply gets a PING, and is then considered dead. This happens sooner if there
+  are other addresses.
+- ``last_index`` is the highest log index in any reply. Reads require at least that index, so a client never sees older
+  data than before. The index belongs to one cluster, and restarts at 0 in a replacement cluster.
 - A broker of another cluster counts as unreachable, unless its cluster replaces ours (``protocol/cluster_pin.py``).
-- A connection is made when a call or a subscription needs one, and kept.
+- A connection is opened when a call or subscription needs one, and then stays open.
 
-Rejected: a second connection while the first drains (two sockets for every shell, to save less than DRAIN_MS
-once a restart); waking the shell for each deadline (the caller that waits knows its own).
+Rejected alternatives:
+
+- Opening a second connection while the first one drains. Every driver would need two sockets, to save less than
+  ``DRAIN_MS`` per broker restart.
+- Waking the driver for each deadline. The waiting caller already tracks its own.
 """
 
 from __future__ import annotations
@@ -85,36 +94,37 @@ from tq.protocol.peer import (
 )
 from tq.system import Clock, Random
 
-IN_FLIGHT_MAX: Final = 1_000  # below the broker's bound: calls given up still count there
-RETRY_MS_DEFAULT: Final = 100  # before a request is sent again that was answered "not now"
+IN_FLIGHT_MAX: Final = 1_000  # Below the broker's limit, because abandoned calls still count there.
+RETRY_MS_DEFAULT: Final = 100  # The delay before resending a request if the broker suggested none.
 DRAIN_MS: Final = 1_000
-MULTI_BROKER_SILENCE_MS: Final = 400  # silence of a peer that owes an answer, when there are other addresses
-MULTI_BROKER_CONNECT_MS: Final = (
-    1_000  # to get a socket, or the answer to HELLO, as long as another address was not tried yet
-)
-LEADERLESS_SWITCH_MS: Final = 1_500  # without a leader, before another address is tried: longer than most elections
-OVERDUE_GRACE_MS: Final = 1_000  # behind its deadline, a call that nobody gave up is forgotten
+MULTI_BROKER_SILENCE_MS: Final = 400  # The tolerated silence of a broker if there are other addresses.
+MULTI_BROKER_CONNECT_MS: Final = 1_000  # The connect and HELLO timeout while untried addresses remain.
+# How long a broker may lack a leader before the client tries another. Most elections are shorter.
+LEADERLESS_SWITCH_MS: Final = 1_500
+OVERDUE_GRACE_MS: Final = 1_000  # How long after its deadline a call is dropped if its caller did not give it up.
 OUTCOME_UNKNOWN_ADVICE: Final = (
     ". It is unknown whether the request was applied. You can safely repeat it with the same IDs."
 )
 ORDINAL_LAST: Final = (1 << 31) - 1
 
 RequestFactory = Callable[[int], m.Message]
-"""Makes the request for a rid; called again when it is sent again."""
+"""Builds a call's request for a request ID. It is called again each time the request is resent."""
 
 
 class State(enum.Enum):
-    IDLE = "idle"  # no connection; one is made when something needs it
+    """The state of the client's connection."""
+
+    IDLE = "idle"  # There is no connection. One is opened when it is needed.
     BACKOFF = "backoff"
     CONNECTING = "connecting"
-    GREETING = "greeting"  # HELLO is sent
+    GREETING = "greeting"  # HELLO was sent, and its reply is pending.
     READY = "ready"
-    LEAVING = "leaving"  # open, but takes no new requests
+    LEAVING = "leaving"  # The connection is open but takes no new requests.
     CLOSED = "closed"
 
 
 class Call:
-    """One request somebody waits for. ``reply`` or ``error`` is set when ``done``."""
+    """One request that a caller is waiting for. Once ``done`` is true, either ``reply`` or ``error`` is set."""
 
     __slots__ = (
         "deadline_ms",
@@ -136,42 +146,46 @@ class Call:
     )  # fmt: skip
 
     def __init__(
-        self, number: int, make: RequestFactory, started_ms: int, deadline_ms: int | None, waiter: Any
+        self, number: int, make_request: RequestFactory, started_ms: int, deadline_ms: int | None, waiter: Any
     ) -> None:
         self.number = number
-        self.make_request = make
+        self.make_request = make_request
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
         self.waiter = waiter
-        self.subscription: Subscription | None = None  # that it begins
-        self.frame: bytes | None = None  # from when it is made until it is sent
-        self.reply_type = 0  # number of the message that answers it
+        self.subscription: Subscription | None = None  # The subscription that this call opens.
+        self.frame: bytes | None = None  # The encoded request, until it is sent.
+        self.reply_type = 0  # The message type of the expected reply.
         self.done = False
         self.is_abandoned = False
-        self.sent = False  # on any connection, ever
+        self.sent = False  # Whether the request was ever written to a connection.
         self.reply: Any = None
         self.error: TqError | None = None
-        self.last_rejection: TqError | None = None  # the last "not now"
-        self.rejected_on: Connection | None = None  # that it came on, and since when it says so
+        self.last_rejection: TqError | None = None  # The last retryable rejection.
+        self.rejected_on: Connection | None = None  # The connection that has been rejecting the call.
         self.rejected_since_ms = 0
 
 
 @attrs.define(eq=False)
 class Subscription:
-    """Events from ``position`` on, over all connections. ``sink`` gets rows, or a reason why there will be no more."""
+    """An event subscription that continues from ``position`` across connections.
+
+    ``sink`` receives lists of event rows, or the error that ends the subscription.
+    """
 
     id: bytes | None
     position: tuple[int, int] | None
     sink: Callable[[list[list[Any]] | TqError], None]
-    complete: bool = True  # no gap so far
-    only: EventFilter | None = None  # which of them to send; the sink may get others, too
-    call: Call | None = None  # the Subscribe under way
-    rid: int | None = None  # of the Subscribe that holds on the present connection
+    complete: bool = True  # Whether no events have been missed.
+    # The filter for the broker. Old brokers ignore it, so the sink may get other events.
+    only: EventFilter | None = None
+    call: Call | None = None  # The latest Subscribe call.
+    rid: int | None = None  # The request ID of the active Subscribe on the current connection.
 
 
 @attrs.frozen
 class Connect:
-    """Open a socket, in at most ``within_ms``; then ``connected`` or ``connect_failed``."""
+    """Tells the driver to open a socket within ``within_ms``, and to call ``on_connected`` or ``on_connect_failed``."""
 
     address: Address
     within_ms: int = CONNECT_TIMEOUT_MS
@@ -179,12 +193,12 @@ class Connect:
 
 @attrs.frozen
 class Close:
-    """Close the socket; the core has done with it."""
+    """Tells the driver to close the socket, which the core no longer uses."""
 
 
 @attrs.frozen
 class Wait:
-    """Nothing to do before ``until_ms`` (monotonic), None: before something happens."""
+    """Tells the driver to wait for I/O or a new call, at most until the monotonic time ``until_ms`` if it is set."""
 
     until_ms: int | None
 
@@ -193,20 +207,28 @@ DriverAction = Connect | Close | Wait
 
 
 class ClientCore:
-    """See the theory above. One thread has it; what any thread may do says so."""
+    """The state machine behind a client. See the module's docstring.
+
+    One thread owns the core. Methods that are safe on other threads say so.
+    """
 
     def __init__(
         self, addresses: AddressRotation, clock: Clock, random: Random, name: str, reach_ms: int | None
     ) -> None:
-        """reach_ms: calls fail when no broker could be reached for so long; None: at their deadline only. Those that
-        have no deadline, as a subscription that was lost and goes on, are nobody's to wait for, and never fail so."""
+        """Create a core without a connection.
+
+        Calls fail after ``reach_ms`` without any reachable broker. With None, they fail only at their deadline. Calls
+        without a deadline, such as a resubscription, have no waiting caller and never fail this way.
+        """
         self.state = State.IDLE
-        self.index_cell = [0]  # the highest index; any thread may add one, by a single operation of the interpreter
+        # A one-item heap with the highest index seen, which any thread can update atomically with `heappushpop`.
+        self.index_cell = [0]
         self.cluster_id: bytes | None = None
         self.finished: list[Call] = []
-        self.on_cancel: dict[bytes, Callable[[list[list[Any]]], None]] = {}  # session -> told of CANCEL_RUNNING
+        # The CANCEL_RUNNING callback of each session.
+        self.on_cancel: dict[bytes, Callable[[list[list[Any]]], None]] = {}
         self.hello: m.HelloReply | None = None
-        self.stepped_ms = 0  # when ``step`` was called last
+        self.stepped_ms = 0  # The time of the last `step`.
         self._addresses = addresses
         self._clock = clock
         self._random = random
@@ -220,38 +242,41 @@ class ClientCore:
         self._call_numbers = count(1)
         self._queue: deque[Call] = deque()
         self._in_flight: dict[int, Call] = {}
-        self._retries: list[tuple[int, Call]] = []  # (when, call) answered "not now"
+        self._retries: list[tuple[int, Call]] = []  # (due time, call) for calls that wait to be resent.
         self._output: list[bytes] = []
-        self._state_deadline_ms = 0  # the end of the present BACKOFF, GREETING or LEAVING
+        self._state_deadline_ms = 0  # When the current BACKOFF, GREETING or LEAVING state ends.
         self._failed_connections = (
-            0  # connections in a row that did not become ready; those to strange addresses do not count
+            0  # Consecutive connections that never became ready, not counting unverified addresses.
         )
-        self._permanent_rejection: TqError | None = None  # the last one for good among them
-        self._has_received_reply = False  # the present one, a request
-        self._unanswered_connections = 0  # connections in a row that were lost without an answer
+        self._permanent_rejection: TqError | None = None  # The last permanent rejection among those.
+        self._has_received_reply = False  # Whether the current connection has replied to any request.
+        self._unanswered_connections = 0  # Consecutive connections that were lost without any reply.
         self._last_failure = "no connection has been tried yet"
-        self._wrong_broker: str | None = None  # why a broker was last rejected, since a connection was last ready
-        self._has_peer_responded = False  # somebody is there, and that is what he said
-        self._subscriptions: dict[int, Subscription] = {}  # by the rid that holds on this connection
-        self._next_overdue_check_ms = 0  # when to look again for calls that nobody gave up
+        self._wrong_broker: str | None = None  # Why a broker was last rejected since a connection was ready.
+        self._has_peer_responded = False  # Whether `_last_failure` is a response from a broker.
+        self._subscriptions: dict[int, Subscription] = {}  # By their request ID on this connection.
+        self._next_overdue_check_ms = 0  # When to check next for overdue calls.
 
-    # ---- callers -----------------------------------------------------------------------------------
+    # ---- Interface for callers -----------------------------------------------------------------------
 
-    def start(self, make: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
-        """Begin a call; its request leaves with the next ``take_output`` if there is a connection and room."""
-        call = self.prepare(make, deadline_ms, waiter)
+    def start(self, make_request: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
+        """Start a call. Its request is in the next ``take_output`` if the connection is ready and has capacity."""
+        call = self.prepare(make_request, deadline_ms, waiter)
         self.begin(call)
         return call
 
-    def prepare(self, make: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
-        """A call that nobody knows of yet. It is done if it cannot be sent. Any thread may
-        do this, also in the middle of itself."""
-        call = Call(next(self._call_numbers), make, self._clock.monotonic_ms(), deadline_ms, waiter)
+    def prepare(self, make_request: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
+        """Create and encode a call without starting it. An invalid request gives a call that is already done.
+
+        This method is thread-safe and reentrant.
+        """
+        call = Call(next(self._call_numbers), make_request, self._clock.monotonic_ms(), deadline_ms, waiter)
         _encode_call(call)
         call.done = call.error is not None
         return call
 
     def begin(self, call: Call) -> None:
+        """Start a prepared call: send it immediately if possible, and otherwise queue it."""
         if call.done:
             self.finished.append(call)
         elif self.state is State.CLOSED:
@@ -262,7 +287,7 @@ class ClientCore:
             self._queue.append(call)
 
     def give_up(self, call: Call) -> None:
-        """Its deadline is over, or its caller went away: end it now. A reply that comes later is dropped."""
+        """Fail a call now, because its deadline has passed or its caller has left. A later reply is dropped."""
         if call.done:
             return
         if self._in_flight.get(to_request_id(call.number)) is call:
@@ -272,7 +297,7 @@ class ClientCore:
         self.finished.remove(call)
 
     def abandon(self, call: Call) -> None:
-        """Its caller went away: ``give_up``, or if the answer is here, nobody takes it."""
+        """Handle a caller that has left. Give up its call, or return any tasks that an unread claim reply leased."""
         if not call.done:
             self.give_up(call)
         elif has_grants(call) and not call.is_abandoned:
@@ -280,8 +305,11 @@ class ClientCore:
             self._send_give_up(call)
 
     def _send_give_up(self, call: Call) -> None:
-        """What is parked at the broker is let go, and what a claim was granted goes back. It is told once: what is
-        parked dies with its connection, and a claim that is made again has its number."""
+        """Ask the broker to end an abandoned long poll, and to release any tasks that an abandoned claim leased.
+
+        Sending this once is enough. A long poll ends with its connection, and a repeated claim reuses its sequence
+        number.
+        """
         if self.state is not State.READY:
             return
         rid = to_request_id(call.number)
@@ -291,17 +319,17 @@ class ClientCore:
         elif isinstance(message, m.WaitTask):
             claim = None
         else:
-            return  # it is answered soon
+            return  # Other requests finish quickly on their own.
         self._send(m.GiveUp(self._new_rid(), rid, claim))
 
     def subscribe(self, subscription: Subscription, deadline_ms: int | None, waiter: Any = None) -> Call:
-        """Begin a subscription; it lives over connections until ``unsubscribe``."""
+        """Start a subscription, which continues across connections until ``unsubscribe``."""
         call = self.prepare_subscription(subscription, deadline_ms, waiter)
         self.begin(call)
         return call
 
     def prepare_subscription(self, subscription: Subscription, deadline_ms: int | None, waiter: Any = None) -> Call:
-        """As ``prepare``."""
+        """Create the call that opens a subscription, without starting it. See ``prepare``."""
 
         def make(rid: int) -> m.Message:
             after = None if subscription.position is None else list(subscription.position)
@@ -315,7 +343,7 @@ class ClientCore:
         return call
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """End it. Nothing waits for the broker's answer: events that still come are dropped."""
+        """End a subscription without waiting for the broker's reply. Events that still arrive are dropped."""
         rid = subscription.rid
         if subscription.call is not None and not subscription.call.done:
             self._remove_call(subscription.call)
@@ -327,28 +355,27 @@ class ClientCore:
 
     @property
     def has_pending_work(self) -> bool:
-        """Somebody waits for something."""
+        """Whether any call or subscription needs a connection."""
         return bool(self._queue or self._in_flight or self._retries or self._subscriptions)
 
     @property
     def _has_untried_address(self) -> bool:
-        """There is an address left that may answer sooner. In the next round each gets its full time."""
+        """Whether another address might respond sooner. In later rounds, each address gets the full timeout."""
         return self._addresses.has_alternatives and self._failed_connections < len(self._addresses)
 
     @property
     def is_ready(self) -> bool:
-        """There is a connection that takes requests."""
+        """Whether there is a connection that accepts requests."""
         return self.state is State.READY
 
     @property
     def is_steady(self) -> bool:
-        """A connection takes requests, and nothing but time can make ``step`` say something new."""
+        """Whether the connection is ready and only the passage of time can change what ``step`` returns."""
         return self.state is State.READY and not self._retries and not self._should_close
 
     @property
     def is_idle(self) -> bool:
-        """A connection takes requests, and nobody but a new caller wants anything of it: no
-        answer, no event, no word of a cancel."""
+        """Whether the connection is ready and expects no reply, event or cancellation, so that it can be lent out."""
         return (
             self.is_steady
             and not (self.has_pending_work or self.on_cancel or self._output)
@@ -358,13 +385,14 @@ class ClientCore:
 
     @property
     def address(self) -> str | None:
+        """The broker address that was tried most recently, as ``host:port``, or None."""
         return None if self._address is None else format_address(self._address)
 
     def close(self) -> None:
-        """No more calls. Those under way end with an error."""
+        """Close the core permanently, and fail all calls and subscriptions."""
         if self.state is State.CLOSED:
             return
-        for call in [*self._in_flight.values(), *self._queue, *(call for _when, call in self._retries)]:
+        for call in [*self._in_flight.values(), *self._queue, *(call for _due_ms, call in self._retries)]:
             self._finish(call, error=client_closed_error(call))
         subscriptions = list(self._subscriptions.values())
         self._in_flight.clear()
@@ -377,20 +405,22 @@ class ClientCore:
             subscription.sink(client_closed_error())
 
     def observe_index(self, index: int) -> None:
-        """An answer named this index. Reads ask for it from then on."""
+        """Record a log index from a reply. Later reads require at least this index."""
         heappushpop(self.index_cell, index)
 
     @property
     def last_index(self) -> int:
-        """The highest that an answer named."""
+        """The highest log index in any reply so far."""
         return self.index_cell[0]
 
-    # ---- the shell ---------------------------------------------------------------------------------
+    # ---- Interface for the driver --------------------------------------------------------------------
 
     def step(self) -> DriverAction:
-        """Let time pass, and say what the shell must do. Call again after Connect and Close are done."""
+        """Handle timers, and return the driver's next action. Call this again after performing ``Connect`` or
+        ``Close``.
+        """
         now_ms = self.stepped_ms = self._clock.monotonic_ms()
-        if self.is_steady and now_ms < self._next_overdue_check_ms:  # as almost always
+        if self.is_steady and now_ms < self._next_overdue_check_ms:  # This is the common case.
             until_ms = self.silence.next_deadline_ms(is_busy=bool(self._in_flight))
             if now_ms < until_ms:
                 return Wait(until_ms)
@@ -423,15 +453,15 @@ class ClientCore:
                 return self.step()
         return Wait(self._next_wakeup_ms())
 
-    def _connect_timeout_ms(self, most_ms: int) -> int:
-        """With the present address."""
+    def _connect_timeout_ms(self, full_timeout_ms: int) -> int:
+        """Return the timeout for connecting to the current address, which is shorter if there are better candidates."""
         assert self._address is not None
         if self._addresses.is_discovered(self._address):
             return DISCOVERED_TIMEOUT_MS
-        return MULTI_BROKER_CONNECT_MS if self._has_untried_address else most_ms
+        return MULTI_BROKER_CONNECT_MS if self._has_untried_address else full_timeout_ms
 
     def on_connected(self, auth: list[str] | None = None) -> None:
-        """The socket is open: say HELLO, and who we are."""
+        """Start the handshake on a newly opened socket by sending HELLO with the credentials."""
         if self.state is State.CLOSED:
             self._should_close = True
             return
@@ -440,13 +470,13 @@ class ClientCore:
         self._state_deadline_ms = self._clock.monotonic_ms() + self._connect_timeout_ms(HELLO_REPLY_TIMEOUT_MS)
         self._send(build_hello(self._name, auth, [NODES]))
 
-    def on_connect_failed(self, why: str) -> None:
-        """There is no socket."""
+    def on_connect_failed(self, reason: str) -> None:
+        """Handle a failure to open the socket."""
         if self.state is not State.CLOSED:
-            self._fail_connection(f"{self.address}: {why}")
+            self._fail_connection(f"{self.address}: {reason}")
 
     def on_rejected(self, error: TqError) -> None:
-        """There is no connection, or HELLO was refused: for good, or for now."""
+        """Handle an error from connection setup or in reply to HELLO, which may be permanent or temporary."""
         if self.state is State.CLOSED:
             return
         if not error.retryable and (self.hello is None or isinstance(error, Unauthenticated)):
@@ -455,7 +485,7 @@ class ClientCore:
         self._fail_connection(f"{self.address}: {error.message}", has_responded=True)
 
     def on_data(self, data: bytes) -> None:
-        """Bytes of the present connection; empty at the end of the stream."""
+        """Process bytes from the current connection. Empty ``data`` means the end of the stream."""
         connection = self._connection
         if connection is None:
             return
@@ -470,15 +500,17 @@ class ClientCore:
                 self._fail_in_flight(lost.error)
             self.on_connection_lost(str(lost), has_responded=lost.error is not None)
 
-    def on_connection_lost(self, why: str, *, has_responded: bool = False) -> None:
-        """The present connection is over; what was in flight is sent again on the next one. is_answer: the peer said
-        why."""
+    def on_connection_lost(self, reason: str, *, has_responded: bool = False) -> None:
+        """Drop the current connection and requeue its calls.
+
+        ``has_responded`` is true if the broker gave the reason.
+        """
         if self._connection is None:
             return
         if self.state is State.GREETING:
-            self._fail_connection(f"{self.address}: {why}", has_responded=has_responded)
+            self._fail_connection(f"{self.address}: {reason}", has_responded=has_responded)
             return
-        self._last_failure = f"{self.address}: {why}"
+        self._last_failure = f"{self.address}: {reason}"
         self.state = State.IDLE
         self._drop_connection()
         self._requeue_in_flight()
@@ -486,14 +518,15 @@ class ClientCore:
             self._unanswered_connections = 0
             return
         self._unanswered_connections += 1
-        if self._unanswered_connections > 1:  # it may be one of the requests that ends them
+        # Back off, because one of the resent requests may be what breaks the connection.
+        if self._unanswered_connections > 1:
             self.state = State.BACKOFF
             self._state_deadline_ms = self._clock.monotonic_ms() + backoff_ms(
                 self._unanswered_connections - 1, self._random.below(BACKOFF_MS_MAX)
             )
 
     def take_output(self) -> bytes:
-        """Bytes to write, in order, to the present connection."""
+        """Return and clear the bytes that the driver must write to the current connection."""
         if len(self._output) == 1:
             return self._output.pop()
         data = b"".join(self._output)
@@ -504,42 +537,44 @@ class ClientCore:
     def has_output(self) -> bool:
         return bool(self._output)
 
-    # ---- messages ----------------------------------------------------------------------------------
+    # ---- Incoming messages ---------------------------------------------------------------------------
 
-    def _on_message(self, event: Any) -> None:
-        kind = event.__class__
-        if kind is m.ErrorReply:
-            self._on_error_reply(event.rid, from_wire(event.error))
-        elif kind is m.HelloReply:
-            self._on_hello_reply(event)
-        elif kind is m.Event:
-            self._on_events(event)
-        elif kind is m.CancelRunning:
-            told = self.on_cancel.get(event.session)
-            if told is not None:
-                told(event.tasks)
-        elif kind is m.GoAway:
-            self._addresses.prefer(event.leader, self._clock.monotonic_ms())
+    def _on_message(self, message: Any) -> None:
+        """Dispatch one decoded message. An ordinary reply finishes its call."""
+        message_type = message.__class__
+        if message_type is m.ErrorReply:
+            self._on_error_reply(message.rid, from_wire(message.error))
+        elif message_type is m.HelloReply:
+            self._on_hello_reply(message)
+        elif message_type is m.Event:
+            self._on_events(message)
+        elif message_type is m.CancelRunning:
+            on_cancel = self.on_cancel.get(message.session)
+            if on_cancel is not None:
+                on_cancel(message.tasks)
+        elif message_type is m.GoAway:
+            self._addresses.prefer(message.leader, self._clock.monotonic_ms())
             self._drain_connection()
-        elif kind is m.Nodes:
+        elif message_type is m.Nodes:
             assert self.cluster_id is not None, "the response to HELLO must arrive before NODES"
-            self._addresses.learn(event, self.cluster_id)
+            self._addresses.learn(message, self.cluster_id)
         else:
-            self.observe_index(getattr(event, "index", 0))
+            self.observe_index(getattr(message, "index", 0))
             self._has_received_reply = self._addresses.pin.is_confirmed = True
-            call = self._in_flight.pop(event.rid, None)
+            call = self._in_flight.pop(message.rid, None)
             if call is not None:
-                if kind is m.SubscribeReply:
-                    self._on_subscribe_reply(event)
-                self._finish(call, reply=event)
+                if message_type is m.SubscribeReply:
+                    self._on_subscribe_reply(message)
+                self._finish(call, reply=message)
                 self._send_queued()
 
     def _on_hello_reply(self, hello: m.HelloReply) -> None:
+        """Finish the handshake: verify the broker's cluster, then send the queued calls."""
         assert self._address is not None
         try:
             self._addresses.admit(hello, self._address, self._clock.monotonic_ms())
-        except WrongBroker as wrong:
-            self._wrong_broker = f"{self.address}: {wrong}"
+        except WrongBroker as error:
+            self._wrong_broker = f"{self.address}: {error}"
             self._fail_connection(self._wrong_broker, has_responded=True)
             return
         if self.cluster_id in (None, NO_CLUSTER):
@@ -558,17 +593,21 @@ class ClientCore:
     def _forget_log_positions(self) -> None:
         """Start reads and event streams at the beginning of a replacement cluster's log."""
         self.index_cell = [0]
-        for call in [*self._queue, *(call for _when, call in self._retries)]:
-            call.frame = None  # the encoded request can contain an index of the old cluster
+        for call in [*self._queue, *(call for _due_ms, call in self._retries)]:
+            call.frame = None  # The encoded request can contain an index of the old cluster.
             if call.subscription is not None and call.subscription.position is not None:
                 call.subscription.position = (0, 0)
                 call.subscription.complete = False
 
     def _on_error_reply(self, rid: int | None, error: TqError) -> None:
+        """Handle an error reply by retrying or failing its call.
+
+        Without ``rid``, the error ends the whole connection.
+        """
         if rid is None:
             if not error.retryable and not isinstance(
                 error, Unauthenticated
-            ):  # there may be a new key for the next connection
+            ):  # An authentication error fails no call, because the next connection may use a new API key.
                 self._fail_in_flight(error)
             self.on_connection_lost(error.message, has_responded=True)
             return
@@ -585,7 +624,7 @@ class ClientCore:
             self._retry_later(call, error)
         elif isinstance(error, Unsupported) and call.subscription is not None and call.subscription.only is not None:
             self._subscriptions.pop(rid, None)
-            call.subscription.only = None  # a broker of the first release sends all
+            call.subscription.only = None  # Brokers of 0.1.0 cannot filter, so subscribe to all events.
             self._queue.appendleft(call)
         else:
             self._subscriptions.pop(rid, None)
@@ -593,10 +632,13 @@ class ClientCore:
         self._send_queued()
 
     def _has_time_to_retry(self, call: Call, error: TqError) -> bool:
-        """To wait as long as the broker says."""
+        """Return whether the delay that the broker suggested ends before the call's deadline."""
         return call.deadline_ms is None or self._clock.monotonic_ms() + _retry_delay_ms(error) < call.deadline_ms
 
     def _retry_later(self, call: Call, error: TqError) -> None:
+        """Schedule a call to be resent. Switch brokers if another one is the leader, or this one has long had no
+        leader.
+        """
         call.last_rejection = error
         now_ms = self._clock.monotonic_ms()
         if call.rejected_on is not self._connection:
@@ -608,13 +650,15 @@ class ClientCore:
             self._drain_connection()
 
     def _drain_connection(self) -> None:
+        """Stop sending new requests on this connection, and give those in flight ``DRAIN_MS`` to finish."""
         if self.state is State.READY:
             self.state = State.LEAVING
             self._state_deadline_ms = self._clock.monotonic_ms() + DRAIN_MS
 
-    # ---- events ------------------------------------------------------------------------------------
+    # ---- Event subscriptions -------------------------------------------------------------------------
 
     def _on_subscribe_reply(self, reply: m.SubscribeReply) -> None:
+        """Record where a new subscription starts, and whether it has missed events."""
         subscription = self._subscriptions.get(reply.rid)
         if subscription is None:
             return
@@ -624,29 +668,31 @@ class ClientCore:
             subscription.position = (reply.index, ORDINAL_LAST)
 
     def _on_events(self, event: m.Event) -> None:
+        """Pass new events to their subscription, skipping those that it has already received."""
         subscription = self._subscriptions.get(event.subscription)
         if subscription is None:
             return
         rows = event.events
         if subscription.position is not None:
-            last = subscription.position
-            rows = [row for row in rows if (row[0], row[1]) > last]
+            last_position = subscription.position
+            rows = [row for row in rows if (row[0], row[1]) > last_position]
         if rows:
             subscription.position = (rows[-1][0], rows[-1][1])
             subscription.sink(rows)
-        if event.last:  # we were too slow: go on behind what we have
+        if event.last:  # The broker dropped this subscriber for being too slow. Resume after the last event.
             self._subscriptions.pop(event.subscription, None)
             self._resubscribe(subscription)
 
     def _resubscribe(self, subscription: Subscription) -> None:
+        """Reopen a subscription from its current position, unless a Subscribe call is already pending."""
         subscription.rid = None
         if subscription.call is None or subscription.call.done:
             self.subscribe(subscription, None)
 
-    # ---- sending -----------------------------------------------------------------------------------
+    # ---- Sending -------------------------------------------------------------------------------------
 
     def write(self, call: Call) -> None:
-        """Its request leaves with the next ``take_output``."""
+        """Add a call's request to the output, and mark the call as in flight."""
         assert self._connection is not None
         if call.frame is None:
             _encode_call(call)
@@ -665,35 +711,37 @@ class ClientCore:
             call.subscription.rid = rid
 
     def _send(self, message: m.Message) -> None:
+        """Add a message that no caller waits for to the output."""
         assert self._connection is not None
         self._output.append(self._connection.send(message))
 
     def _send_queued(self) -> None:
-        """Send what waits, as far as there is room."""
+        """Send queued calls until the limit on requests in flight is reached."""
         queue = self._queue
         while queue and self.state is State.READY and len(self._in_flight) < IN_FLIGHT_MAX:
             self.write(queue.popleft())
 
     def _requeue_due_retries(self, now_ms: int) -> None:
-        """Calls that were told "not now" and have waited long enough stand in the queue again."""
+        """Move calls whose retry delay has elapsed to the front of the queue."""
         if self._retries:
-            due = [call for when, call in self._retries if when <= now_ms]
+            due = [call for due_ms, call in self._retries if due_ms <= now_ms]
             if due:
                 self._retries = [pair for pair in self._retries if pair[0] > now_ms]
                 self._queue.extendleft(reversed(due))
                 self._send_queued()
 
     def _detect_dead_peer(self, now_ms: int) -> bool:
-        """Ask a peer that is silent, and leave one that stays so."""
-        life = self.silence.poll(now_ms, is_busy=bool(self._in_flight))
-        if life is Liveness.NEEDS_PING:
+        """Ping a silent broker, and drop the connection if it stays silent. Return whether it was dropped."""
+        liveness = self.silence.poll(now_ms, is_busy=bool(self._in_flight))
+        if liveness is Liveness.NEEDS_PING:
             self._send(m.Ping(self._new_rid()))
-        elif life is Liveness.DEAD:
+        elif liveness is Liveness.DEAD:
             self.on_connection_lost(f"the broker sent nothing for {now_ms - self.silence.silent_since_ms} ms")
-        return life is Liveness.DEAD
+        return liveness is Liveness.DEAD
 
     def _next_wakeup_ms(self) -> int | None:
-        times = [when for when, _call in self._retries]
+        """Return the next monotonic time at which ``step`` has work to do, or None."""
+        times = [due_ms for due_ms, _call in self._retries]
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
             times.append(self._state_deadline_ms)
             if self.state is State.BACKOFF and self._reach_ms is not None and not self._addresses.has_replacement:
@@ -702,11 +750,14 @@ class ClientCore:
             times.append(self.silence.next_deadline_ms(is_busy=bool(self._in_flight)))
         return min(times, default=None)
 
-    # ---- connections -------------------------------------------------------------------------------
+    # ---- Connection failures -------------------------------------------------------------------------
 
-    def _fail_connection(self, why: str, *, has_responded: bool = False) -> None:
-        """This connection did not become ready: try the next address, and from the second round on wait first."""
-        self._last_failure = why
+    def _fail_connection(self, reason: str, *, has_responded: bool = False) -> None:
+        """Handle a connection that never became ready. Try the next address, with backoff once all have been tried.
+
+        After each full round, a permanent rejection by any broker fails the queued calls.
+        """
+        self._last_failure = reason
         self._has_peer_responded = has_responded
         self._drop_connection()
         self._requeue_in_flight()
@@ -717,10 +768,10 @@ class ClientCore:
             self.state = State.IDLE
             return
         self._failed_connections += 1
-        round_, place = divmod(self._failed_connections, len(self._addresses))
-        if place == 0 and self._permanent_rejection is not None:
-            waiting, self._queue = self._queue, deque()
-            for call in waiting:
+        round_, position = divmod(self._failed_connections, len(self._addresses))
+        if position == 0 and self._permanent_rejection is not None:
+            queued_calls, self._queue = self._queue, deque()
+            for call in queued_calls:
                 self._finish(call, error=self._permanent_rejection)
             self._permanent_rejection = None
         if round_ >= 1 and not self._addresses.should_keep_searching:
@@ -731,55 +782,63 @@ class ClientCore:
             self.state = State.IDLE
 
     def _fail_unreachable_calls(self, now_ms: int) -> None:
+        """Fail the queued calls that have waited ``reach_ms`` without any reachable broker."""
         if self._reach_ms is None or self._addresses.has_replacement:
             return
-        late = [
+        expired = [
             call for call in self._queue if call.deadline_ms is not None and now_ms - call.started_ms >= self._reach_ms
         ]
-        for call in late:
+        for call in expired:
             self._queue.remove(call)
             self._finish(call, error=self.timeout_error(call))
 
-    def _expire_overdue_calls(self, ended_ms: int) -> None:
-        """Calls whose callers were to give them up, and were interrupted in the middle of that."""
-        calls = [*self._in_flight.values(), *self._queue, *(call for _when, call in self._retries)]
+    def _expire_overdue_calls(self, cutoff_ms: int) -> None:
+        """Give up the calls whose deadline is before ``cutoff_ms``.
+
+        Their callers were interrupted before they could.
+        """
+        calls = [*self._in_flight.values(), *self._queue, *(call for _due_ms, call in self._retries)]
         for call in calls:
-            if call.deadline_ms is not None and call.deadline_ms <= ended_ms:
+            if call.deadline_ms is not None and call.deadline_ms <= cutoff_ms:
                 self.give_up(call)
 
     def _drop_connection(self) -> None:
+        """Discard the connection and its unsent output, and have the next ``step`` close the socket."""
         if self._connection is not None:
             self._connection = None
             self._should_close = True
         self._output.clear()
 
     def _requeue_in_flight(self) -> None:
-        """What was in flight stands in the queue again, oldest first; subscriptions ask to go on."""
+        """Return the calls in flight to the queue in their original order, and reopen the subscriptions."""
         calls = [*self._in_flight.values(), *self._queue]
         calls.sort(key=lambda call: call.number)
         self._queue = deque(calls)
         self._in_flight.clear()
-        held, self._subscriptions = self._subscriptions, {}
-        for subscription in held.values():
+        subscriptions, self._subscriptions = self._subscriptions, {}
+        for subscription in subscriptions.values():
             self._resubscribe(subscription)
 
     def _fail_in_flight(self, error: TqError) -> None:
-        """The peer broke the protocol, or says that we did: sending the same again would not help."""
+        """Fail all calls in flight after a protocol error, which resending them would only repeat."""
         for call in self._in_flight.values():
             self._finish(call, error=error)
         self._in_flight.clear()
 
-    # ---- small things ------------------------------------------------------------------------------
+    # ---- Helpers -------------------------------------------------------------------------------------
 
     def _finish(self, call: Call, reply: Any = None, error: TqError | None = None) -> None:
+        """Complete a call with a reply or an error, and list it for the driver to wake its caller."""
         call.reply = reply
         call.error = error
         call.done = True
         self.finished.append(call)
         if error is not None and call.subscription is not None and call.waiter is None:
-            call.subscription.sink(error)  # it was to go on, and nobody waits for that but who reads it
+            # A resubscription has no caller, so the subscription's reader gets the error.
+            call.subscription.sink(error)
 
     def _remove_call(self, call: Call) -> None:
+        """Remove a call from whichever list holds it: in flight, queued or waiting to be resent."""
         rid = to_request_id(call.number)
         if self._in_flight.get(rid) is call:
             del self._in_flight[rid]
@@ -789,14 +848,14 @@ class ClientCore:
             self._retries = [pair for pair in self._retries if pair[1] is not call]
 
     def _apply_jitter(self, wait_ms: int) -> int:
-        """Half to all of the wait, so that clients that lost a broker together do not come back together."""
+        """Return 50 to 100% of the delay, so that clients that lost a broker together do not all return together."""
         return wait_ms // 2 + self._random.below(wait_ms // 2 + 1)
 
     def _new_rid(self) -> int:
         return to_request_id(next(self._call_numbers))
 
     def timeout_error(self, call: Call) -> BrokerUnavailable:
-        """Why it was not answered in time. Any thread may ask."""
+        """Return the error that explains why a call got no reply in time. This method is thread-safe."""
         waited_ms = self._clock.monotonic_ms() - call.started_ms
         detail = {"sent": call.sent, "waited_ms": waited_ms, "addresses": str(self._addresses)}
         if call.last_rejection is not None:
@@ -804,26 +863,27 @@ class ClientCore:
                 f"the request timed out after {waited_ms} ms: {call.last_rejection.message}", detail=detail
             )
         if self.state in (State.READY, State.LEAVING):
-            why = f"no response from {self.address} within {waited_ms} ms"
+            message = f"no response from {self.address} within {waited_ms} ms"
         else:
-            why = f"cannot reach {self._addresses} within {waited_ms} ms ({self._last_failure})"
+            message = f"cannot reach {self._addresses} within {waited_ms} ms ({self._last_failure})"
             if self._wrong_broker not in (None, self._last_failure):
-                why += f"; {self._wrong_broker}"
+                message += f"; {self._wrong_broker}"
             if self._has_peer_responded or self._wrong_broker is not None:
                 detail["is_answered"] = True
             elif not self._last_failure.endswith("?"):
-                why += ". Check that a broker is running there"
+                message += ". Check that a broker is running there"
         if call.sent:
-            why = why.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE
-        return BrokerUnavailable(why, detail=detail)
+            message = message.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE
+        return BrokerUnavailable(message, detail=detail)
 
 
 def _retry_delay_ms(error: TqError) -> int:
+    """Return the delay that the error suggests, or the default."""
     return RETRY_MS_DEFAULT if error.retry_after is None else round(error.retry_after * 1000)
 
 
 def _encode_call(call: Call) -> None:
-    """Its frame, or its error."""
+    """Set the call's frame and reply type, or set its error if the request is invalid."""
     try:
         call.reply_type, call.frame = encode_request(call.make_request(to_request_id(call.number)))
     except (InvalidRequest, PayloadTooLarge) as error:
@@ -831,11 +891,12 @@ def _encode_call(call: Call) -> None:
 
 
 def has_grants(call: Call) -> bool:
-    """Whether its answer gives tasks to a worker."""
+    """Return whether the call's reply leases tasks to a worker."""
     return isinstance(call.reply, m.ClaimReply) and bool(call.reply.grants)
 
 
 def client_closed_error(call: Call | None = None) -> BrokerUnavailable:
+    """Return the error for a call on a closed client, noting whether the request may have been applied."""
     is_sent = call is not None and call.sent
     return BrokerUnavailable(
         "this client is closed" + (OUTCOME_UNKNOWN_ADVICE if is_sent else ""), detail={"sent": is_sent}

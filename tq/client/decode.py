@@ -1,4 +1,4 @@
-"""The maps of a reply made into records: names and units change here and nowhere else."""
+"""Converts the maps in broker replies into the client's records, translating field names and units."""
 
 from __future__ import annotations
 
@@ -42,20 +42,21 @@ _TIMESTAMP_STEMS = {"created", "due", "started", "ended", "expires", "deadline",
 
 
 def _convert_times(row: dict[str, Any]) -> dict[str, Any]:
-    """``x_at_ms`` and the moments ``x_ms`` become ``x_at``, durations ``x_ms`` become ``x``; all of them in seconds."""
-    found: dict[str, Any] = {}
+    """Convert ``x_ms`` fields to seconds, renaming timestamps to ``x_at`` and durations to ``x``."""
+    converted: dict[str, Any] = {}
     for name, value in row.items():
         if name.endswith("_ms"):
             stem = name[:-3]
-            found[stem + "_at" if stem in _TIMESTAMP_STEMS else stem] = to_seconds(value)
+            converted[stem + "_at" if stem in _TIMESTAMP_STEMS else stem] = to_seconds(value)
         else:
-            found[name] = value
-    return found
+            converted[name] = value
+    return converted
 
 
-def _collect_unknown_fields(values: dict[str, Any], known: set[str]) -> dict[str, Any]:
-    more = {name: values.pop(name) for name in list(values) if name not in known}
-    values["more"] = more
+def _collect_unknown_fields(values: dict[str, Any], field_names: set[str]) -> dict[str, Any]:
+    """Move the fields that this version does not recognize into ``values["more"]``, and return ``values``."""
+    unknown = {name: values.pop(name) for name in list(values) if name not in field_names}
+    values["more"] = unknown
     return values
 
 
@@ -64,7 +65,7 @@ def _error_tuple(value: Any) -> tuple[str, ...] | None:
 
 
 def task_info(row: dict[str, Any], index: int) -> TaskInfo:
-    """A task map of GET, LIST or WAIT."""
+    """Decode a task from a GET, LIST or WAIT reply that was read at the log index ``index``."""
     values = _collect_unknown_fields(_convert_times(row), _TASK_FIELDS)
     values["id"] = to_text(values["id"])
     values["state"] = state_name(values["state"])
@@ -76,14 +77,14 @@ def task_info(row: dict[str, Any], index: int) -> TaskInfo:
     group = values.get("group")
     values["group"] = None if group is None else to_text(group)
     values["fence"] = values.get("fence") or 0
-    heir = values.get("replaced_by")
-    values["replaced_by"] = None if heir is None else to_text(heir)
+    replacement = values.get("replaced_by")
+    values["replaced_by"] = None if replacement is None else to_text(replacement)
     values["progress"] = progress(values.get("progress"))
     values["index"] = index
     payload = values.get("payload")
-    start = values["more"].pop("payload_start", payload)
-    if start is not None:
-        values["arguments"] = preview_arguments(start, values["headers"].get(PROMISE_KEY_HEADER))
+    payload_prefix = values["more"].pop("payload_start", payload)
+    if payload_prefix is not None:
+        values["arguments"] = preview_arguments(payload_prefix, values["headers"].get(PROMISE_KEY_HEADER))
     if payload is not None:
         values["celery"] = celery_tasks.parse_task(payload, values["id"])
     return TaskInfo(**values)
@@ -100,6 +101,7 @@ def attempt(row: dict[str, Any]) -> Attempt:
 
 
 def explanation(why: str, row: dict[str, Any]) -> Explanation:
+    """Decode an EXPLAIN reply, converting its IDs to strings and its times to seconds."""
     facts = _convert_times(row)
     if "id" in facts:
         facts["id"] = to_text(facts["id"])
@@ -117,10 +119,10 @@ def explanation(why: str, row: dict[str, Any]) -> Explanation:
         id, *rest = facts["skipped_by"]
         facts["skipped_by"] = [to_text(id), *rest]
     facts["history"] = [attempt(item) for item in facts.get("history") or ()]
-    start = facts.pop("payload_start", None)
-    if start is not None:
-        facts["arguments"] = preview_arguments(start, (facts.get("headers") or {}).get(PROMISE_KEY_HEADER))
-        facts["celery"] = celery_tasks.parse_task(start, facts["id"])
+    payload_prefix = facts.pop("payload_start", None)
+    if payload_prefix is not None:
+        facts["arguments"] = preview_arguments(payload_prefix, (facts.get("headers") or {}).get(PROMISE_KEY_HEADER))
+        facts["celery"] = celery_tasks.parse_task(payload_prefix, facts["id"])
     return Explanation(why, facts)
 
 
@@ -132,14 +134,14 @@ def queue_info(row: dict[str, Any]) -> QueueInfo:
 
 
 def queue_settings(row: dict[str, Any]) -> QueueSettings:
-    """The settings of a queue, of QUEUES or SET_QUEUE."""
+    """Decode a queue's settings from a QUEUES or SET_QUEUE reply."""
     values = _collect_unknown_fields(_convert_times(row), _SETTINGS_FIELDS)
     pause, retry = values.get("paused"), values.get("retry")
     if pause is not None:
         values["paused"] = QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
     if retry is not None:
-        attempts, *waits = retry[:5]
-        values["retry"] = Retry(attempts, *[value / 1000 for value in waits])
+        attempts, *backoff_fields = retry[:5]
+        values["retry"] = Retry(attempts, *[value / 1000 for value in backoff_fields])
     return QueueSettings(**values)
 
 
@@ -150,6 +152,7 @@ def failure_group(row: dict[str, Any]) -> FailureGroup:
 
 
 def job(row: dict[str, Any]) -> Job:
+    """Decode the status of a bulk operation."""
     values = _collect_unknown_fields(_convert_times(row), _JOB_FIELDS)
     del values["more"]
     values |= {
@@ -161,9 +164,13 @@ def job(row: dict[str, Any]) -> Job:
 
 
 def history(row: dict[str, Any]) -> History:
+    """Decode a HISTORY reply. The per-minute counts of each queue become rates per second."""
     series = {name: tuple(row[name]) for name in ("submitted", "completed", "failed", "died", "waiting")}
     marks = [Mark(time_ms / 1000, kind, facts) for time_ms, kind, facts in row["marks"]]
-    lately = {name: (came / 60, done / 60, failed / 60) for name, (came, done, failed) in row.get("lately", {}).items()}
+    lately = {
+        name: (submitted / 60, completed / 60, failed / 60)
+        for name, (submitted, completed, failed) in row.get("lately", {}).items()
+    }
     oldest = tuple(None if value is None else value / 1000 for value in row.get("oldest_ms", ()))
     return History(
         row["step_ms"] / 1000, row["first_ms"] / 1000, **series, marks=tuple(marks), lately=lately, oldest=oldest,
@@ -185,10 +192,11 @@ def worker_info(row: dict[str, Any]) -> WorkerInfo:
 
 
 def grant(row: list[Any]) -> Grant:
-    raw, attempt_, crashes, fence, lease_ms, timeout_ms, deadline_ms, *more = row
-    checkpoint = more[0] if more else None
+    """Decode one leased task from a claim reply."""
+    spec_bytes, attempt_, crashes, fence, lease_ms, timeout_ms, deadline_ms, *optional_fields = row
+    checkpoint = optional_fields[0] if optional_fields else None
     return Grant(
-        parse(raw),
+        parse(spec_bytes),
         attempt_,
         crashes,
         fence,

@@ -1,8 +1,8 @@
-"""What a verb asks of the shell that runs it.
+"""The effects that client operations yield to the driver that runs them.
 
-A *verb* is a generator: no thread, no socket, no waiting in it. It yields steps and is sent their results; a shell
-performs them, with threads or by ``await`` (``client/io/runner.py``). The error of a call is raised at its
-step. A verb that is not run to its end is closed, and its calls are given up by the shell.
+An *operation* is a generator that uses no threads or sockets and never blocks. It yields effects and receives their
+results. A driver performs the effects, either by blocking or with ``await`` (see ``io/runner.py``). A failed call
+raises its error at the ``yield``. If an operation is not run to its end, the driver closes it and gives up its calls.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ R = TypeVar("R", bound=m.Message)
 
 @attrs.frozen
 class SendRequest:
-    """Send a request, come back with its reply."""
+    """Send a request and wait for its reply."""
 
     make_request: RequestFactory
     deadline_ms: int | None
@@ -30,7 +30,7 @@ class SendRequest:
 
 @attrs.frozen
 class StartRequest:
-    """Send a request, come back at once with the call, so that several are under way."""
+    """Send a request and return its ``Call`` immediately, so that several requests can be in flight."""
 
     make_request: RequestFactory
     deadline_ms: int | None
@@ -38,14 +38,14 @@ class StartRequest:
 
 @attrs.frozen
 class AwaitReply:
-    """Come back with the reply of a call that was begun."""
+    """Wait for the reply to a call that ``StartRequest`` returned."""
 
     call: Call
 
 
 @attrs.frozen
 class Subscribe:
-    """Begin a subscription, come back when the broker said yes. If that fails it is ended."""
+    """Open a subscription and wait until the broker confirms it. If that fails, the subscription is closed."""
 
     subscription: Subscription
     deadline_ms: int
@@ -53,24 +53,27 @@ class Subscribe:
 
 @attrs.frozen
 class Pause:
-    """Let time pass."""
+    """Wait for ``wait_ms`` milliseconds."""
 
     wait_ms: int
 
 
 Effect = SendRequest | StartRequest | AwaitReply | Subscribe | Pause
 Operation = Generator[Effect, Any, T]
+Verb = Operation  # The name that release 0.3.0 documented in the signature of `ClientMiddleware.around`.
 
 
-def bind_request(value: T, make: Callable[[int, T], m.Message]) -> RequestFactory:
-    """A request of this turn of a loop; a bare lambda would see the value of the last one."""
-    return lambda rid: make(rid, value)
+def bind_request(value: T, make_request: Callable[[int, T], m.Message]) -> RequestFactory:
+    """Return a request factory that captures ``value`` now. In a loop, a plain lambda would see a later value."""
+    return lambda rid: make_request(rid, value)
 
 
-def expect_reply(reply: Any, kind: type[R]) -> R:
-    if not isinstance(reply, kind):
+def expect_reply(reply: Any, reply_type: type[R]) -> R:
+    """Return the reply if it has the expected type, and otherwise raise ``ProtocolError``."""
+    if not isinstance(reply, reply_type):
         raise ProtocolError(
-            f"the broker sent an unexpected response ({type(reply).__name__} instead of {kind.__name__}). Check that "
+            f"the broker sent an unexpected response ({type(reply).__name__} instead of {reply_type.__name__}). Check "
+            "that "
             "it is a tq broker of a compatible version."
         )
     return reply

@@ -72,22 +72,22 @@ class EventFilters(TypedDict, total=False):
     kind: str | Iterable[str] | None
 
 
-def encode_event_filters(given: EventFilters) -> EventFilter | None:
+def encode_event_filters(filters: EventFilters) -> EventFilter | None:
     """Validate event filters and convert them. Returns None if they match all events."""
-    for name in given:
+    for name in filters:
         if name not in EventFilters.__annotations__:
             raise InvalidRequest.of("filter", name, f"must be one of {', '.join(EventFilters.__annotations__)}")
-    queue, type_, kind = given.get("queue"), given.get("type"), given.get("kind")
+    queue, type_, kind = filters.get("queue"), filters.get("type"), filters.get("kind")
     kinds = [] if kind is None else [check_text("kind", kind)] if isinstance(kind, str) else check_texts("kind", kind)
-    for one in kinds:
-        if one not in EVENT_KINDS:
-            raise InvalidRequest.of("kind", one, f"must be one of {', '.join(EVENT_KINDS)}")
-    only = EventFilter(
+    for kind_name in kinds:
+        if kind_name not in EVENT_KINDS:
+            raise InvalidRequest.of("kind", kind_name, f"must be one of {', '.join(EVENT_KINDS)}")
+    event_filter = EventFilter(
         None if queue is None else check_text("queue", queue),
         None if type_ is None else check_text("type", type_),
         frozenset(map(EVENT_KINDS.index, kinds)),
     )
-    return None if only == EventFilter() else only
+    return None if event_filter == EventFilter() else event_filter
 
 
 _STRING_FILTERS = ("type", "queue", "tag", "id_prefix", "place", "payload")
@@ -99,23 +99,23 @@ _TIME_FILTERS = {
 }
 
 
-def decode_filters(asked: dict[str, Any]) -> dict[str, Any]:
+def decode_filters(wire_filter: dict[str, Any]) -> dict[str, Any]:
     """Convert a wire-format filter to the equivalent ``Filters`` keywords."""
     names = {field: name for name, field in _TIME_FILTERS.items()}
-    return {names.get(field, field): value / 1000 if field in names else value for field, value in asked.items()}
+    return {names.get(field, field): value / 1000 if field in names else value for field, value in wire_filter.items()}
 
 
-def encode_filters(clock: Clock, given: Filters) -> dict[str, Any]:
+def encode_filters(clock: Clock, filters: Filters) -> dict[str, Any]:
     """Convert ``Filters`` keywords to the wire format. This checks names and types, and the broker checks values."""
-    for name in given:
+    for name in filters:
         if name not in Filters.__annotations__:
             raise InvalidRequest.of("filter", name, f"must be one of {', '.join(Filters.__annotations__)}")
     values: dict[str, Any] = {}
     for name in _STRING_FILTERS:
-        if given.get(name) is not None:
-            values[name] = check_text(name, given.get(name))
-    state, error = given.get("state"), given.get("error")
-    worker: Any = given.get("worker")
+        if filters.get(name) is not None:
+            values[name] = check_text(name, filters.get(name))
+    state, error = filters.get("state"), filters.get("error")
+    worker: Any = filters.get("worker")
     if state is not None:
         values["state"] = check_text("state", state) if isinstance(state, str) else check_texts("state", state)
     if worker is not None:
@@ -125,10 +125,10 @@ def encode_filters(clock: Clock, given: Filters) -> dict[str, Any]:
     if error is not None:
         values["error"] = check_text("error", error)
     for name, field in _TIME_FILTERS.items():
-        moment: Moment | None = given.get(name)  # type: ignore[assignment]
+        moment: Moment | None = filters.get(name)  # type: ignore[assignment]
         if moment is not None:
             values[field] = absolute_ms(name, moment)
-    older_than = given.get("older_than")
+    older_than = filters.get("older_than")
     if older_than is not None:
         before_ms = max(0, clock.wall_ms() - to_bounded_milli("older_than", older_than, 0, limits.TIME_MS_MAX))
         values["ended_before_ms"] = min(before_ms, values.get("ended_before_ms", before_ms))

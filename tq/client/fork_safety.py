@@ -1,8 +1,7 @@
-"""Locks in the child of a ``fork``. A thread that is not there may have held one,
-and it would be waited for without end.
+"""Resets objects in the child process after ``fork``.
 
-Who has a lock of his own registers himself, and is told in the child, before
-anything else runs there, to take a new one.
+The child does not inherit the parent's other threads. If one of them held a lock, the child would wait for it forever.
+Objects with locks or connections therefore register here, and are reset before any other code runs in the child.
 """
 
 from __future__ import annotations
@@ -13,22 +12,24 @@ from typing import Protocol
 
 
 class ForkAware(Protocol):
+    """An object that must be reset in a forked child."""
+
     def begin_anew(self) -> None:
-        """In the child, where there is one thread."""
+        """Reset the object's locks and connections. This runs in the child, while it has only one thread."""
         ...
 
 
 _REGISTERED: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 
 
-def register_for_fork(one: ForkAware) -> None:
-    """``one`` is told as long as it lives."""
-    _REGISTERED.add(one)
+def register_for_fork(instance: ForkAware) -> None:
+    """Call ``instance.begin_anew()`` in the child after every fork, for as long as the instance exists."""
+    _REGISTERED.add(instance)
 
 
 def _reset_all() -> None:
-    for one in list(_REGISTERED):
-        one.begin_anew()
+    for instance in list(_REGISTERED):
+        instance.begin_anew()
 
 
 os.register_at_fork(after_in_child=_reset_all)

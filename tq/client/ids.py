@@ -1,12 +1,12 @@
-"""Ids: UUIDv7, made here so that a repeated submit names the same task; text for people, 16 bytes for the wire.
+"""Task IDs, which are UUIDv7 values: strings in the API, and 16 bytes on the wire.
 
-The store keeps tasks in order of their ids, so ids that rise with time keep its writes together. One maker
-gives strictly rising ids: within a millisecond it counts up from a random start, and when the clock steps
-back it goes on with its last one.
+The client generates the IDs, so that a resent submission refers to the same task. The store orders tasks by ID, so IDs
+that increase with time keep its writes close together. One generator's IDs increase strictly. Within a millisecond it
+counts up from a random start, and if the clock moves backwards it keeps using its latest millisecond.
 
-No lock: whoever asks in a signal handler or a ``__del__`` may have interrupted the one that would hold it. What is
-shared changes by single operations of the interpreter: the counter of a millisecond gives each number once, and
-``setdefault`` gives all who begin a millisecond the same counter.
+There is no lock, because a signal handler or ``__del__`` could interrupt the lock's holder and then request an ID
+itself. Shared state changes only through atomic interpreter operations: a millisecond's counter yields each number
+once, and ``setdefault`` gives the same counter to all callers.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ from tq.model.task_spec import promise_id as promise_id
 from tq.system import Clock, Random
 
 TaskId = str | bytes | uuid.UUID
-"""What callers may give: the text of a UUID, its 16 bytes, or the object."""
+"""The forms in which callers can pass an ID: a UUID string, 16 bytes or a ``uuid.UUID``."""
 
 _TAIL_BITS = 62
-_START_RANGE = 1 << _TAIL_BITS - 1  # the upper half is room to count
-_COUNTERS_KEPT = 8  # milliseconds; more than one for threads that were held up between two steps
+_START_RANGE = 1 << _TAIL_BITS - 1  # Random starts use the lower half of the range, which leaves room for counting.
+_COUNTERS_KEPT = 8  # Old milliseconds' counters are kept for threads that were delayed.
 _VERSION = 7 << 76
 _VARIANT = 2 << 62
 
 
 class IdGenerator:
-    """Safe for threads, and to be asked again in the middle of itself: all callers of one client share it."""
+    """Generates increasing UUIDv7 IDs. It is thread-safe and reentrant, so all callers of a client share one."""
 
     def __init__(self, clock: Clock, random: Random) -> None:
         self._clock = clock
         self._random = random
         self._latest_ms = -1
-        self._counters: dict[int, Iterator[int]] = {}  # of the latest milliseconds
+        self._counters: dict[int, Iterator[int]] = {}  # The counters of the latest milliseconds.
         register_for_fork(self)
 
     def begin_anew(self) -> None:
-        """In the child of a fork: the ids to come are the parent's."""
+        """Discard the counters in a forked child, because the parent will generate those IDs."""
         self._latest_ms += 1
         self._counters = {}
 
     def take(self, count: int) -> Sequence[int]:
-        """``count`` ids as whole numbers, rising; ``n.to_bytes(16, "big")`` is the id."""
+        """Return ``count`` increasing IDs as integers. ``n.to_bytes(16, "big")`` gives an ID's bytes."""
         ms = max(self._clock.wall_ms(), self._latest_ms)
         ids = self._counters.get(ms)
         while ids is None:
@@ -60,10 +60,13 @@ class IdGenerator:
         return list(islice(ids, count))
 
     def _start_counter(self, ms: int) -> Iterator[int]:
-        chance = int.from_bytes(self._random.bytes(10), "big")
-        head = ms << 80 | _VERSION | (chance & 0xFFF) << 64 | _VARIANT
+        """Return the ID counter for a millisecond, creating it with a random start if necessary, and drop
+        old counters.
+        """
+        random_bits = int.from_bytes(self._random.bytes(10), "big")
+        head = ms << 80 | _VERSION | (random_bits & 0xFFF) << 64 | _VARIANT
         counters = self._counters
-        ids = counters.setdefault(ms, counter(head | (chance >> 12) % _START_RANGE))
+        ids = counters.setdefault(ms, counter(head | (random_bits >> 12) % _START_RANGE))
         if ms > self._latest_ms:
             self._latest_ms = ms
         for old_ms in sorted(counters)[:-_COUNTERS_KEPT]:
@@ -72,7 +75,7 @@ class IdGenerator:
 
 
 class KeyedIdGenerator:
-    """Ids out of a key: who asks again with the same one gets the same ids, in any process."""
+    """Derives IDs from a key, so that the same key gives the same sequence of IDs in any process."""
 
     def __init__(self, key: str) -> None:
         self._key = key.encode()
@@ -86,7 +89,7 @@ class KeyedIdGenerator:
 
 
 def to_bytes(field: str, value: TaskId) -> bytes:
-    """The 16 bytes of an id. Raises InvalidRequest naming ``field``."""
+    """Convert an ID to its 16 bytes. Raises ``InvalidRequest`` for the argument named ``field``."""
     if value.__class__ is str:
         try:
             return uuid.UUID(value).bytes
@@ -101,6 +104,6 @@ def to_bytes(field: str, value: TaskId) -> bytes:
 
 
 def to_text(raw: bytes) -> str:
-    """``8-4-4-4-12`` hexadecimal digits."""
+    """Format 16 bytes as a UUID string."""
     digits = raw.hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

@@ -86,19 +86,25 @@ class ClientMiddleware:
 
 
 class MiddlewareChain:
-    """The middleware of one client."""
+    """The middleware of one client, split into the hooks that each instance overrides."""
 
     def __init__(self, middleware: Iterable[ClientMiddleware]) -> None:
         """Collect the overridden hooks. Raises ``InvalidRequest`` if an item is not a ``ClientMiddleware``."""
-        given = check_list("middleware", middleware, "a list of ClientMiddleware")
-        for one in given:
-            if not isinstance(one, ClientMiddleware):
-                raise InvalidRequest.of("middleware", one, "must be an instance of a ClientMiddleware subclass")
-        self._before_hooks = [one for one in given if type(one).before_submit is not ClientMiddleware.before_submit]
-        self._after_hooks = [
-            one for one in reversed(given) if type(one).after_submit is not ClientMiddleware.after_submit
+        instances = check_list("middleware", middleware, "a list of ClientMiddleware")
+        for instance in instances:
+            if not isinstance(instance, ClientMiddleware):
+                raise InvalidRequest.of("middleware", instance, "must be an instance of a ClientMiddleware subclass")
+        self._before_hooks = [
+            instance for instance in instances if type(instance).before_submit is not ClientMiddleware.before_submit
         ]
-        self._around_hooks = [one for one in reversed(given) if type(one).around is not ClientMiddleware.around]
+        self._after_hooks = [
+            instance
+            for instance in reversed(instances)
+            if type(instance).after_submit is not ClientMiddleware.after_submit
+        ]
+        self._around_hooks = [
+            instance for instance in reversed(instances) if type(instance).around is not ClientMiddleware.around
+        ]
 
     @property
     def has_submit_hooks(self) -> bool:
@@ -109,19 +115,22 @@ class MiddlewareChain:
         return bool(self._around_hooks)
 
     def before(self, spec: TaskSpec) -> TaskSpec:
-        for one in self._before_hooks:
-            spec = one.before_submit(spec)
+        """Pass a task through the ``before_submit`` hooks, outermost first, and return the task to send."""
+        for instance in self._before_hooks:
+            spec = instance.before_submit(spec)
             if not isinstance(spec, TaskSpec):
                 raise InvalidRequest.of(
-                    "middleware", spec, f"{type(one).__name__}.before_submit must return a TaskSpec"
+                    "middleware", spec, f"{type(instance).__name__}.before_submit must return a TaskSpec"
                 )
         return spec
 
     def after(self, spec: TaskSpec, submitted: Submitted) -> None:
-        for one in self._after_hooks:
-            one.after_submit(spec, submitted)
+        """Call the ``after_submit`` hooks, innermost first."""
+        for instance in self._after_hooks:
+            instance.after_submit(spec, submitted)
 
     def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
-        for one in self._around_hooks:
-            steps = one.around(verb, steps)
+        """Wrap an operation in the ``around`` hooks."""
+        for instance in self._around_hooks:
+            steps = instance.around(verb, steps)
         return steps

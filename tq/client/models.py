@@ -31,9 +31,9 @@ def state_name(state: int | str | None) -> str | None:
     return name_at(STATE_NAMES, state)
 
 
-def name_at(words: Sequence[str], number: int) -> str:
-    """Return ``words[number]``, or the number as a string if it is out of range."""
-    return words[number] if number < len(words) else str(number)
+def name_at(names: Sequence[str], number: int) -> str:
+    """Return ``names[number]``, or the number as a string if it is out of range."""
+    return names[number] if number < len(names) else str(number)
 
 
 def to_seconds(value_ms: float | None) -> float | None:
@@ -44,7 +44,7 @@ def decode_error(fields: Any) -> TqError | None:
     return None if fields is None else from_wire(fields)
 
 
-# ---- writes ----------------------------------------------------------------------------------------
+# ---- Outcomes of writes ------------------------------------------------------------------------------
 
 
 @attrs.frozen(slots=False)
@@ -72,17 +72,19 @@ class Submitted:
 
     @classmethod
     def of(cls, item: Any, raw_id: bytes) -> Submitted:
+        """Decode one item of a submit reply, in which 0 means that the task was created and is pending."""
         if item == 0:
             return cls(raw_id)
-        outcome, state, named, error = item
+        outcome, state, existing_id, error = item
         name = name_at(SUBMIT_OUTCOMES, outcome)
-        refusal = decode_error(error)
-        if isinstance(refusal, Conflict) and named:
-            id, known = to_text(named), state_name(state)
-            refusal = Conflict(
-                f"{refusal.message} (existing task: {id}, {known})", detail={**refusal.detail, "id": id, "state": known}
+        rejection = decode_error(error)
+        if isinstance(rejection, Conflict) and existing_id:
+            id, existing_state = to_text(existing_id), state_name(state)
+            rejection = Conflict(
+                f"{rejection.message} (existing task: {id}, {existing_state})",
+                detail={**rejection.detail, "id": id, "state": existing_state},
             )
-        return cls(named or raw_id, name, state_name(state), refusal)
+        return cls(existing_id or raw_id, name, state_name(state), rejection)
 
 
 @attrs.frozen
@@ -180,7 +182,7 @@ class DryRun:
     undos: int = 0
 
 
-# ---- tasks -----------------------------------------------------------------------------------------
+# ---- Tasks and events --------------------------------------------------------------------------------
 
 
 @attrs.frozen
@@ -260,7 +262,7 @@ class TaskEvent:
         return cls(index, ordinal, name, to_text(task) if any(task) else "", time_ms / 1000, queue, type_, fence, extra)
 
 
-# ---- workers ---------------------------------------------------------------------------------------
+# ---- Workers, queues and the cluster -----------------------------------------------------------------
 
 
 @attrs.frozen(slots=False)

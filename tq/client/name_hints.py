@@ -6,11 +6,12 @@ becomes an alias.
 
 from __future__ import annotations
 
-import difflib
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+
+from tq.util.suggest import find_closest
 
 T = TypeVar("T")
 
@@ -111,7 +112,7 @@ def check_names(where: str, names: Iterable[str], known: Collection[str], hints:
             continue
         if name in hints:
             advice = f"In tq, use {hints[name]}."
-        elif closest := difflib.get_close_matches(name, known, 1):
+        elif closest := find_closest(name, known):
             advice = f"Did you mean {closest[0]!r}?"
         else:
             advice = f"Its options are: {', '.join(sorted(known))}."

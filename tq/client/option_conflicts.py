@@ -1,4 +1,4 @@
-"""Options that are right one by one, and make no sense together."""
+"""Detects task options that are valid individually but conflict with each other."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ from tq.client.specs import Debounce, Retry, TaskSpec
 
 
 def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:
-    odd = find_blocking_option(spec) or find_ineffective_option(spec)
-    if odd is not None:
-        warnings.warn(f"task {spec.type}: `{odd[0]}` {odd[1]}", RuntimeWarning, stacklevel=stacklevel)
+    """Issue a ``RuntimeWarning`` if the task can never start or one of its options has no effect."""
+    conflict = find_blocking_option(spec) or find_ineffective_option(spec)
+    if conflict is not None:
+        warnings.warn(f"task {spec.type}: `{conflict[0]}` {conflict[1]}", RuntimeWarning, stacklevel=stacklevel)
 
 
 def find_blocking_option(spec: TaskSpec) -> tuple[str, str] | None:
-    """The option because of which such a task can never start, and why."""
+    """Return ``(option, explanation)`` if a time limit ends before the task may start, otherwise None."""
     waits = [("delay", spec.delay)]
     if isinstance(spec.unique, Debounce):
         at_most = spec.unique.at_most
         waits.append(("debounce", spec.unique.seconds if at_most is None else min(spec.unique.seconds, at_most)))
-    for wait, seconds in waits:
-        for end in ("deadline", "expires_in"):
-            until = getattr(spec, end)
-            if seconds and until is not None and until <= seconds:
-                return end, f"must be longer than the {wait} of {seconds:g} s, or the task can never start"
+    for wait_name, seconds in waits:
+        for limit_name in ("deadline", "expires_in"):
+            limit = getattr(spec, limit_name)
+            if seconds and limit is not None and limit <= seconds:
+                return limit_name, f"must be longer than the {wait_name} of {seconds:g} s, or the task can never start"
     return None
 
 
 def find_ineffective_option(spec: TaskSpec) -> tuple[str, str] | None:
-    """An option that another one leaves no room for, and why."""
+    """Return ``(option, explanation)`` if another option overrides that one, otherwise None."""
     if spec.timeout is not None and spec.deadline is not None and spec.timeout > spec.deadline:
         return "timeout", f"has no effect because it is longer than the deadline of {spec.deadline:g} s"
     if isinstance(spec.retry, Retry) and spec.retry.backoff_base > spec.retry.cap:

@@ -1,9 +1,8 @@
-"""A request's bytes. They are made on the thread of its caller, so what cannot be sent
-is that caller's error and nobody else's.
+"""Encodes requests on the caller's thread, so that an invalid request fails only its own call.
 
-A broker ends a connection that brings what is not our protocol, with all calls on it. So each request is
-first read back here as a broker reads it. Left out are those that are made of checked parts alone, which
-are also the large and the frequent ones.
+A broker closes a connection that violates the protocol, which would affect every call on it. Each request is therefore
+decoded here first, exactly as a broker would. The ``PREVALIDATED`` requests, which include the large and frequent ones,
+skip this check.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ PREVALIDATED: Final = frozenset(
         m.Ping,
     }
 )
-"""What is in them was judged where they are made."""
+"""The requests whose fields are all validated where they are built."""
 PYTHON_TYPE_NAMES: Final = {
     "a boolean": "True or False", "a byte string": "bytes", "an array": "a list", "a map": "a dict",
 }  # fmt: skip
@@ -44,23 +43,26 @@ _FIELD_PATTERN: Final = re.compile(r"[A-Z]\.(\w+)(?:\.(\w+))?")
 
 
 class Connection(ClientConnection):
-    """Takes requests whose bytes are there already, too."""
+    """A client connection that can also send requests that are already encoded."""
 
-    def send_encoded(self, rid: int, reply: int, frame: bytes) -> bytes:
-        """As ``send``, on an open connection. reply: the number of the message that answers it."""
+    def send_encoded(self, rid: int, reply_type: int, frame: bytes) -> bytes:
+        """Register an encoded request as in flight, and return its frame. The connection must be open."""
         assert self.state is State.OPEN, f"cannot send a request while the connection is {self.state.value}"
         assert rid not in self._in_flight, f"request ID {rid} is already in flight"
-        self._in_flight[rid] = reply
+        self._in_flight[rid] = reply_type
         return frame
 
     @property
     def is_quiet(self) -> bool:
-        """Nothing is to be answered, and nothing has come in part."""
+        """Whether no reply is outstanding and no frame is partly received."""
         return not self._in_flight and self._reader.is_at_boundary
 
 
 def encode_request(message: m.Message) -> tuple[int, bytes]:
-    """The number of its reply, and its frame. Raises InvalidRequest, PayloadTooLarge."""
+    """Return the type of the expected reply and the request's frame.
+
+    Raises ``InvalidRequest`` or ``PayloadTooLarge``.
+    """
     if message.__class__ in PREVALIDATED:
         return message.TYPE | REPLY_BIT, encode(message)
     for field in attrs.fields(message.__class__):
@@ -73,28 +75,28 @@ def encode_request(message: m.Message) -> tuple[int, bytes]:
     return message.TYPE | REPLY_BIT, frame
 
 
-def parse_single_reply(data: bytes, rid: int, type_: int) -> m.Message | None:
-    """The reply to that request, if these bytes are its frame and nothing else."""
+def parse_single_reply(data: bytes, rid: int, reply_type: int) -> m.Message | None:
+    """Return the reply to request ``rid`` if ``data`` is exactly that one frame, otherwise None."""
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     reader.receive(data)
     try:
         frame = reader.next_frame()
-        if frame is None or frame[0] != type_ or not reader.is_at_boundary:
+        if frame is None or frame[0] != reply_type or not reader.is_at_boundary:
             return None
         reply = decode(*frame)
     except ProtocolError:
-        return None  # the connection is over; who has it says so
-    return reply if reply.rid == rid else None  # type: ignore[attr-defined]  # every reply has one
+        return None  # The I/O thread will parse the data again and report the error.
+    return reply if reply.rid == rid else None  # type: ignore[attr-defined]  # Every reply has a rid.
 
 
 def _raise_invalid_argument(message: m.Message, error: InvalidRequest | ProtocolError | Unsupported) -> NoReturn:
-    """In the words of who called: a field of a message has the name of the argument that it comes from."""
-    found = _FIELD_PATTERN.search(str(error.detail.get("field")))
-    if found is None:
+    """Re-raise a message validation error in the caller's terms. Message fields are named after method arguments."""
+    match = _FIELD_PATTERN.search(str(error.detail.get("field")))
+    if match is None:
         raise InvalidRequest(error.message) from error
-    name, key = found.groups()
+    name, key = match.groups()
     value = getattr(message, name)
     if key is not None and isinstance(value, dict):
         name, value = key, value.get(key)
-    bound = str(error.detail.get("bound"))
-    raise InvalidRequest.of(name, value, f"must be {PYTHON_TYPE_NAMES.get(bound, bound)}") from None
+    constraint = str(error.detail.get("bound"))
+    raise InvalidRequest.of(name, value, f"must be {PYTHON_TYPE_NAMES.get(constraint, constraint)}") from None

@@ -1,7 +1,7 @@
-"""What a caller submits, and its bytes. Seconds become milliseconds here; the broker judges all else.
+"""Encodes a ``TaskSpec`` in the wire format, converting seconds to milliseconds.
 
-What is checked here is what cannot be put into bytes or would be changed by it, and times, whose bounds have other
-units there. Other bounds are the broker's, so that there is one place that knows them.
+This module validates only values that cannot be encoded or would change when encoded, and times, whose limits have
+other units in the broker. The broker checks all other limits, so that they are defined in one place.
 """
 
 from __future__ import annotations
@@ -45,27 +45,30 @@ _ONLY_JSON = _get_options(vars(TaskSpec("", content_type=JSON)))
 
 
 def encode(spec: TaskSpec, id: bytes) -> bytes:
-    """The bytes of ``spec`` under ``id``. Raises InvalidRequest for what has no bytes, naming the field."""
+    """Encode a task with the given ID. Raises ``InvalidRequest`` for a field that cannot be encoded."""
     payload = spec.payload
     if payload.__class__ is not bytes:
         payload = as_bytes("payload", payload)
     fields = spec.__dict__
-    around = fields.get(_ENVELOPE_KEY) or _simple_envelope(spec, _get_options(fields))
-    if around is not None:
-        return b"".join((around[0], id, around[1], dumps_bytes(payload), around[2]))
-    bounds = f"must be an integer from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
-    priority = check_integer("priority", spec.priority, INT_MIN, INT_MAX, bounds)
+    envelope = fields.get(_ENVELOPE_KEY) or _simple_envelope(spec, _get_options(fields))
+    if envelope is not None:
+        return b"".join((envelope[0], id, envelope[1], dumps_bytes(payload), envelope[2]))
+    constraint = f"must be an integer from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
+    priority = check_integer("priority", spec.priority, INT_MIN, INT_MAX, constraint)
     return dumps(
         [id, check_text("type", spec.type), payload, check_text("queue", spec.queue), priority, _encode_options(spec)]
     )
 
 
 Envelope = tuple[bytes, bytes, bytes]
-"""What stands before the id of a task, between that and the payload, and behind the payload."""
+"""The encoded bytes before a task's ID, between its ID and its payload, and after its payload."""
 
 
 def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | None:
-    """Of a task without options but being JSON, as most are. None: it has others, or something in it is wrong."""
+    """Return the cached envelope of a task that has no options except a JSON content type, as most tasks do.
+
+    Return None if the task has other options or an invalid field.
+    """
     name, queue, priority = spec.type, spec.queue, spec.priority
     if not (name.__class__ is queue.__class__ is str and priority.__class__ is int and -1 < priority < 256):
         return None
@@ -73,12 +76,14 @@ def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | Non
         if options == _NO_OPTIONS:
             return _cached_envelope(name, queue, priority, False)
         return _cached_envelope(name, queue, priority, True) if options == _ONLY_JSON else None
-    except (TypeError, ValueError):  # text that is none; what will not be compared, as arrays
+    # A name is not valid Unicode, or an option such as a NumPy array cannot be compared.
+    except (TypeError, ValueError):
         return None
 
 
 @lru_cache(1_000)
 def _cached_envelope(name: str, queue: str, priority: int, is_json: bool) -> Envelope:
+    """Build the envelope of a task without options, omitting trailing fields that have their defaults."""
     fields = [bytes(limits.ID_BYTES), name, b"", queue, priority, {int(Option.CONTENT_TYPE): JSON}]
     if not is_json:
         fields = fields[: 3 if (queue, priority) == ("default", limits.PRIORITY_DEFAULT) else 5]
@@ -86,21 +91,21 @@ def _cached_envelope(name: str, queue: str, priority: int, is_json: bool) -> Env
 
 
 def _split_envelope(raw: bytes, name: str) -> Envelope:
-    """Of a task with an empty payload."""
-    id_at = 2  # behind the heads of the array and of the id
-    type_at = id_at + limits.ID_BYTES
-    payload_at = type_at + len(dumps(name))
-    return raw[:id_at], raw[type_at:payload_at], raw[payload_at + 1 :]
+    """Split an encoded task that has an empty payload into its envelope."""
+    id_offset = 2  # After the CBOR heads of the array and of the ID.
+    type_offset = id_offset + limits.ID_BYTES
+    payload_offset = type_offset + len(dumps(name))
+    return raw[:id_offset], raw[type_offset:payload_offset], raw[payload_offset + 1 :]
 
 
 class SpecTemplate:
-    """Makes tasks that differ in nothing but payload and id, as the calls of one function do.
+    """Quickly creates tasks that differ only in payload and ID, such as the calls of one function.
 
-    Each of them is equal to a TaskSpec that was made as others are, and has the same bytes; what stands around id and
-    payload is made once. A task made of one of them with other fields (``attrs.evolve``) knows nothing of it.
+    Each result equals an ordinary ``TaskSpec`` and encodes to the same bytes, but its envelope is encoded only once. A
+    copy made with ``attrs.evolve`` does not inherit the envelope.
 
     Raises:
-        InvalidRequest: as ``encode``.
+        InvalidRequest: A field cannot be encoded.
     """
 
     def __init__(self, spec: TaskSpec) -> None:
@@ -108,26 +113,27 @@ class SpecTemplate:
         self._fields = {**vars(spec), _ENVELOPE_KEY: _split_envelope(raw, spec.type)}
 
     def spec(self, payload: bytes) -> TaskSpec:
-        made = _new(TaskSpec)
-        made.__dict__.update(self._fields, payload=payload)
-        return made
+        """Return a ``TaskSpec`` with the template's fields and this payload, bypassing the constructor for speed."""
+        spec = _new(TaskSpec)
+        spec.__dict__.update(self._fields, payload=payload)
+        return spec
 
 
 _new = object.__new__
-_ENVELOPE_KEY = "_around"  # in the dictionary of a TaskSpec beside its fields: what a mould knows of its bytes
+_ENVELOPE_KEY = "_around"  # The key under which `SpecTemplate` stores the envelope in a TaskSpec's `__dict__`.
 
 
 def _encode_options(spec: TaskSpec) -> dict[int, Any]:
-    """The options map: what has its default is left out."""
+    """Return a task's options map in the wire format. Options that have their defaults are left out."""
     options: dict[int, Any] = {}
     if spec.content_type != CONTENT_TYPE_DEFAULT:
         options[Option.CONTENT_TYPE] = check_text("content_type", spec.content_type)
     if spec.not_before is not None:
         options[Option.NOT_BEFORE_MS] = absolute_ms("not_before", spec.not_before)
-    for option, name, least_ms in _DURATION_OPTIONS:
+    for option, name, minimum_ms in _DURATION_OPTIONS:
         seconds = getattr(spec, name)
         if seconds is not None:
-            options[option] = to_bounded_milli(name, seconds, least_ms, limits.DURATION_MS_MAX)
+            options[option] = to_bounded_milli(name, seconds, minimum_ms, limits.DURATION_MS_MAX)
     if spec.retry is not None:
         options[Option.RETRY] = encode_retry(spec.retry)
     if isinstance(spec.unique, Debounce):
@@ -146,13 +152,13 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
             raise InvalidRequest.of("headers", spec.headers, "must be a dict of strings")
         options[Option.HEADERS] = {check_text("headers", n): check_text("headers", v) for n, v in spec.headers.items()}
     if spec.depends_on != ():
-        given = check_list("depends_on", spec.depends_on, "a list of task IDs or After objects")
-        edges = [_encode_dependency(after) for after in given]
-        if edges:
-            options[Option.DEPENDS_ON] = edges
+        dependencies = check_list("depends_on", spec.depends_on, "a list of task IDs or After objects")
+        encoded_dependencies = [_encode_dependency(after) for after in dependencies]
+        if encoded_dependencies:
+            options[Option.DEPENDS_ON] = encoded_dependencies
         inputs = [
             [edge[0], check_text("depends_on.result_to", after.result_to)]
-            for after, edge in zip(given, edges, strict=True)
+            for after, edge in zip(dependencies, encoded_dependencies, strict=True)
             if isinstance(after, After) and after.result_to is not None
         ]
         if inputs:
@@ -161,12 +167,12 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
         key = getattr(spec, name)
         if key is not None:
             options[option] = check_text(name, key)
-    most = (
+    concurrency = (
         None if spec.concurrency is None else check_integer("concurrency", spec.concurrency, 1, limits.CONCURRENCY_MAX)
     )
-    often = None if spec.rate is None else str(rates.parse("rate", spec.rate))
-    _add_limit_key(options, Option.CONCURRENCY_KEY, "concurrency_key", spec.concurrency_key, "concurrency", most)
-    _add_limit_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", often)
+    rate = None if spec.rate is None else str(rates.parse("rate", spec.rate))
+    _add_limit_key(options, Option.CONCURRENCY_KEY, "concurrency_key", spec.concurrency_key, "concurrency", concurrency)
+    _add_limit_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", rate)
     if spec.promise is not False and check_bool("promise", spec.promise):
         options[Option.PROMISE] = True
     if spec.kept_for is not None:
@@ -177,7 +183,7 @@ def _encode_options(spec: TaskSpec) -> dict[int, Any]:
 def _add_limit_key(
     options: dict[int, Any], option: Option, name: str, key: Any, limit_name: str, limit: int | str | None
 ) -> None:
-    """A key, with the limit that holds for it from now on, if one is given."""
+    """Add a concurrency or rate key to ``options``, with its limit if one is set. A limit without a key is an error."""
     if key is not None:
         options[option] = check_text(name, key) if limit is None else [check_text(name, key), limit]
     elif limit is not None:
@@ -191,8 +197,10 @@ _STRING_OPTIONS = [(option_of(field), field.name) for field in FIELDS if isinsta
 
 
 def encode_retry(retry: Retry) -> list[int]:
-    """As on the wire. Raises InvalidRequest for what is no number, or out of bounds: here, where fields have users'
-    names and units."""
+    """Convert a retry policy to the wire format.
+
+    It is validated here, so that errors use the caller's names and units.
+    """
     if not isinstance(retry, Retry):
         raise InvalidRequest.of("retry", retry, "must be a Retry, for example `Retry(max_attempts=3)`")
     return [
@@ -205,6 +213,7 @@ def encode_retry(retry: Retry) -> list[int]:
 
 
 def _encode_dependency(after: TaskId | After) -> list[Any]:
+    """Convert a task ID or an ``After`` to ``[id, required outcome]``."""
     if not isinstance(after, After):
         return [to_bytes("depends_on", after), ON_SUCCESS]
     if after.on not in ON_NAMES:

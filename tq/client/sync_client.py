@@ -1,8 +1,7 @@
 """The blocking, thread-safe client, with its worker session and event iterator.
 
-``client/operations/tasks.py`` and ``client/operations/session.py`` define and document the methods, ``core`` implements
-the protocol logic, and ``shell`` runs the threads. Requests from different threads share one connection and do not
-block each other.
+``operations`` defines and documents the methods, ``core`` implements the protocol logic, and ``io.sync_driver`` runs
+the I/O thread. Requests from different threads share one connection and do not block each other.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 
 
-CANCEL_POLL_S: Final = 1.0  # between two looks whether the coroutine is gone for which a thread waits
+CANCEL_POLL_S: Final = 1.0  # How often a thread that waits for a coroutine checks whether it was cancelled.
 
 
 class OperationHost(Generic[V_co]):
@@ -46,21 +45,23 @@ class OperationHost(Generic[V_co]):
     _run: Callable[[Operation[Any]], Any]
 
 
-def client_method(of: Callable[Concatenate[V, P], Operation[T]]) -> Callable[Concatenate[OperationHost[V], P], T]:
+def client_method(
+    operation: Callable[Concatenate[V, P], Operation[T]],
+) -> Callable[Concatenate[OperationHost[V], P], T]:
     """Wrap a request generator in a method that blocks until its result is available."""
-    name = of.__name__
-    may_be_kept = name in SUBMIT_METHODS
+    name = operation.__name__
+    may_use_outbox = name in SUBMIT_METHODS
 
     def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        steps = of(self._operations, *args, **kwargs)
-        if may_be_kept and (outbox := current_outbox()) is not None:
+        steps = operation(self._operations, *args, **kwargs)
+        if may_use_outbox and (outbox := current_outbox()) is not None:
             steps = write_to_outbox(steps, outbox, self._operations)
         if self._chain is not None:
             steps = self._chain.around(name, steps)
         result: T = self._run(steps)
         return result
 
-    copy_signature(call, of)
+    copy_signature(call, operation)
     return call
 
 
@@ -276,10 +277,10 @@ class Client(ClientBase, OperationHost[Operations]):
         Returns:
             The open session. Close it when you are done, or use it in a ``with`` block.
         """
-        verbs = self._new_session(types, queues, name, on_cancel)
-        opening = verbs.open(info or {}, timeout)
+        operations = self._new_session(types, queues, name, on_cancel)
+        opening = operations.open(info or {}, timeout)
         self._run(opening if self._chain is None else self._chain.around("register_worker", opening))
-        return Session(verbs, self._chain, self._driver)
+        return Session(operations, self._chain, self._driver)
 
     def session(self, id: TaskId) -> Session:
         """Attach to an existing worker session, possibly from another process, without contacting the broker.
@@ -308,10 +309,10 @@ class Session(SessionBase, OperationHost[SessionOperations]):
         ```
     """
 
-    def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: SyncDriver) -> None:
-        self._operations = verbs
+    def __init__(self, operations: SessionOperations, chain: MiddlewareChain | None, driver: SyncDriver) -> None:
+        self._operations = operations
         self._chain = chain
-        self._run = shell.run
+        self._run = driver.run
 
     claim = client_method(SessionOperations.claim)
     heartbeat = client_method(SessionOperations.heartbeat)
@@ -343,7 +344,7 @@ class Session(SessionBase, OperationHost[SessionOperations]):
             self.close()
         except TqError:
             if error is None:
-                raise  # else the block's own error is the one to see
+                raise  # If the block failed, its own error is the more useful one.
 
 
 class Events(EventsBase):
@@ -354,20 +355,20 @@ class Events(EventsBase):
 
     def __init__(
         self,
-        shell: SyncDriver,
-        verbs: Operations,
+        driver: SyncDriver,
+        operations: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
         only: EventFilters,
     ) -> None:
         self._rows: queues_.SimpleQueue[list[Any] | TqError] = queues_.SimpleQueue()
-        self._driver = shell
-        self._would_block_loop = verbs.would_block_loop
+        self._driver = driver
+        self._would_block_loop = operations.would_block_loop
         self._timeout = None if timeout is None else min(max(0, to_ms("timeout", timeout) / 1000), TIMEOUT_MAX)
         super().__init__(id, after, self._rows.put, self._rows.qsize, only)
         try:
-            shell.run(verbs.listen(self._subscription))
+            driver.run(operations.listen(self._subscription))
         except BaseException:
             self.close()
             raise
@@ -400,18 +401,18 @@ class Events(EventsBase):
 
     def _wait_for_row(self) -> list[Any] | TqError:
         """Wait for the next buffered item. Raises ``queue.Empty`` on timeout."""
-        gone, left_s = CALLER.cancelled, self._timeout
-        if gone is None:
+        caller_cancelled, left_s = CALLER.cancelled, self._timeout
+        if caller_cancelled is None:
             return self._rows.get(timeout=left_s)
         while True:
-            look_s = CANCEL_POLL_S if left_s is None else min(left_s, CANCEL_POLL_S)
+            poll_s = CANCEL_POLL_S if left_s is None else min(left_s, CANCEL_POLL_S)
             try:
-                return self._rows.get(timeout=look_s)
+                return self._rows.get(timeout=poll_s)
             except queues_.Empty:
-                if gone.is_set():
+                if caller_cancelled.is_set():
                     raise CallerGone from None
                 if left_s is not None:
-                    left_s -= look_s
+                    left_s -= poll_s
                     if left_s <= 0:
                         raise
 

@@ -272,7 +272,7 @@ class TaskFields(SubmissionOptions, total=False):
     kept_for: TaskId | None
 
 
-# ---- what is seen of it ------------------------------------------------------------------------------
+# ---- Task status -------------------------------------------------------------------------------------
 
 
 @attrs.frozen

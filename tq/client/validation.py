@@ -1,7 +1,8 @@
-"""What callers give, judged in their words: the field as they wrote it, its value, and what it must be.
+"""Validates callers' arguments, and reports errors with the argument's name, its value and the constraint.
 
-All of it happens on the caller's thread, before anything is sent or queued. Whatever a Python object may be, what comes
-out is plain (text that is UTF-8, whole numbers of 64 bits, finite floats, bytes), or InvalidRequest.
+Validation runs on the caller's thread, before anything is sent or queued. For any Python object, each function either
+returns a value that can be encoded (valid Unicode, a 64-bit integer, a finite float or bytes) or raises
+``InvalidRequest``. The ``field`` parameter is the argument's name in that error.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tq.model.cbor import INT_MAX, INT_MIN
 from tq.protocol.outcomes import replace_surrogates as sound
 
 Moment = datetime.datetime | float
-"""An absolute time: an aware datetime, or epoch seconds."""
+"""An absolute time: a timezone-aware datetime or a Unix timestamp in seconds."""
 
 SECONDS_FORMAT = "a number of seconds"
 NOT_UNICODE = "contains an unpaired surrogate, which is not valid Unicode (file names and JSON can have them). Replace it with `text.encode(errors='replace').decode()`"
@@ -27,6 +28,7 @@ DEPTH_MAX = 8
 
 
 def check_text(field: str, value: Any) -> str:
+    """Return ``value`` if it is a valid Unicode string. Raises ``InvalidRequest``."""
     if not isinstance(value, str):
         raise InvalidRequest.of(field, value, "must be a string")
     if not is_unicode(value):
@@ -35,7 +37,7 @@ def check_text(field: str, value: Any) -> str:
 
 
 def is_unicode(value: str) -> bool:
-    """Whether it can be encoded."""
+    """Return whether a string can be encoded as UTF-8."""
     if value.isascii():
         return True
     try:
@@ -46,38 +48,43 @@ def is_unicode(value: str) -> bool:
 
 
 def sanitize_text(field: str, value: Any) -> str:
-    """Text that only people read: it is taken as far as it is text."""
+    """Validate a string that only people read. Invalid characters are replaced instead of rejected."""
     if not isinstance(value, str):
         raise InvalidRequest.of(field, value, "must be a string")
     return replace_surrogates(value)
 
 
 def replace_surrogates(value: str) -> str:
-    """What is no character becomes ``?``."""
+    """Replace unpaired surrogates with ``?``."""
     return str(sound(value))
 
 
 def check_texts(field: str, value: Any) -> list[str]:
+    """Return an iterable of valid strings as a list. Raises ``InvalidRequest``."""
     return [check_text(field, item) for item in check_list(field, value, "a list of strings")]
 
 
-def check_list(field: str, value: Any, what: str) -> list[Any]:
-    """Of a list or another iterable, but no text: that one would fall apart into its letters."""
+def check_list(field: str, value: Any, expected: str) -> list[Any]:
+    """Return an iterable as a list. A string is rejected, because it would split into characters."""
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
-        raise InvalidRequest.of(field, value, f"must be {what}")
+        raise InvalidRequest.of(field, value, f"must be {expected}")
     return list(value)
 
 
-def check_pairs(field: str, value: Any, what: str) -> list[tuple[Any, Any]]:
-    found = check_list(field, value, what)
-    for pair in found:
+def check_pairs(field: str, value: Any, expected: str) -> list[tuple[Any, Any]]:
+    """Return an iterable of pairs as a list of tuples. Raises ``InvalidRequest``."""
+    items = check_list(field, value, expected)
+    for pair in items:
         if not isinstance(pair, (tuple, list)) or len(pair) != 2:
-            raise InvalidRequest.of(field, pair, f"must be {what}")
-    return [(first, second) for first, second in found]
+            raise InvalidRequest.of(field, pair, f"must be {expected}")
+    return [(first, second) for first, second in items]
 
 
 def normalize_number(value: Any) -> Any:
-    """A number of another kind (NumPy's, a fraction) as one of Python's own; all else as it is."""
+    """Convert a number such as a NumPy scalar or a ``Fraction`` to ``int`` or ``float``, or to None on overflow.
+
+    Other values are returned unchanged.
+    """
     if value.__class__ is int or value.__class__ is float or isinstance(value, bool) or not isinstance(value, Real):
         return value
     try:
@@ -86,28 +93,31 @@ def normalize_number(value: Any) -> Any:
         return None
 
 
-def check_integer(field: str, value: Any, least: int = 0, most: int = (1 << 63) - 1, bound: str | None = None) -> int:
-    """bound: what is said of a value beyond."""
-    found = normalize_number(value)
-    if isinstance(found, bool) or not isinstance(found, int):
+def check_integer(
+    field: str, value: Any, minimum: int = 0, maximum: int = (1 << 63) - 1, range_message: str | None = None
+) -> int:
+    """Return ``value`` as an integer within the range. ``range_message`` replaces the default error text."""
+    number = normalize_number(value)
+    if isinstance(number, bool) or not isinstance(number, int):
         raise InvalidRequest.of(field, value, "must be an integer")
-    if not least <= found <= most:
-        if bound is None:
-            bound = (
-                f"must be from {least:,} to {most:,}"
-                if most < 1 << 53
-                else f"must be at least {least:,} and fit in 64 bits"
+    if not minimum <= number <= maximum:
+        if range_message is None:
+            range_message = (
+                f"must be from {minimum:,} to {maximum:,}"
+                if maximum < 1 << 53
+                else f"must be at least {minimum:,} and fit in 64 bits"
             )
-        raise InvalidRequest.of(field, value, bound)
-    return int(found)
+        raise InvalidRequest.of(field, value, range_message)
+    return int(number)
 
 
-def check_number(field: str, value: Any, most: int) -> float:
-    """From 0."""
-    found = normalize_number(value)
-    if isinstance(found, bool) or not isinstance(found, (int, float)) or not 0 <= found <= most:  # nor NaN
-        raise InvalidRequest.of(field, value, f"must be a number from 0 to {most:,}")
-    return found
+def check_number(field: str, value: Any, maximum: int) -> float:
+    """Return ``value`` as a number from 0 to ``maximum``. Raises ``InvalidRequest``."""
+    number = normalize_number(value)
+    # This also rejects NaN.
+    if isinstance(number, bool) or not isinstance(number, (int, float)) or not 0 <= number <= maximum:
+        raise InvalidRequest.of(field, value, f"must be a number from 0 to {maximum:,}")
+    return number
 
 
 def check_bool(field: str, value: Any) -> bool:
@@ -116,64 +126,66 @@ def check_bool(field: str, value: Any) -> bool:
     return value
 
 
-def to_ms(field: str, seconds: Any, what: str = SECONDS_FORMAT) -> int:
-    """Seconds to whole milliseconds, rounded. Raises InvalidRequest for what is not a finite number."""
-    found = normalize_number(seconds)
-    if isinstance(found, bool) or not isinstance(found, (int, float)) or not abs(found) < 1e300:
-        raise InvalidRequest.of(field, seconds, f"must be {what}")
-    return round(found * 1000)
+def to_ms(field: str, seconds: Any, expected: str = SECONDS_FORMAT) -> int:
+    """Convert seconds to milliseconds, rounded. Raises ``InvalidRequest`` unless the value is a finite number."""
+    number = normalize_number(seconds)
+    if isinstance(number, bool) or not isinstance(number, (int, float)) or not abs(number) < 1e300:
+        raise InvalidRequest.of(field, seconds, f"must be {expected}")
+    return round(number * 1000)
 
 
-def to_bounded_milli(field: str, value: Any, least: int, most: int, what: str = SECONDS_FORMAT) -> int:
-    """Thousandths, rounded, and within bounds. Raises InvalidRequest."""
-    found = to_ms(field, value, what)
-    if not least <= found <= most:
-        raise InvalidRequest.of(field, value, f"must be {what} from {least / 1000:g} to {most // 1000:,}")
-    return found
+def to_bounded_milli(field: str, value: Any, minimum: int, maximum: int, expected: str = SECONDS_FORMAT) -> int:
+    """Convert a number to thousandths, rounded. Raises ``InvalidRequest`` if the result is outside the range."""
+    thousandths = to_ms(field, value, expected)
+    if not minimum <= thousandths <= maximum:
+        raise InvalidRequest.of(field, value, f"must be {expected} from {minimum / 1000:g} to {maximum // 1000:,}")
+    return thousandths
 
 
 def encode_option(field: options.Field, value: Any) -> Any:
-    """Of a field that has the same form at every door."""
+    """Validate an option according to its shared ``Field`` definition, and convert it to the wire format."""
     match field.form:
-        case options.Duration(least_ms, most_ms):
-            return to_bounded_milli(field.name, value, least_ms, most_ms)
-        case options.Integer(least, most):
-            return check_integer(field.name, value, least, most)
+        case options.Duration(minimum_ms, maximum_ms):
+            return to_bounded_milli(field.name, value, minimum_ms, maximum_ms)
+        case options.Integer(minimum, maximum):
+            return check_integer(field.name, value, minimum, maximum)
         case options.Timestamp():
             return None if value is None else absolute_ms(field.name, value)
-        case options.Choice(words) if not isinstance(value, str) or value not in words:
-            raise InvalidRequest.of(field.name, value, f"must be one of {', '.join(words)}")
+        case options.Choice(choices) if not isinstance(value, str) or value not in choices:
+            raise InvalidRequest.of(field.name, value, f"must be one of {', '.join(choices)}")
     return check_text(field.name, value)
 
 
-def duration_ms(field: str, seconds: Any, least_ms: int = 0) -> int:
-    """That a broker keeps."""
-    return to_bounded_milli(field, seconds, least_ms, limits.DURATION_MS_MAX)
+def duration_ms(field: str, seconds: Any, minimum_ms: int = 0) -> int:
+    """Convert seconds to a duration in milliseconds that a broker accepts."""
+    return to_bounded_milli(field, seconds, minimum_ms, limits.DURATION_MS_MAX)
 
 
 def absolute_ms(field: str, moment: Any) -> int:
-    """An aware datetime or epoch seconds to Unix milliseconds. Raises InvalidRequest."""
-    what = "a timezone-aware datetime or a Unix timestamp in seconds"
+    """Convert a timezone-aware datetime or a Unix timestamp to Unix milliseconds. Raises ``InvalidRequest``."""
+    expected = "a timezone-aware datetime or a Unix timestamp in seconds"
     if isinstance(moment, datetime.datetime):
         if moment.tzinfo is None:
             raise InvalidRequest.of(field, moment, "must have a time zone, for example `datetime.UTC`")
-        found = round(moment.timestamp() * 1000)
+        unix_ms = round(moment.timestamp() * 1000)
     else:
-        found = to_ms(field, moment, what)
-    if not 0 <= found <= limits.TIME_MS_MAX:
-        raise InvalidRequest.of(field, moment, f"must be {what} (not milliseconds) between the years 1970 and 10889")
-    return found
+        unix_ms = to_ms(field, moment, expected)
+    if not 0 <= unix_ms <= limits.TIME_MS_MAX:
+        raise InvalidRequest.of(
+            field, moment, f"must be {expected} (not milliseconds) between the years 1970 and 10889"
+        )
+    return unix_ms
 
 
 def as_bytes(field: str, value: Any) -> bytes:
-    """Bytes of any bytes-like object. Raises InvalidRequest."""
+    """Convert a bytes-like object to ``bytes``. Raises ``InvalidRequest`` for anything else."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     raise InvalidRequest.of(field, value, "must be bytes. Convert a string with `.encode()`")
 
 
 def check_encodable(field: str, value: Any, depth: int = DEPTH_MAX) -> None:
-    """Raise InvalidRequest for what has no bytes on the wire, and name the place."""
+    """Raise ``InvalidRequest``, with the location, if any part of a nested value cannot be encoded for the wire."""
     if value is None or isinstance(value, (bool, bytes)):
         return
     if isinstance(value, str):

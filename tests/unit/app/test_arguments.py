@@ -81,7 +81,7 @@ def test_what_is_left_out_stays_out() -> None:
         (method, ("a",), {}, "to", "static method"),
         (wraps(plain)(lambda *args: None), (), {}, "to", "__signature__"),
         (plain, ("a", "b", "c"), {}, "arguments", "f() takes 2 positional arguments, but got 3"),
-        (nothing, (1,), {}, "arguments", "f() takes no positional arguments, but got 1"),
+        (nothing, (1,), {}, "arguments", "f() takes 0 positional arguments, but got 1"),
         (plain, ("a",), {"to": "b"}, "to", "f() got two values for argument 'to'"),
         (plain, ("a",), {"cc": "b"}, "cc", "f() has no argument 'cc' (its parameters: to, body)"),
         (placed, (), {"a": 1}, "a", "f() takes argument 'a' as a positional argument only"),

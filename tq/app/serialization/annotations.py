@@ -1,8 +1,8 @@
-"""What functions and classes declare, without evaluating it.
+"""Reads the annotations of functions and classes without evaluating them.
 
-Since Python 3.14 annotations are code that runs when somebody asks, so a class that stands further
-down, or is imported for type checkers alone, raises NameError then. Here such names stay what they are,
-and are looked for when they are needed.
+Since Python 3.14, annotations are evaluated on first access. That raises ``NameError`` for a class that is defined
+later or imported only for type checkers. These helpers leave such names as forward references, which are resolved when
+they are needed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature, with undefined names left as forward references."""
     if sys.version_info >= (3, 14):
         import annotationlib
 
@@ -21,17 +22,17 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def annotations_of(kind: type) -> dict[str, Any]:
-    """Of its own fields, not of those that it inherits."""
+def annotations_of(cls: type) -> dict[str, Any]:
+    """Return a class's own annotations, without inherited ones."""
     if sys.version_info >= (3, 14):
         import annotationlib
 
-        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(kind)
+        return annotationlib.get_annotations(cls, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(cls)
 
 
 class SignatureProxy:
-    """Plays a function for those who ask for its signature alone."""
+    """A stand-in for a function, which gives ``inspect.signature`` the result of ``signature_of``."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__signature__ = signature_of(function)

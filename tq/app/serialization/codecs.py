@@ -21,7 +21,7 @@ from tq.errors import InvalidRequest
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
 RESULT: Final = "the result"  # The name of a return value in messages and in `detail["field"]`.
-LOCATION_CHARS_MAX: Final = 100  # of where a value stands, in a message
+LOCATION_CHARS_MAX: Final = 100  # Longer locations are truncated in error messages.
 
 
 class Codec(Protocol):
@@ -62,15 +62,21 @@ class Codec(Protocol):
 
 
 class Hints(dict[str, Any]):
-    """Types by parameter, of a call. The same object each time, so that a codec may keep by it what it found out."""
+    """A function's parameter types by name.
+
+    The object is reused for every call, so a codec can cache by its identity.
+    """
 
 
 class _CallPlan(NamedTuple):
-    """What is known of the calls of one function. hints: kept alive, and so is their id."""
+    """The cached converters for one function's arguments.
+
+    It keeps ``hints`` alive, so that their ``id`` stays unique.
+    """
 
     hints: Hints
     is_raw_bytes: bool
-    converters: dict[str, Converter]  # by parameter, of those that were carried already
+    converters: dict[str, Converter]  # By parameter name. Each is built on first use.
 
 
 class JsonCodec:
@@ -86,7 +92,7 @@ class JsonCodec:
         self._call_plans: dict[int, _CallPlan] = {}
         self._result_converters: dict[int, tuple[Any, Converter]] = {}
 
-    # ---- a call ------------------------------------------------------------------------------------
+    # ---- Encoding and decoding -----------------------------------------------------------------------
 
     def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
         """Serialize a call's arguments or a result, and return ``(content type, data)``. See ``Codec.encode``.
@@ -102,9 +108,9 @@ class JsonCodec:
         if isinstance(value, (bytearray, memoryview)):
             return BYTES, bytes(value)
         try:
-            carrier = self._result_converter(hint)
+            converter = self._result_converter(hint)
             return JSON, _dumps_checked(
-                value if value.__class__ in carrier.passthrough_types else carrier.to_json(value)
+                value if value.__class__ in converter.passthrough_types else converter.to_json(value)
             )
         except ConversionError as error:
             raise _to_invalid_request(RESULT, error.problem) from error
@@ -121,15 +127,15 @@ class JsonCodec:
         if content_type == BYTES or (hint is bytes and content_type != JSON):
             return bytearray(data) if hint is bytearray else data
         if not data:
-            return None  # what a function returns that returns nothing
+            return None  # The function returned None.
         _check_content_type(content_type, "result")
-        plain = _loads(data, RESULT)
+        json_value = _loads(data, RESULT)
         try:
-            return self._result_converter(hint).from_json(plain)
+            return self._result_converter(hint).from_json(json_value)
         except ConversionError as error:
             raise _to_invalid_request(RESULT, error.problem) from error
 
-    def check(self, hint: Any, what: str, *, may_be_unknown: bool = False) -> None:
+    def check(self, hint: Any, label: str, *, may_be_unknown: bool = False) -> None:
         """Raise ``InvalidRequest`` if no value of this type can be serialized.
 
         With ``may_be_unknown``, the hint may refer to names that are not defined yet.
@@ -138,88 +144,100 @@ class JsonCodec:
             build_converter(hint)
         except UnresolvedTypeError as error:
             if not may_be_unknown:
-                raise _to_invalid_request(what, error.problem) from error
+                raise _to_invalid_request(label, error.problem) from error
         except ConversionError as error:
-            raise _to_invalid_request(what, error.problem) from error
+            raise _to_invalid_request(label, error.problem) from error
 
     def _encode_call(self, arguments: Mapping[str, Any], hints: Hints) -> tuple[str, bytes]:
-        call = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
-        if call.is_raw_bytes:
+        """Serialize a call's arguments as one JSON object, or as raw bytes if the only parameter is ``bytes``."""
+        plan = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
+        if plan.is_raw_bytes:
             return BYTES, _extract_bytes(arguments, hints)
-        carriers = call.converters
-        plain = {}
+        converters = plan.converters
+        json_arguments = {}
         name = ""
         try:
             for name, value in arguments.items():
-                carrier = carriers.get(name)
-                if carrier is None:
-                    carrier = carriers[name] = build_converter(hints.get(name, Any))
-                plain[name] = value if value.__class__ in carrier.passthrough_types else carrier.to_json(value)
-            return JSON, _dumps(plain)
+                converter = converters.get(name)
+                if converter is None:
+                    converter = converters[name] = build_converter(hints.get(name, Any))
+                json_arguments[name] = (
+                    value if value.__class__ in converter.passthrough_types else converter.to_json(value)
+                )
+            return JSON, _dumps(json_arguments)
         except ConversionError as error:
             raise _to_invalid_request(f"argument {name!r}", error.problem) from error
-        except (ValueError, RecursionError) as error:  # of what writes JSON
-            for name, value in plain.items():
+        # The JSON encoder rejected a value. Find the argument that contains it.
+        except (ValueError, RecursionError) as error:
+            for name, value in json_arguments.items():
                 _check_writable(f"argument {name!r}", value)
             raise InvalidRequest(f"the arguments cannot be serialized as JSON: {error}") from error
 
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
-        call = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
-        if call.is_raw_bytes:
+        """Deserialize a payload into arguments by name. Unknown names are kept, so that binding can report them."""
+        plan = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
+        if plan.is_raw_bytes:
             return {next(iter(hints)): data}
         if not data:
             return {}
         if content_type != JSON:
             _check_content_type(content_type, "payload")
-        plain = _loads(data, "the payload")
-        if plain.__class__ is not dict:
+        arguments = _loads(data, "the payload")
+        if arguments.__class__ is not dict:
             raise InvalidRequest(
                 'the payload must be a JSON object that maps parameter names to values, such as {"a": 1}'
             )
-        carriers = call.converters
+        converters = plan.converters
         name = ""
         try:
-            for name, value in plain.items():
-                carrier = carriers.get(name)
-                if carrier is None:
+            for name, value in arguments.items():
+                converter = converters.get(name)
+                if converter is None:
                     if name not in hints:
                         continue
-                    carrier = carriers[name] = build_converter(hints[name])
-                if value.__class__ not in carrier.passthrough_types:
-                    plain[name] = carrier.from_json(value)
-            return plain
+                    converter = converters[name] = build_converter(hints[name])
+                if value.__class__ not in converter.passthrough_types:
+                    arguments[name] = converter.from_json(value)
+            return arguments
         except ConversionError as error:
             raise _to_invalid_request(f"argument {name!r}", error.problem) from error
 
-    # ---- what is kept ------------------------------------------------------------------------------
+    # ---- Caches --------------------------------------------------------------------------------------
 
     def _create_call_plan(self, hints: Hints) -> _CallPlan:
-        call = self._call_plans[id(hints)] = _CallPlan(hints, _is_raw_bytes(hints), {})
-        return call
+        plan = self._call_plans[id(hints)] = _CallPlan(hints, _is_raw_bytes(hints), {})
+        return plan
 
     def _result_converter(self, hint: Any) -> Converter:
-        found = self._result_converters.get(id(hint))
-        if found is None:
-            found = self._result_converters[id(hint)] = (hint, build_converter(hint))
-        return found[1]
+        """Return the cached converter for a result type. The cache holds the hint, so that its ``id`` stays unique."""
+        cached = self._result_converters.get(id(hint))
+        if cached is None:
+            cached = self._result_converters[id(hint)] = (hint, build_converter(hint))
+        return cached[1]
 
 
-# ---- JSON ------------------------------------------------------------------------------------------------
+# ---- JSON --------------------------------------------------------------------------------------------
 
 
 def _reject_constant(name: str) -> None:
+    """Reject ``NaN`` and ``Infinity``, which Python's JSON decoder would otherwise accept."""
     raise ValueError(f"{name} is not valid JSON")
 
 
 def _make_fast_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
-    """Its ``encode``, which would build the same machine of C for each value: that takes longer than most values do."""
-    make = getattr(json.encoder, "c_make_encoder", None)
-    if make is None:  # an interpreter without it
+    """Return an equivalent of ``encoder.encode`` that reuses one C encoder.
+
+    ``encoder.encode`` builds a new one for each value, which takes longer than encoding most values.
+    """
+    make_encoder = getattr(json.encoder, "c_make_encoder", None)
+    if make_encoder is None:  # This interpreter has no C encoder.
         return encoder.encode
-    text = json.encoder.encode_basestring
-    iterate = make(None, encoder.default, text, None, ":", ",", encoder.sort_keys, encoder.skipkeys, encoder.allow_nan)
+    encode_string = json.encoder.encode_basestring
+    iterate = make_encoder(
+        None, encoder.default, encode_string, None, ":", ",", encoder.sort_keys, encoder.skipkeys, encoder.allow_nan
+    )
     join = "".join
-    return lambda plain: join(iterate(plain, 0))
+    return lambda json_value: join(iterate(json_value, 0))
 
 
 _encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"))
@@ -229,49 +247,57 @@ _decode = _decoder.decode
 _raw_decode = _decoder.raw_decode
 
 
-def _dumps(plain: Any) -> bytes:
-    return _encode(plain).encode()
+def _dumps(json_value: Any) -> bytes:
+    return _encode(json_value).encode()
 
 
 _JSON_FIRST_CHARS: Final = frozenset('{["-0123456789tfn')
-"""What JSON may begin with, but for white space."""
+"""The characters that a JSON document can start with, apart from whitespace."""
 
 
-def _loads(data: bytes, what: str) -> Any:
+def _loads(data: bytes, label: str) -> Any:
+    """Parse JSON. Raises ``InvalidRequest``, in which ``label`` names the data."""
     try:
         text = data.decode()
-        if text[:1] in _JSON_FIRST_CHARS:  # no white space to look for in front, in half the time
+        if text[:1] in _JSON_FIRST_CHARS:  # Without leading whitespace, `raw_decode` is twice as fast.
             value, end = _raw_decode(text)
             if end == len(text):
                 return value
         return _decode(text)
     except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"{what} is not valid JSON: {error}") from error
+        raise InvalidRequest(f"{label} is not valid JSON: {error}") from error
 
 
-def _dumps_checked(plain: Any) -> bytes:
-    """Raises Unfit."""
+def _dumps_checked(json_value: Any) -> bytes:
+    """Serialize a JSON value. Raises ``ConversionError`` with the location of the offending part."""
     try:
-        return _dumps(plain)
+        return _dumps(json_value)
     except (ValueError, RecursionError) as error:
-        raise _locate_write_error(plain, error) from error
+        raise _locate_write_error(json_value, error) from error
 
 
-def _check_writable(what: str, plain: Any) -> None:
+def _check_writable(label: str, json_value: Any) -> None:
+    """Raise ``InvalidRequest`` if the JSON encoder rejects this value."""
     try:
-        _dumps_checked(plain)
+        _dumps_checked(json_value)
     except ConversionError as error:
-        raise _to_invalid_request(what, error.problem) from error
+        raise _to_invalid_request(label, error.problem) from error
 
 
-def _locate_write_error(plain: Any, error: Exception) -> ConversionError:
-    """What JSON is not written of though its class is right, with the place of the innermost part that is wrong."""
-    parts: Any = plain.items() if plain.__class__ is dict else enumerate(plain) if plain.__class__ is list else ()
-    for key, part in () if isinstance(error, RecursionError) else parts:
+def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
+    """Return an error for the innermost value that has a JSON type but that the JSON encoder still rejects."""
+    children: Any = (
+        json_value.items()
+        if json_value.__class__ is dict
+        else enumerate(json_value)
+        if json_value.__class__ is list
+        else ()
+    )
+    for key, child in () if isinstance(error, RecursionError) else children:
         try:
-            _dumps(part)
-        except ValueError as inner:
-            return _locate_write_error(part, inner).prepend_location(format_location(key))
+            _dumps(child)
+        except ValueError as child_error:
+            return _locate_write_error(child, child_error).prepend_location(format_location(key))
     match error:
         case UnicodeEncodeError():
             return ConversionError(
@@ -287,15 +313,19 @@ def _locate_write_error(plain: Any, error: Exception) -> ConversionError:
             )
 
 
-# ---- small things ----------------------------------------------------------------------------------------
+# ---- Helpers -----------------------------------------------------------------------------------------
 
 
 def _is_raw_bytes(hints: Hints) -> bool:
-    """The one parameter is declared as bytes."""
+    """Return whether the function's only parameter is declared as ``bytes``, so that its payload bypasses JSON."""
     return len(hints) == 1 and next(iter(hints.values())) is bytes
 
 
 def _extract_bytes(arguments: Mapping[str, Any], hints: Hints) -> bytes:
+    """Return the single ``bytes`` argument of a call.
+
+    Raises ``InvalidRequest`` if it is missing or has another type.
+    """
     name = next(iter(hints))
     value = arguments.get(name)
     if isinstance(value, (bytes, bytearray, memoryview)):
@@ -309,11 +339,14 @@ def _extract_bytes(arguments: Mapping[str, Any], hints: Hints) -> bytes:
     raise InvalidRequest.of(f"argument {name!r}", value, "must be bytes")
 
 
-def _check_content_type(content_type: str, what: str) -> None:
-    """``""`` and plain bytes are taken for JSON: who submits from a shell or another language says no more."""
+def _check_content_type(content_type: str, label: str) -> None:
+    """Raise ``InvalidRequest`` unless the content type may be JSON.
+
+    An empty or ``application/octet-stream`` type is accepted, because shell scripts and other languages often set none.
+    """
     if content_type not in ("", BYTES, JSON) and content_type.partition(";")[0].strip() != JSON:
         raise InvalidRequest(
-            f"the {what} has the content type {content_type}, but this task's codec reads {JSON}. Use the same codec "
+            f"the {label} has the content type {content_type}, but this task's codec reads {JSON}. Use the same codec "
             "on the submitting side and in the worker.",
             detail={"content_type": content_type},
         )
@@ -328,6 +361,13 @@ def invalid_result_message(function: str, error: InvalidRequest) -> str:
     return f"{function} returned an invalid result{location and f' at result{location}'}: {error.detail['why']}"
 
 
-def _to_invalid_request(what: str, fault: Problem) -> InvalidRequest:
-    place = fault.location if len(fault.location) <= LOCATION_CHARS_MAX else fault.location[:LOCATION_CHARS_MAX] + "..."
-    return InvalidRequest(f"{what}{place}: {fault.reason}", detail={"field": what + place, "why": fault.reason})
+def _to_invalid_request(label: str, problem: Problem) -> InvalidRequest:
+    """Turn a conversion problem into the public error. ``label`` names the argument or result."""
+    location = (
+        problem.location
+        if len(problem.location) <= LOCATION_CHARS_MAX
+        else problem.location[:LOCATION_CHARS_MAX] + "..."
+    )
+    return InvalidRequest(
+        f"{label}{location}: {problem.reason}", detail={"field": label + location, "why": problem.reason}
+    )

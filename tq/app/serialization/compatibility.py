@@ -1,7 +1,8 @@
-"""Whether what one task returns may be what another one takes, by their type hints.
+"""Checks whether one task's result type is compatible with another task's parameter type.
 
-Type checkers have said so before, to those who use them. Here only what can never fit is refused. JSON says what
-arrives, so a text may be a UUID, and a list becomes a set; classes that nobody here knows pass.
+Static type checkers already verify this for those who use them, so this module rejects only types that can never match.
+Values pass through JSON, so a string may become a UUID and a list may become a set. Unknown classes are assumed to
+match.
 """
 
 from __future__ import annotations
@@ -22,91 +23,115 @@ from tq.app.serialization.unions import is_union, union_members
 from tq.errors import RemoteError
 
 DEPTH_MAX: Final = 10
-"""Some types hold themselves."""
+"""Limits the comparison of recursive types."""
 _ACCEPTED_KINDS: Final[dict[Any, set[Any]]] = {int: {bool}, float: {int, bool}}
-"""Kinds that will do for another one."""
+"""The other JSON kinds that each kind also accepts."""
 _SPECIAL_KINDS: Final[dict[Any, Any]] = {
     bytes: bytes, bytearray: bytes, memoryview: bytes, datetime.timedelta: float, RemoteError: RemoteError,
 }  # fmt: skip
 
 
-def find_mismatch(returned: Any, taken: Any) -> tuple[str, str] | None:
-    """The names of both, if the result can never fit."""
-    if _is_compatible(returned, taken, 0):
+def find_mismatch(returned: Any, accepted: Any) -> tuple[str, str] | None:
+    """Return the names of both types if ``returned`` can never be passed as ``accepted``, otherwise None."""
+    if _is_compatible(returned, accepted, 0):
         return None
-    made, wanted = find_list_shapes(returned)[:1], find_list_shapes(taken)[:1]
-    is_counted = made and wanted and made[0].is_fixed_length and wanted[0].is_fixed_length
-    count = f" with {len(made[0].item_types)} items" if is_counted and get_origin(returned) is GroupResults else ""
-    return _describe_type(returned) + count, type_name(taken)
+    returned_shapes, accepted_shapes = find_list_shapes(returned)[:1], find_list_shapes(accepted)[:1]
+    are_both_fixed_length = (
+        returned_shapes
+        and accepted_shapes
+        and returned_shapes[0].is_fixed_length
+        and accepted_shapes[0].is_fixed_length
+    )
+    count = (
+        f" with {len(returned_shapes[0].item_types)} items"
+        if are_both_fixed_length and get_origin(returned) is GroupResults
+        else ""
+    )
+    return _describe_type(returned) + count, type_name(accepted)
 
 
-def _is_compatible(returned: Any, taken: Any, depth: int) -> bool:
-    returned, taken = unwrap_hint(returned), unwrap_hint(taken)
-    if depth > DEPTH_MAX or is_untyped(returned) or is_untyped(taken):
+def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
+    """Return whether some value of type ``returned`` could be deserialized as ``accepted``."""
+    returned, accepted = unwrap_hint(returned), unwrap_hint(accepted)
+    if depth > DEPTH_MAX or is_untyped(returned) or is_untyped(accepted):
         return True
     if is_union(returned):
-        return any(_is_compatible(part, taken, depth) for part in union_members(returned))
-    if is_union(taken):
-        return any(_is_compatible(returned, part, depth) for part in union_members(taken))
-    if stream_type(taken, is_async=True) is not None and get_origin(returned) is not GroupResults:
-        return False  # only a group comes page by page
-    made, wanted = find_list_shapes(returned), find_list_shapes(taken)
-    if made and wanted:
-        return any(_are_items_compatible(made[0], one, depth + 1) for one in wanted)
-    kinds = {list} if made else _json_kinds(returned)
-    reads = {list} if wanted else _json_kinds(taken)
-    if kinds is None or reads is None:
+        return any(_is_compatible(member, accepted, depth) for member in union_members(returned))
+    if is_union(accepted):
+        return any(_is_compatible(returned, member, depth) for member in union_members(accepted))
+    if stream_type(accepted, is_async=True) is not None and get_origin(returned) is not GroupResults:
+        return False  # Only a group's results can be streamed.
+    returned_shapes, accepted_shapes = find_list_shapes(returned), find_list_shapes(accepted)
+    if returned_shapes and accepted_shapes:
+        return any(_are_items_compatible(returned_shapes[0], shape, depth + 1) for shape in accepted_shapes)
+    returned_kinds = {list} if returned_shapes else _json_kinds(returned)
+    accepted_kinds = {list} if accepted_shapes else _json_kinds(accepted)
+    if returned_kinds is None or accepted_kinds is None:
         return True
-    if not any(kind == read or kind in _ACCEPTED_KINDS.get(read, ()) for kind in kinds for read in reads):
+    if not any(
+        kind == accepted_kind or kind in _ACCEPTED_KINDS.get(accepted_kind, ())
+        for kind in returned_kinds
+        for accepted_kind in accepted_kinds
+    ):
         return False
-    return kinds != {dict} or _are_members_compatible(returned, taken, depth + 1)
+    return returned_kinds != {dict} or _are_members_compatible(returned, accepted, depth + 1)
 
 
-def _are_items_compatible(made: ListShape, wanted: ListShape, depth: int) -> bool:
-    """The items of the one are such as the other wants."""
-    if not wanted.is_fixed_length:
-        return all(_is_compatible(part, wanted.item_types[0], depth) for part in distinct(made.item_types))
-    if made.is_fixed_length and len(made.item_types) != len(wanted.item_types):
+def _are_items_compatible(returned: ListShape, accepted: ListShape, depth: int) -> bool:
+    """Return whether two list-like types have compatible lengths and item types."""
+    if not accepted.is_fixed_length:
+        return all(
+            _is_compatible(item_type, accepted.item_types[0], depth) for item_type in distinct(returned.item_types)
+        )
+    if returned.is_fixed_length and len(returned.item_types) != len(accepted.item_types):
         return False
     return all(
         _is_compatible(*pair, depth)
-        for pair in zip(made.types_for(len(wanted.item_types)), wanted.item_types, strict=True)
+        for pair in zip(returned.types_for(len(accepted.item_types)), accepted.item_types, strict=True)
     )
 
 
-def _are_members_compatible(returned: Any, taken: Any, depth: int) -> bool:
-    """Of two types that are carried as objects."""
-    made, wanted = get_origin(returned) or returned, get_origin(taken) or taken
-    if made is not wanted and is_record(made) and is_record(wanted):
-        sent = {name for name, argument, _ in record_fields(made) if argument is not None}
-        known = {name: is_required and argument is not None for name, argument, is_required in record_fields(wanted)}
-        return sent <= known.keys() and all(name in sent for name in known if known[name])
-    parts, others = get_args(returned), get_args(taken)
-    if len(parts) != 2 or len(others) != 2 or not (issubclass(made, abc.Mapping) and issubclass(wanted, abc.Mapping)):
+def _are_members_compatible(returned: Any, accepted: Any, depth: int) -> bool:
+    """Return whether two types that are serialized as JSON objects have compatible fields, or keys and values."""
+    returned_cls, accepted_cls = get_origin(returned) or returned, get_origin(accepted) or accepted
+    if returned_cls is not accepted_cls and is_record(returned_cls) and is_record(accepted_cls):
+        returned_fields = {name for name, argument, _ in record_fields(returned_cls) if argument is not None}
+        is_required_by_field = {
+            name: is_required and argument is not None for name, argument, is_required in record_fields(accepted_cls)
+        }
+        return returned_fields <= is_required_by_field.keys() and all(
+            name in returned_fields for name in is_required_by_field if is_required_by_field[name]
+        )
+    returned_args, accepted_args = get_args(returned), get_args(accepted)
+    if (
+        len(returned_args) != 2
+        or len(accepted_args) != 2
+        or not (issubclass(returned_cls, abc.Mapping) and issubclass(accepted_cls, abc.Mapping))
+    ):
         return True
-    return all(_is_compatible(*pair, depth) for pair in zip(parts, others, strict=True))
+    return all(_is_compatible(*pair, depth) for pair in zip(returned_args, accepted_args, strict=True))
 
 
 def _json_kinds(hint: Any) -> set[Any] | None:
-    """What stands in JSON for values of this type, by the class that it has in Python. None: nobody knows."""
+    """Return the Python classes of the JSON values that represent this type, or None if they are unknown."""
     if get_origin(hint) is typing.Literal:
         return {_json_kind_of_value(value) for value in get_args(hint)}
-    kind = get_origin(hint) or hint
-    if kind in SCALAR_TYPES or kind in _SPECIAL_KINDS:
-        return {_SPECIAL_KINDS.get(kind, kind)}
-    if not isinstance(kind, type):
+    cls = get_origin(hint) or hint
+    if cls in SCALAR_TYPES or cls in _SPECIAL_KINDS:
+        return {_SPECIAL_KINDS.get(cls, cls)}
+    if not isinstance(cls, type):
         return None
-    if kind in LEAF_CONVERTERS:
+    if cls in LEAF_CONVERTERS:
         return {str}
-    if issubclass(kind, enum.Enum):
-        return {_json_kind_of_value(member) for member in kind} or None
-    if issubclass(kind, abc.Mapping) or is_record(kind) or is_model(kind):
+    if issubclass(cls, enum.Enum):
+        return {_json_kind_of_value(member) for member in cls} or None
+    if issubclass(cls, abc.Mapping) or is_record(cls) or is_model(cls):
         return {dict}
-    return next(({base} for base in (str, int, float) if issubclass(kind, base)), None)
+    return next(({base} for base in (str, int, float) if issubclass(cls, base)), None)
 
 
 def _json_kind_of_value(value: Any) -> Any:
-    """Of a member of an enumeration its value, or its name."""
+    """Return the JSON kind of a literal or an enum member, which is serialized as its value or else as its name."""
     if isinstance(value, enum.Enum):
         value = value.value
         return value.__class__ if value.__class__ in SCALAR_TYPES else str
@@ -114,6 +139,7 @@ def _json_kind_of_value(value: Any) -> Any:
 
 
 def _describe_type(hint: Any) -> str:
+    """Return a type's name for error messages, showing a group's results as a list."""
     if get_origin(hint) is not GroupResults:
         return type_name(hint)
     return f"list[{' | '.join(dict.fromkeys(map(_describe_type, distinct(get_args(hint)))))}]"

@@ -1,7 +1,7 @@
-"""What carries values of one type: to what JSON has, and back.
+"""Converters, each of which translates the values of one type to and from JSON values.
 
-Each looks at the kind of what it is given, in both directions, and makes nothing fit. What stands here is exact for the
-types of Python; what users' classes do when they are made is found by reading back, see ``typed``.
+A converter checks the type of its input in both directions and never coerces it. The converters are exact for Python's
+built-in types. The constructors of user classes can change values, which ``typed_json`` detects with a round trip.
 """
 
 from __future__ import annotations
@@ -19,71 +19,77 @@ from tq.app.serialization.roundtrip import find_difference
 
 NONE: Final = type(None)
 TAG_PREFIX: Final = "tq:"
-"""Begins the one key of an object that stands for something else, which JSON does
-not have or a reader would mistake."""
+"""The prefix of the only key in a tagged object, which represents a value that JSON lacks or that would be ambiguous.
+"""
 ENTRIES_TAG: Final = TAG_PREFIX + "entries"
 SCALAR_TYPES: Final = (str, int, float, bool, NONE)
 
 
 class Converter:
-    """Of one hint. classes: a value of these needs no look, in neither direction.
-    reads_back: ``to_plain`` does it itself."""
+    """The base class of the converters for one type hint.
+
+    Attributes:
+        passthrough_types: Values of exactly these classes need no conversion in either direction.
+        verifies_round_trip: Whether ``to_json`` already checks that the value deserializes unchanged.
+    """
 
     passthrough_types: frozenset[type] = frozenset()
     verifies_round_trip = False
 
     def to_json(self, value: Any) -> Any:
-        """What JSON carries. Raises Unfit."""
+        """Return the JSON value that represents ``value``. Raises ``ConversionError``."""
         raise NotImplementedError
 
-    def from_json(self, plain: Any) -> Any:
-        """The value that ``to_plain`` was given. Raises Unfit."""
+    def from_json(self, data: Any) -> Any:
+        """Return the value that ``to_json`` converted to ``data``. Raises ``ConversionError``."""
         raise NotImplementedError
 
 
 class UntypedConverter(Converter):
-    """What JSON carries exactly, and nothing else."""
+    """The converter for values without a type hint. It accepts only values that JSON represents exactly."""
 
     passthrough_types = SCALARS
 
     def to_json(self, value: Any) -> Any:
-        fault = find_problem(value)
-        if fault is not None:
-            raise ConversionError(fault.reason, fault.location)
+        problem = find_problem(value)
+        if problem is not None:
+            raise ConversionError(problem.reason, problem.location)
         return value
 
-    def from_json(self, plain: Any) -> Any:
-        return plain
+    def from_json(self, data: Any) -> Any:
+        return data
 
 
 class ScalarConverter(Converter):
-    """One of str, int, float, bool, None, or a choice of them. A float may be given as an int, an int as a bool."""
+    """The converter for ``str``, ``int``, ``float``, ``bool``, None, or a union of them.
+
+    As in Python's typing rules, an ``int`` is accepted for ``float``, and a ``bool`` for ``int``.
+    """
 
     def __init__(self, declared: Iterable[type]) -> None:
-        found = set(declared)
-        self._name = " or ".join("None" if kind is NONE else kind.__name__ for kind in SCALAR_TYPES if kind in found)
-        if float in found:
-            found.add(int)
-        if int in found:
-            found.add(bool)
-        self._accepted = tuple(found)
-        self.has_floats = float in found
-        self.passthrough_types = frozenset(found - {float})
+        types = set(declared)
+        self._name = " or ".join("None" if cls is NONE else cls.__name__ for cls in SCALAR_TYPES if cls in types)
+        if float in types:
+            types.add(int)
+        if int in types:
+            types.add(bool)
+        self._accepted = tuple(types)
+        self.has_floats = float in types
+        self.passthrough_types = frozenset(types - {float})
 
     def to_json(self, value: Any) -> Any:
         if isinstance(value, self._accepted):
             return to_builtin_scalar(value)
         raise ConversionError(f"must be {self._name}, not {with_article(value.__class__)} ({short_repr(value)})")
 
-    def from_json(self, plain: Any) -> Any:
-        if isinstance(plain, self._accepted):
-            return plain
-        raise ConversionError(f"must be {self._name}, not {json_type_name(plain)} ({short_repr(plain)})")
+    def from_json(self, data: Any) -> Any:
+        if isinstance(data, self._accepted):
+            return data
+        raise ConversionError(f"must be {self._name}, not {json_type_name(data)} ({short_repr(data)})")
 
 
 def to_builtin_scalar(value: Any) -> Any:
-    """Of the class that JSON has for it: a subclass of ``str`` is a text. Raises
-    Unfit for a float that is no number."""
+    """Convert an instance of a ``str``, ``int`` or ``float`` subclass to its base class. Rejects NaN and infinity."""
     if value.__class__ in SCALARS:
         return value
     if isinstance(value, float):
@@ -94,29 +100,29 @@ def to_builtin_scalar(value: Any) -> Any:
 
 
 class ScalarSubclassConverter(Converter):
-    """Of ``str``, ``int`` or ``float``, which may be given for it."""
+    """The converter for a subclass of ``str``, ``int`` or ``float``. It also accepts values of the base class."""
 
-    def __init__(self, kind: type) -> None:
-        self._cls = kind
-        self._scalar = ScalarConverter({_scalar_base(kind)})
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+        self._scalar = ScalarConverter({_scalar_base(cls)})
 
     def to_json(self, value: Any) -> Any:
         return self._scalar.to_json(value)
 
-    def from_json(self, plain: Any) -> Any:
-        return self._cls(self._scalar.from_json(plain))
+    def from_json(self, data: Any) -> Any:
+        return self._cls(self._scalar.from_json(data))
 
 
-def _scalar_base(kind: type) -> type:
-    """What it inherits from; NONE: nothing that JSON has."""
-    return next((base for base in (str, int, float) if issubclass(kind, base)), NONE)
+def _scalar_base(cls: type) -> type:
+    """Return ``str``, ``int`` or ``float`` if ``cls`` inherits from it, otherwise ``NoneType``."""
+    return next((base for base in (str, int, float) if issubclass(cls, base)), NONE)
 
 
 class LeafConverter(Converter):
-    """What is written as a text, or a number, by functions of its own."""
+    """The converter for a type that a pair of functions writes as a string or number and reads back."""
 
-    def __init__(self, kind: type, write: Callable[[Any], Any], read: Callable[[Any], Any]) -> None:
-        self._cls = kind
+    def __init__(self, cls: type, write: Callable[[Any], Any], read: Callable[[Any], Any]) -> None:
+        self._cls = cls
         self._write = write
         self._read = read
 
@@ -124,135 +130,150 @@ class LeafConverter(Converter):
         _check_instance(value, self._cls, self._cls.__name__)
         return self._write(value)
 
-    def from_json(self, plain: Any) -> Any:
+    def from_json(self, data: Any) -> Any:
         try:
-            return self._read(plain)
+            return self._read(data)
         except (ValueError, ArithmeticError) as error:
-            raise ConversionError(f"{short_repr(plain)} cannot be read as {self._cls.__name__}: {error}") from error
+            raise ConversionError(f"{short_repr(data)} cannot be read as {self._cls.__name__}: {error}") from error
 
 
 class EnumConverter(Converter):
-    """A member goes as its value if JSON carries that, else as its name."""
+    """The converter for an enum. A member is written as its value if that is valid JSON, and otherwise as its name."""
 
-    def __init__(self, kind: type[enum.Enum]) -> None:
-        self._cls = kind
-        self._scalar = None if _scalar_base(kind) is NONE else ScalarConverter({_scalar_base(kind)})
-        self._by_name = {member.name: member for member in kind if find_problem(member.value)}
+    def __init__(self, cls: type[enum.Enum]) -> None:
+        self._cls = cls
+        self._scalar = None if _scalar_base(cls) is NONE else ScalarConverter({_scalar_base(cls)})
+        self._by_name = {member.name: member for member in cls if find_problem(member.value)}
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, self._cls, self._cls.__name__)
         return value.name if value.name in self._by_name else value.value
 
-    def from_json(self, plain: Any) -> Any:
+    def from_json(self, data: Any) -> Any:
         if self._scalar is not None:
-            self._scalar.from_json(plain)
+            self._scalar.from_json(data)
         try:
-            return self._cls(plain)
+            return self._cls(data)
         except (ValueError, TypeError) as error:
-            if plain.__class__ is str and plain in self._by_name:
-                return self._by_name[plain]
+            if data.__class__ is str and data in self._by_name:
+                return self._by_name[data]
             raise ConversionError(str(error)) from error
 
 
 class LiteralConverter(Converter):
-    """A Literal. plain: of each of its values."""
+    """The converter for a ``Literal``. The constructor takes the allowed values and the JSON form of each."""
 
-    def __init__(self, values: Sequence[Any], plain: Sequence[Any]) -> None:
+    def __init__(self, values: Sequence[Any], data: Sequence[Any]) -> None:
         self._names = ", ".join(map(repr, values))
-        self._json_by_value = {(value.__class__, value): one for value, one in zip(values, plain, strict=True)}
-        self._value_by_json = {(one.__class__, one): value for value, one in zip(values, plain, strict=True)}
+        self._json_by_value = {
+            (value.__class__, value): json_value for value, json_value in zip(values, data, strict=True)
+        }
+        self._value_by_json = {
+            (json_value.__class__, json_value): value for value, json_value in zip(values, data, strict=True)
+        }
 
     def to_json(self, value: Any) -> Any:
         return self._look_up(self._json_by_value, value)
 
-    def from_json(self, plain: Any) -> Any:
-        return self._look_up(self._value_by_json, plain)
+    def from_json(self, data: Any) -> Any:
+        return self._look_up(self._value_by_json, data)
 
-    def _look_up(self, known: dict[tuple[type, Any], Any], value: Any) -> Any:
-        """By class first: 1 is equal to True."""
+    def _look_up(self, table: dict[tuple[type, Any], Any], value: Any) -> Any:
+        """Look up a value together with its class, because ``1 == True``."""
         try:
-            return known[value.__class__, value]
+            return table[value.__class__, value]
         except (KeyError, TypeError):
             raise ConversionError(f"must be one of {self._names}, not {short_repr(value)}") from None
 
 
-# ---- containers ------------------------------------------------------------------------------------------
+# ---- Containers --------------------------------------------------------------------------------------
 
 
 class SequenceConverter(Converter):
-    """A list of things of one type. made: what ``from_plain`` makes of the list."""
+    """The converter for a collection whose items all have one type. ``factory`` builds the collection from a list."""
 
-    def __init__(self, name: str, taken: tuple[type, ...], made: Callable[[list[Any]], Any], item: Converter) -> None:
+    def __init__(
+        self, name: str, accepted: tuple[type, ...], factory: Callable[[list[Any]], Any], item: Converter
+    ) -> None:
         self._name = name
-        self._accepted = taken
-        self._factory = made
+        self._accepted = accepted
+        self._factory = factory
         self._item = item
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, self._accepted, self._name)
         return self._convert_items(self._item.to_json, value)
 
-    def from_json(self, plain: Any) -> Any:
-        _check_json_type(plain, list, self._name)
-        return self._factory(self._convert_items(self._item.from_json, plain))
+    def from_json(self, data: Any) -> Any:
+        _check_json_type(data, list, self._name)
+        return self._factory(self._convert_items(self._item.from_json, data))
 
-    def _convert_items(self, do: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
+    def _convert_items(self, convert: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
+        """Convert each item. An error gets the item's index added to its location."""
         if set(map(type, items)) <= self._item.passthrough_types:
             return list(items)
-        done: list[Any] = []
+        converted: list[Any] = []
         try:
             for item in items:
-                done.append(do(item))
+                converted.append(convert(item))
         except ConversionError as error:
-            raise error.prepend_location(f"[{len(done)}]") from error.__cause__
-        return done
+            raise error.prepend_location(f"[{len(converted)}]") from error.__cause__
+        return converted
 
 
 class SetConverter(SequenceConverter):
-    """A set, as a list in an order that is the same in each process: equal calls are equal bytes."""
+    """The converter for a set, which is written as a sorted list so that equal calls give equal bytes in
+    any process.
+    """
 
     def to_json(self, value: Any) -> Any:
-        plain = super().to_json(value)
+        data = super().to_json(value)
         try:
-            return sorted(plain)
+            return sorted(data)
         except TypeError:
-            return sorted(plain, key=json.dumps)
+            return sorted(data, key=json.dumps)
 
 
 class TupleConverter(Converter):
-    """A tuple with a type for each place."""
+    """The converter for a tuple that has a separate type for each position."""
 
     def __init__(
-        self, name: str, taken: tuple[type, ...], made: Callable[[list[Any]], Any], parts: list[Converter]
+        self, name: str, accepted: tuple[type, ...], factory: Callable[[list[Any]], Any], converters: list[Converter]
     ) -> None:
         self._name = name
-        self._accepted = taken
-        self._factory = made
-        self._parts = parts
+        self._accepted = accepted
+        self._factory = factory
+        self._parts = converters
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, self._accepted, self._name)
-        return self._convert_items([part.to_json for part in self._parts], value)
+        return self._convert_items([converter.to_json for converter in self._parts], value)
 
-    def from_json(self, plain: Any) -> Any:
-        _check_json_type(plain, list, self._name)
-        return self._factory(self._convert_items([part.from_json for part in self._parts], plain))
+    def from_json(self, data: Any) -> Any:
+        _check_json_type(data, list, self._name)
+        return self._factory(self._convert_items([converter.from_json for converter in self._parts], data))
 
-    def _convert_items(self, do: list[Callable[[Any], Any]], items: Sequence[Any]) -> list[Any]:
-        if len(items) != len(do):
-            raise ConversionError(f"must have {len(do)} items to match {self._name}, not {len(items)}")
-        return [_convert_child(one, item, place) for place, (one, item) in enumerate(zip(do, items, strict=True))]
+    def _convert_items(self, convert: list[Callable[[Any], Any]], items: Sequence[Any]) -> list[Any]:
+        if len(items) != len(convert):
+            raise ConversionError(f"must have {len(convert)} items to match {self._name}, not {len(items)}")
+        return [
+            _convert_child(convert_item, item, index)
+            for index, (convert_item, item) in enumerate(zip(convert, items, strict=True))
+        ]
 
 
 class MappingConverter(Converter):
-    """An object where all keys are carried as texts, else ``{"tq:entries": [[key, value], ...]}``."""
+    """The converter for a mapping.
+
+    It writes a JSON object if all keys convert to strings, and otherwise ``{"tq:entries": [[key, value], ...]}``.
+    """
 
     def __init__(
-        self, name: str, made: Callable[[dict[Any, Any]], Any] | None, key: Converter, item: Converter
+        self, name: str, factory: Callable[[dict[Any, Any]], Any] | None, key: Converter, item: Converter
     ) -> None:
-        """made: what the declared class makes of a dict; None: it is one."""
+        """Create the converter. ``factory`` builds the declared class from a dict, and is None for a plain dict."""
         self._name = name
-        self._factory = made
+        self._factory = factory
         self._key = key
         self._item = item
 
@@ -263,32 +284,39 @@ class MappingConverter(Converter):
             dict(rows) if all(key.__class__ is str for key, _ in rows) else {ENTRIES_TAG: [list(row) for row in rows]}
         )
 
-    def from_json(self, plain: Any) -> Any:
-        _check_json_type(plain, dict, self._name)
-        rows: Any = plain.items()
-        if len(plain) == 1 and plain.get(ENTRIES_TAG).__class__ is list:
-            rows = plain[ENTRIES_TAG]
+    def from_json(self, data: Any) -> Any:
+        _check_json_type(data, dict, self._name)
+        rows: Any = data.items()
+        if len(data) == 1 and data.get(ENTRIES_TAG).__class__ is list:
+            rows = data[ENTRIES_TAG]
             if not all(row.__class__ is list and len(row) == 2 for row in rows):
                 raise ConversionError(f"must be a list of [key, value] pairs to match {self._name}", f".{ENTRIES_TAG}")
-        found = dict(self._convert_entries(self._key.from_json, self._item.from_json, rows))
-        return found if self._factory is None else self._factory(found)
+        entries = dict(self._convert_entries(self._key.from_json, self._item.from_json, rows))
+        return entries if self._factory is None else self._factory(entries)
 
     def _convert_entries(
-        self, key_of: Callable[[Any], Any], item_of: Callable[[Any], Any], rows: Iterable[tuple[Any, Any]]
+        self, convert_key: Callable[[Any], Any], convert_item: Callable[[Any], Any], rows: Iterable[tuple[Any, Any]]
     ) -> list[tuple[Any, Any]]:
-        keys, items = self._key.passthrough_types, self._item.passthrough_types
-        done = []
+        passthrough_keys, passthrough_items = self._key.passthrough_types, self._item.passthrough_types
+        converted = []
         for key, item in rows:
             try:
-                new_key = key if key.__class__ in keys else key_of(key)
+                new_key = key if key.__class__ in passthrough_keys else convert_key(key)
             except ConversionError as error:
                 raise ConversionError(f"invalid dict key {short_repr(key)}: {error.problem.reason}") from error
-            done.append((new_key, item if item.__class__ in items else _convert_child(item_of, item, key)))
-        return done
+            converted.append(
+                (new_key, item if item.__class__ in passthrough_items else _convert_child(convert_item, item, key))
+            )
+        return converted
 
 
 class RecordField(NamedTuple):
-    """name: in the object. argument: of the class, when it is made; None: it is set afterwards."""
+    """One field of a dataclass or attrs class.
+
+    Attributes:
+        name: The attribute's name, which is also its key in the JSON object.
+        argument: The name of the constructor's parameter, or None if the field has ``init=False``.
+    """
 
     name: str
     argument: str | None
@@ -300,121 +328,127 @@ _MISSING: Final = object()
 
 
 class RecordConverter(Converter):
-    """A dataclass or an attrs class: an object with a member for each field that its making takes.
+    """The converter for a dataclass or attrs class, which is written as an object with one key per constructor
+    argument.
 
-    A field that it does not take (``init=False``) is left out as long as making it gives the same one.
+    A field with ``init=False`` is written only if the constructor would not reproduce its value.
     """
 
-    def __init__(self, kind: type, fields: Sequence[RecordField]) -> None:
-        self._cls = kind
+    def __init__(self, cls: type, fields: Sequence[RecordField]) -> None:
+        self._cls = cls
         self._init_fields = [field for field in fields if field.argument is not None]
         self._post_init_fields = [field for field in fields if field.argument is None]
         self._names = {field.name for field in fields}
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, self._cls, self._cls.__name__)
-        plain: dict[str, Any] = {}
-        for name, _, _, carrier in self._init_fields:
-            part = getattr(value, name)
-            plain[name] = (
-                part if part.__class__ in carrier.passthrough_types else _convert_child(carrier.to_json, part, name)
+        data: dict[str, Any] = {}
+        for name, _, _, converter in self._init_fields:
+            field_value = getattr(value, name)
+            data[name] = (
+                field_value
+                if field_value.__class__ in converter.passthrough_types
+                else _convert_child(converter.to_json, field_value, name)
             )
         if self._post_init_fields:
-            made = self.from_json(plain)
-            for name, _, _, carrier in self._post_init_fields:
-                here = getattr(value, name, _MISSING)
-                if here is not _MISSING and find_difference(here, getattr(made, name, _MISSING)) is not None:
-                    plain[name] = _convert_child(carrier.to_json, here, name)
-        return plain
+            rebuilt = self.from_json(data)
+            for name, _, _, converter in self._post_init_fields:
+                actual = getattr(value, name, _MISSING)
+                if actual is not _MISSING and find_difference(actual, getattr(rebuilt, name, _MISSING)) is not None:
+                    data[name] = _convert_child(converter.to_json, actual, name)
+        return data
 
-    def from_json(self, plain: Any) -> Any:
-        _check_json_type(plain, dict, self._cls.__name__)
-        if not plain.keys() <= self._names:
-            raise _unknown_fields_error(plain, self._names, self._cls)
-        given: dict[Any, Any] = {}
-        for name, argument, is_required, carrier in self._init_fields:
-            if name in plain:
-                value = plain[name]
-                given[argument] = (
+    def from_json(self, data: Any) -> Any:
+        _check_json_type(data, dict, self._cls.__name__)
+        if not data.keys() <= self._names:
+            raise _unknown_fields_error(data, self._names, self._cls)
+        arguments: dict[Any, Any] = {}
+        for name, argument, is_required, converter in self._init_fields:
+            if name in data:
+                value = data[name]
+                arguments[argument] = (
                     value
-                    if value.__class__ in carrier.passthrough_types
-                    else _convert_child(carrier.from_json, value, name)
+                    if value.__class__ in converter.passthrough_types
+                    else _convert_child(converter.from_json, value, name)
                 )
             elif is_required:
                 raise ConversionError(f"the required field {name!r} is missing", f".{name}")
         try:
-            made = self._cls(**given)
-        except Exception as error:  # what the user's class says of these values
+            instance = self._cls(**arguments)
+        except Exception as error:  # The user's constructor rejected these values.
             raise ConversionError(f"{self._cls.__name__}() raised {type(error).__name__}: {error}") from error
-        for name, _, _, carrier in self._post_init_fields:
-            if name in plain:
-                object.__setattr__(made, name, _convert_child(carrier.from_json, plain[name], name))
-        return made
+        for name, _, _, converter in self._post_init_fields:
+            if name in data:
+                object.__setattr__(instance, name, _convert_child(converter.from_json, data[name], name))
+        return instance
 
 
 class TypedDictConverter(Converter):
-    """A TypedDict."""
+    """The converter for a ``TypedDict``."""
 
-    def __init__(self, kind: type, carriers: Mapping[str, Converter], required: Iterable[str]) -> None:
-        self._cls = kind
-        self._converters = carriers
+    def __init__(self, cls: type, converters: Mapping[str, Converter], required: Iterable[str]) -> None:
+        self._cls = cls
+        self._converters = converters
         self._required = sorted(required)
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, dict, self._cls.__name__)
-        return self._convert_fields(value, lambda carrier: carrier.to_json)
+        return self._convert_fields(value, lambda converter: converter.to_json)
 
-    def from_json(self, plain: Any) -> Any:
-        _check_json_type(plain, dict, self._cls.__name__)
-        return self._convert_fields(plain, lambda carrier: carrier.from_json)
+    def from_json(self, data: Any) -> Any:
+        _check_json_type(data, dict, self._cls.__name__)
+        return self._convert_fields(data, lambda converter: converter.from_json)
 
     def _convert_fields(
-        self, entries: dict[str, Any], way: Callable[[Converter], Callable[[Any], Any]]
+        self, entries: dict[str, Any], select_method: Callable[[Converter], Callable[[Any], Any]]
     ) -> dict[str, Any]:
+        """Check the keys, and convert each value with the method that ``select_method`` picks from its converter."""
         if not entries.keys() <= self._converters.keys():
             raise _unknown_fields_error(entries, self._converters.keys(), self._cls)
         for name in self._required:
             if name not in entries:
                 raise ConversionError(f"the required field {name!r} is missing", format_location(name))
-        done = {}
+        converted = {}
         for name, value in entries.items():
-            carrier = self._converters[name]
-            done[name] = (
-                value if value.__class__ in carrier.passthrough_types else _convert_child(way(carrier), value, name)
+            converter = self._converters[name]
+            converted[name] = (
+                value
+                if value.__class__ in converter.passthrough_types
+                else _convert_child(select_method(converter), value, name)
             )
-        return done
+        return converted
 
 
 class PydanticConverter(Converter):
-    """Of Pydantic."""
+    """The converter for a Pydantic model. It uses the first way of dumping the model that reads back unchanged."""
 
     verifies_round_trip = True
 
-    def __init__(self, kind: type) -> None:
-        self._cls = kind
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
 
     def to_json(self, value: Any) -> Any:
         _check_instance(value, self._cls, self._cls.__name__)
-        fault = None
-        for plain in iter_dumps(value):
+        problem = None
+        for data in iter_dumps(value):
             try:
-                fault = find_difference(value, self.from_json(plain))
+                problem = find_difference(value, self.from_json(data))
             except ConversionError as error:
-                fault = error.problem
-            if fault is None:
-                return plain
-        assert fault is not None
-        raise ConversionError(fault.reason, fault.location)
+                problem = error.problem
+            if problem is None:
+                return data
+        assert problem is not None
+        raise ConversionError(problem.reason, problem.location)
 
-    def from_json(self, plain: Any) -> Any:
+    def from_json(self, data: Any) -> Any:
         try:
-            return load_model(self._cls, plain)
+            return load_model(self._cls, data)
         except ValueError as error:
             raise ConversionError(f"is not a valid {self._cls.__name__}: {error}") from error
 
 
 class ForwardConverter(Converter):
-    """Stands for a type within itself until its carrier is made."""
+    """A placeholder for the converter of a recursive type. Its ``target`` is set once that converter is built."""
 
     def __init__(self) -> None:
         self.target: Converter = self
@@ -422,33 +456,33 @@ class ForwardConverter(Converter):
     def to_json(self, value: Any) -> Any:
         return self.target.to_json(value)
 
-    def from_json(self, plain: Any) -> Any:
-        return self.target.from_json(plain)
+    def from_json(self, data: Any) -> Any:
+        return self.target.from_json(data)
 
 
-# ---- small things ----------------------------------------------------------------------------------------
+# ---- Helpers -----------------------------------------------------------------------------------------
 
 
-def _convert_child(way: Callable[[Any], Any], thing: Any, key: Any) -> Any:
-    """What stands under ``key``, carried."""
+def _convert_child(convert: Callable[[Any], Any], child: Any, key: Any) -> Any:
+    """Convert a container's child. An error gets ``key`` added to its location."""
     try:
-        return way(thing)
+        return convert(child)
     except ConversionError as error:
         raise error.prepend_location(format_location(key)) from error.__cause__
 
 
-def _check_instance(value: Any, kind: type | tuple[type, ...], name: str) -> None:
-    if not isinstance(value, kind):
+def _check_instance(value: Any, cls: type | tuple[type, ...], name: str) -> None:
+    if not isinstance(value, cls):
         raise ConversionError(f"must be {name}, not {with_article(value.__class__)} ({short_repr(value)})")
 
 
-def _check_json_type(plain: Any, kind: type, name: str) -> None:
-    if plain.__class__ is not kind:
+def _check_json_type(data: Any, cls: type, name: str) -> None:
+    if data.__class__ is not cls:
         raise ConversionError(
-            f"must be {JSON_TYPE_NAMES[kind]} to match {name}, not {json_type_name(plain)} ({short_repr(plain)})"
+            f"must be {JSON_TYPE_NAMES[cls]} to match {name}, not {json_type_name(data)} ({short_repr(data)})"
         )
 
 
-def _unknown_fields_error(entries: Mapping[Any, Any], known: Iterable[str], kind: type) -> ConversionError:
-    names = ", ".join(sorted(map(str, entries.keys() - known)))
-    return ConversionError(f"{kind.__name__} has no field {names}. Another version of the code may have sent the value")
+def _unknown_fields_error(entries: Mapping[Any, Any], field_names: Iterable[str], cls: type) -> ConversionError:
+    names = ", ".join(sorted(map(str, entries.keys() - field_names)))
+    return ConversionError(f"{cls.__name__} has no field {names}. Another version of the code may have sent the value")

@@ -1,4 +1,4 @@
-"""How messages call values, types and places."""
+"""Formatting of values, types and locations for serialization errors."""
 
 from __future__ import annotations
 
@@ -10,45 +10,48 @@ JSON_TYPE_NAMES: Final = {
     str:
         "a string", int: "a number", float: "a number", bool: "true or false", type(None): "null", list: "a list", dict: "an object",
 }  # fmt: skip
-"""Of the kinds of JSON."""
+"""How messages refer to each type of JSON value."""
 
 
 def format_location(key: object) -> str:
-    """``.name``, or ``['a key']`` of what is no name."""
+    """Format a key as ``.name`` if it is an identifier, and otherwise as ``['a key']`` or ``[3]``."""
     return f".{key}" if isinstance(key, str) and key.isidentifier() else f"[{key!r}]"
 
 
 def short_repr(value: object) -> str:
-    """Its repr, at most 80 characters of it."""
+    """Return the value's ``repr``, truncated to 80 characters."""
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-def with_article(kind: type) -> str:
-    """``a set``, ``an Order``."""
-    name = kind.__name__
+def with_article(cls: type) -> str:
+    """Return a class's name with an indefinite article, such as ``a set`` or ``an Order``."""
+    name = cls.__name__
     return f"{'an' if name[:1].lower() in 'aeio' else 'a'} {name}"
 
 
 def json_type_name(value: Any) -> str:
-    """``a string``, ``an object``."""
+    """Name a JSON value's type, such as ``a string`` or ``an object``."""
     return JSON_TYPE_NAMES.get(value.__class__) or with_article(value.__class__)
 
 
 def type_name(hint: Any) -> str:
-    """As it is written, without modules: ``Order``, ``list[Order]``."""
+    """Format a type hint without module names, such as ``list[Order]``.
+
+    Union tags in serialized data use these names, so the output must not change.
+    """
     if hint is None or hint is type(None):
         return "None"
-    parts, origin = get_args(hint), get_origin(hint)
-    if not parts or origin is None:
+    args, origin = get_args(hint), get_origin(hint)
+    if not args or origin is None:
         return (
             getattr(hint, "__name__", None)
             or getattr(hint, "__forward_arg__", None)
             or str(hint).replace("typing.", "")
         )
     if origin is typing.Literal:
-        return f"Literal[{', '.join(map(repr, parts))}]"
+        return f"Literal[{', '.join(map(repr, args))}]"
     if origin in (typing.Union, types.UnionType):
-        return " | ".join(map(type_name, parts))
-    names = ", ".join("..." if part is Ellipsis else type_name(part) for part in parts)
+        return " | ".join(map(type_name, args))
+    names = ", ".join("..." if arg is Ellipsis else type_name(arg) for arg in args)
     return f"{getattr(hint, '__name__', None) or type_name(origin)}[{names}]"

@@ -1,6 +1,7 @@
-"""What JSON a type has, as JSON Schema: so much of it as a form for people needs.
+"""Builds a JSON Schema for a type hint, with enough detail to render an input form.
 
-``{}`` stands for whatever is not known here. Who reads the value again has the last word.
+The empty schema ``{}`` stands for any type that is not supported here. The codec that reads the value still validates
+it.
 """
 
 from __future__ import annotations
@@ -33,39 +34,40 @@ _SIMPLE_SCHEMAS: Final[dict[Any, Schema]] = {
 
 
 def build_schema(hint: Any, depth: int = DEPTH_MAX) -> Schema:
-    """depth: of types in types; one that holds itself ends there."""
+    """Return the schema of a type. Nesting beyond ``depth`` levels is left unspecified, which ends recursive types."""
     hint = unwrap_hint(hint)
-    kind, parts = get_origin(hint) or hint, get_args(hint)
+    cls, args = get_origin(hint) or hint, get_args(hint)
     if not depth:
         return {}
-    if kind in _SIMPLE_SCHEMAS:
-        return _SIMPLE_SCHEMAS[kind]
+    if cls in _SIMPLE_SCHEMAS:
+        return _SIMPLE_SCHEMAS[cls]
     if is_union(hint):
-        return {"anyOf": [build_schema(part, depth - 1) for part in union_members(hint)]}
-    if kind is typing.Literal:
-        return _enum_schema(parts)
-    if not isinstance(kind, type):
+        return {"anyOf": [build_schema(member, depth - 1) for member in union_members(hint)]}
+    if cls is typing.Literal:
+        return _enum_schema(args)
+    if not isinstance(cls, type):
         return {}
-    if issubclass(kind, enum.Enum):
-        return _enum_schema([member.name if find_problem(member.value) else member.value for member in kind])
-    if is_record(kind):
-        rows = [(name, is_required) for name, argument, is_required in record_fields(kind) if argument is not None]
-        return _object_schema(hint, rows, depth)
-    if issubclass(kind, (list, set, frozenset, abc.Sequence)) and len(parts) == 1:
-        return {"type": "array", "items": build_schema(parts[0], depth - 1)}
-    return {"type": "object"} if issubclass(kind, abc.Mapping) else {}
+    if issubclass(cls, enum.Enum):
+        return _enum_schema([member.name if find_problem(member.value) else member.value for member in cls])
+    if is_record(cls):
+        fields = [(name, is_required) for name, argument, is_required in record_fields(cls) if argument is not None]
+        return _object_schema(hint, fields, depth)
+    if issubclass(cls, (list, set, frozenset, abc.Sequence)) and len(args) == 1:
+        return {"type": "array", "items": build_schema(args[0], depth - 1)}
+    return {"type": "object"} if issubclass(cls, abc.Mapping) else {}
 
 
 def _enum_schema(values: abc.Iterable[Any]) -> Schema:
-    """Of texts and numbers; else nothing is known."""
-    found = list(values)
-    return {"enum": found} if all(isinstance(value, (str, int, float)) for value in found) else {}
+    """Return a schema that lists the allowed values if they are all strings or numbers, otherwise the empty schema."""
+    choices = list(values)
+    return {"enum": choices} if all(isinstance(value, (str, int, float)) for value in choices) else {}
 
 
-def _object_schema(hint: Any, rows: list[tuple[str, bool]], depth: int) -> Schema:
+def _object_schema(hint: Any, fields: list[tuple[str, bool]], depth: int) -> Schema:
+    """Return the schema of a dataclass or attrs class from its ``(field name, is required)`` pairs."""
     types = field_types(hint)
     return {
         "type": "object",
-        "properties": {name: build_schema(types.get(name, Any), depth - 1) for name, _ in rows},
-        "required": [name for name, is_required in rows if is_required],
+        "properties": {name: build_schema(types.get(name, Any), depth - 1) for name, _ in fields},
+        "required": [name for name, is_required in fields if is_required],
     }

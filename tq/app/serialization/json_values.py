@@ -1,8 +1,10 @@
-"""What JSON carries exactly, and what of a value it cannot carry, with its place.
+"""Checks whether an untyped value survives JSON unchanged, and locates the part that does not.
 
-JSON writers take more than comes back: a tuple comes back as a list, a key that is a number as text, an enumeration
-as its value, NaN not at all. Here only that passes which comes back as it was. Containers of nothing but scalars are
-looked at by their set of classes, which is quick; places are put together on the way back from what was found.
+JSON encoders accept more than they preserve. A tuple comes back as a list, an integer key as a string, an enum member
+as its value, and NaN is not valid JSON at all. This module accepts only values that come back equal.
+
+For speed, a container of scalars is checked by the set of its items' classes, and a location is built only after a
+problem has been found.
 """
 
 from __future__ import annotations
@@ -17,36 +19,36 @@ from tq.errors import RemoteError
 
 DEPTH_MAX: Final = 100
 SCALARS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
-"""Carried without a look at the value; a float may be NaN."""
+"""The classes whose values are always valid JSON. ``float`` is missing because it can be NaN or infinite."""
 
 
 class Problem(NamedTuple):
-    """What cannot be carried. place: behind the value's own name, ``[3].x``."""
+    """The reason why a value cannot be converted, and its location within the argument or result, such as ``[3].x``."""
 
     location: str
     reason: str
 
 
 class ConversionError(Exception):
-    """A value is not what is declared, or cannot be carried."""
+    """A value does not match its type hint or cannot be serialized."""
 
-    def __init__(self, why: str, place: str = "") -> None:
-        super().__init__(why)
-        self.problem = Problem(place, why)
+    def __init__(self, reason: str, location: str = "") -> None:
+        super().__init__(reason)
+        self.problem = Problem(location, reason)
 
     def __str__(self) -> str:
         return f"{self.problem.location}: {self.problem.reason}" if self.problem.location else self.problem.reason
 
-    def prepend_location(self, place: str) -> Self:
-        """The same, seen from what holds the value."""
-        self.problem = Problem(place + self.problem.location, self.problem.reason)
+    def prepend_location(self, location: str) -> Self:
+        """Make the location relative to the enclosing container, and return this error."""
+        self.problem = Problem(location + self.problem.location, self.problem.reason)
         return self
 
 
-def call_converter(way: Callable[[Any], Any], value: Any) -> Any:
-    """``way(value)``, which may run classes of the user: whatever they raise is an Unfit."""
+def call_converter(convert: Callable[[Any], Any], value: Any) -> Any:
+    """Call ``convert(value)``, and turn any exception from a user's class into a ``ConversionError``."""
     try:
-        return way(value)
+        return convert(value)
     except (ConversionError, RecursionError):
         raise
     except Exception as error:
@@ -54,15 +56,16 @@ def call_converter(way: Callable[[Any], Any], value: Any) -> Any:
 
 
 def find_problem(value: Any, depth: int = 0) -> Problem | None:
-    """The first part of ``value`` that JSON does not carry as it is, or None."""
-    kind = value.__class__
-    if kind in SCALARS:
+    """Return the first part of ``value`` that JSON would not preserve, or None."""
+    cls = value.__class__
+    if cls in SCALARS:
         return None
-    if kind is float:
+    if cls is float:
         return None if math.isfinite(value) else Problem("", f"JSON cannot represent {value!r}. Use None or a string")
     if depth > DEPTH_MAX:
         return Problem("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
-    if isinstance(value, list):  # or of a subclass, as what follows: it comes back equal, as its base class
+    # Here and below, a subclass is accepted because it comes back as an equal instance of its base class.
+    if isinstance(value, list):
         return _find_problem_in_list(value, depth)
     if isinstance(value, dict):
         return _find_problem_in_dict(value, depth)
@@ -70,16 +73,16 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
         return None
     if isinstance(value, float):
         return find_problem(float(value))
-    return Problem("", f"a value of type {kind.__name__} cannot be serialized as JSON. {_advice_for_value(value)}")
+    return Problem("", f"a value of type {cls.__name__} cannot be serialized as JSON. {_advice_for_value(value)}")
 
 
 def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
     if set(map(type, items)) <= SCALARS:
         return None
-    for number, item in enumerate(items):
-        fault = find_problem(item, depth + 1)
-        if fault is not None:
-            return Problem(f"[{number}]{fault.location}", fault.reason)
+    for index, item in enumerate(items):
+        problem = find_problem(item, depth + 1)
+        if problem is not None:
+            return Problem(f"[{index}]{problem.location}", problem.reason)
     return None
 
 
@@ -94,13 +97,14 @@ def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None
     if set(map(type, entries.values())) <= SCALARS:
         return None
     for key, item in entries.items():
-        fault = find_problem(item, depth + 1)
-        if fault is not None:
-            return Problem(f"{format_location(key)}{fault.location}", fault.reason)
+        problem = find_problem(item, depth + 1)
+        if problem is not None:
+            return Problem(f"{format_location(key)}{problem.location}", problem.reason)
     return None
 
 
 def _advice_for_value(value: object) -> str:
+    """Return advice for an untyped value that cannot be serialized."""
     match value:
         case set() | frozenset():
             return "Add a `set` type hint, or convert it to a list"

@@ -1,7 +1,6 @@
-"""Which declared types take a list of results, as a group has them, and what becomes of each.
+"""Determines which parameter types can receive a group's results, and how to build each from a list.
 
-This is the one place that knows: ``compatibility.py`` asks it when a workflow is put together,
-``app/workflows/result_conversion.py`` when a step runs.
+``compatibility`` uses these rules when a workflow is built, and ``workflows/result_conversion`` when a task runs.
 """
 
 from __future__ import annotations
@@ -26,73 +25,90 @@ STREAM_TYPES: Final[dict[bool, tuple[Any, ...]]] = {
     False: (abc.Iterable, abc.Iterator),
     True: (abc.AsyncIterable, abc.AsyncIterator),
 }
-"""What gets results page by page; by whether the function is an ``async def``."""
+"""The types that receive results page by page, keyed by whether the function is ``async def``."""
 
 
 class GroupResults:
-    """Stands, with the type of each, for what the calls of a group return; with one type and ``...`` for any number."""
+    """A placeholder type for a group's results.
+
+    ``GroupResults[A, B]`` has one type per call, and ``GroupResults[A, ...]`` stands for any number of results.
+    """
 
 
 def group_result_type(types: list[Any], failed: str) -> Any:
-    """The type of a group's results, by the types of its calls. failed: what becomes of failed ones."""
-    found = distinct(types)
+    """Return the type of a group's results, given each call's result type and the group's ``failed`` policy."""
+    distinct_types = distinct(types)
     if failed == "skip":
-        return GenericAlias(GroupResults, (found[0] if len(found) == 1 else Any, ...))
+        return GenericAlias(GroupResults, (distinct_types[0] if len(distinct_types) == 1 else Any, ...))
     if failed == "keep":
-        with_error = {id(one): one if is_untyped(unwrap_hint(one)) else typing.Union[one, RemoteError] for one in found}  # noqa: UP007
-        types = [with_error[id(one)] for one in types]
+        with_error = {
+            id(hint): hint if is_untyped(unwrap_hint(hint)) else typing.Union[hint, RemoteError]  # noqa: UP007
+            for hint in distinct_types
+        }
+        types = [with_error[id(hint)] for hint in types]
     return GenericAlias(GroupResults, tuple(types))
 
 
 def distinct(types: Iterable[Any]) -> list[Any]:
-    """By identity: types may be equal that are not the same."""
-    return list({id(one): one for one in types}.values())
+    """Remove duplicate types by identity, because different hints such as ``A | B`` and ``B | A`` can be equal."""
+    return list({id(hint): hint for hint in types}.values())
 
 
 @attrs.frozen
 class ListShape:
-    """A type that takes a list. made: what makes it of one. parts: the type of each item, or one for all."""
+    """A type that can be built from a list.
+
+    Attributes:
+        factory: Builds a value of the type from a list of converted items.
+        item_types: One type per position if ``is_fixed_length`` is true, otherwise a single type for all items.
+    """
 
     factory: Callable[[list[Any]], Any]
     item_types: tuple[Any, ...]
     is_fixed_length: bool = False
 
     def types_for(self, count: int) -> Iterator[Any]:
-        """Of so many items."""
+        """Return the type of each item in a list of ``count`` items."""
         return iter(self.item_types) if self.is_fixed_length else iter(self.item_types * count)
 
 
 def find_list_shapes(hint: Any) -> list[ListShape]:
-    """In the order of a union. Empty: it takes no list."""
-    names = [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, Namespace)]
+    """Return the ways to build this type from a list, in the order of a union's members. Empty if there is none."""
+    namespaces = [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, Namespace)]
     hint = unwrap_hint(hint)
     if is_union(hint):
-        return [one for part in union_members(hint) for one in find_list_shapes(_attach_namespaces(part, names))]
-    kind, parts = get_origin(hint) or hint, get_args(hint)
-    root = root_model_type(kind)
+        return [
+            shape
+            for member in union_members(hint)
+            for shape in find_list_shapes(_attach_namespaces(member, namespaces))
+        ]
+    cls, item_types = get_origin(hint) or hint, get_args(hint)
+    root = root_model_type(cls)
     if root is not None:
-        return [attrs.evolve(one, factory=_compose(one.factory, kind)) for one in find_list_shapes(root)]
-    has_places = False
-    made: Any = list
+        return [attrs.evolve(shape, factory=_compose(shape.factory, cls)) for shape in find_list_shapes(root)]
+    is_fixed_length = False
+    factory: Any = list
     if is_untyped(hint):
-        parts = ()
-    elif kind is tuple or kind is GroupResults:
-        made, has_places = tuple, hint is not tuple and parts[-1:] != (Ellipsis,)
-        parts = parts if has_places else parts[:-1]
-    elif not isinstance(kind, type):
+        item_types = ()
+    elif cls is tuple or cls is GroupResults:
+        factory, is_fixed_length = tuple, hint is not tuple and item_types[-1:] != (Ellipsis,)
+        item_types = item_types if is_fixed_length else item_types[:-1]
+    elif not isinstance(cls, type):
         return []
-    elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
+    elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
         types = field_types(hint)
-        made, has_places = lambda items: kind(*items), True
-        parts = tuple([types.get(name, Any) for name in kind._fields])
-    elif kind in CONCRETE_TYPES or issubclass(kind, (collections.deque, set, frozenset)):
-        made = CONCRETE_TYPES.get(kind, kind)
-    elif kind in _ITERATOR_FACTORIES:
-        made = _ITERATOR_FACTORIES[kind]
+        factory, is_fixed_length = lambda items: cls(*items), True
+        item_types = tuple([types.get(name, Any) for name in cls._fields])
+    elif cls in CONCRETE_TYPES or issubclass(cls, (collections.deque, set, frozenset)):
+        factory = CONCRETE_TYPES.get(cls, cls)
+    elif cls in _ITERATOR_FACTORIES:
+        factory = _ITERATOR_FACTORIES[cls]
     else:
         return []
-    parts = parts if has_places else parts[:1] or (Any,)
-    return [ListShape(made, tuple([_attach_namespaces(part, names) for part in parts]), has_places)]
+    item_types = item_types if is_fixed_length else item_types[:1] or (Any,)
+    return [
+        ListShape(factory, tuple([_attach_namespaces(member, namespaces) for member in item_types]), is_fixed_length)
+    ]
 
 
 def _compose(first: Callable[[Any], Any], second: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -100,35 +116,35 @@ def _compose(first: Callable[[Any], Any], second: Callable[[Any], Any]) -> Calla
 
 
 def is_untyped(hint: Any) -> bool:
-    """Nothing is declared that can be looked at: every value will do."""
+    """Return whether a hint accepts any value, either by design or because it cannot be resolved."""
     return hint is Any or hint is object or isinstance(hint, (typing.TypeVar, typing.ForwardRef, UnresolvedHint, str))
 
 
 def stream_type(hint: Any, *, is_async: bool) -> Any:
-    """What is declared, if it gets results page by page; else None."""
+    """Return the iterable class in a hint that receives results page by page, or None for any other hint."""
     hint = unwrap_hint(hint)
-    parts = [part for part in union_members(hint) if part is not NONE] if is_union(hint) else [hint]
-    kind = get_origin(unwrap_hint(parts[0])) or unwrap_hint(parts[0])
-    return kind if len(parts) == 1 and kind in STREAM_TYPES[is_async] else None
+    members = [member for member in union_members(hint) if member is not NONE] if is_union(hint) else [hint]
+    cls = get_origin(unwrap_hint(members[0])) or unwrap_hint(members[0])
+    return cls if len(members) == 1 and cls in STREAM_TYPES[is_async] else None
 
 
-def _attach_namespaces(part: Any, names: list[Namespace]) -> Any:
-    """A part of a type that names itself is quoted in it."""
-    return typing.Annotated[part, *names] if names and "ForwardRef(" in repr(part) else part
+def _attach_namespaces(hint: Any, namespaces: list[Namespace]) -> Any:
+    """Pass a recursive alias's namespaces on to a part of it that contains forward references."""
+    return typing.Annotated[hint, *namespaces] if namespaces and "ForwardRef(" in repr(hint) else hint
 
 
 class RestartableIterable:
-    """For any number of loops."""
+    """An iterable that creates a new iterator for each loop."""
 
-    def __init__(self, begin: Callable[[], Iterator[Any]]) -> None:
-        self._make_iterator = begin
+    def __init__(self, make_iterator: Callable[[], Iterator[Any]]) -> None:
+        self._make_iterator = make_iterator
 
     def __iter__(self) -> Iterator[Any]:
         return self._make_iterator()
 
 
 class AsyncRestartableIterable:
-    """The same; also of a list that is there."""
+    """An asynchronous iterable that can be looped over repeatedly. It wraps a list or an iterator factory."""
 
     def __init__(self, items: list[Any] | Callable[[], abc.AsyncIterator[Any]]) -> None:
         self._items = items
@@ -142,7 +158,7 @@ _ITERATOR_FACTORIES: Final[dict[Any, Callable[[list[Any]], Any]]] = {
     abc.AsyncIterable: AsyncRestartableIterable,
     abc.AsyncIterator: lambda items: _iterate_async(items),
 }
-"""What a list is made into that is there as a whole."""
+"""Builds each iterator type from a list that is already in memory."""
 
 
 async def _iterate_async(items: list[Any]) -> abc.AsyncIterator[Any]:

@@ -1,5 +1,7 @@
-"""Models of Pydantic, which write and read JSON themselves. It is never imported
-here: who has a model has it already."""
+"""Support for Pydantic models, which do their own JSON conversion.
+
+This module never imports Pydantic. A program that has a model has already imported it.
+"""
 
 from __future__ import annotations
 
@@ -14,52 +16,57 @@ _DUMP_OPTIONS: Final = [
     for exclude_unset in (True, False)
     for by_alias in (True, False)
 ]
-"""What is tried, in order, until it reads back as it was: a model knows which of its fields were set, and may have one
-name for reading and another for writing."""
+"""The ``model_dump`` options to try, in order, until the model reads back unchanged.
+
+Several are needed because a model tracks which fields were set, and may use different aliases for reading and writing.
+"""
 
 
-def is_model(kind: Any) -> bool:
-    """Of version 2 or later. Their base has no fields of its own, so it can stand for none of them."""
+def is_model(cls: Any) -> bool:
+    """Return whether ``cls`` is a model of Pydantic 2 or later.
+
+    ``BaseModel`` itself has no fields and does not count.
+    """
     pydantic: Any = sys.modules.get("pydantic")
     base = getattr(pydantic, "BaseModel", None)
     return (
         base is not None
-        and isinstance(kind, type)
-        and issubclass(kind, base)
-        and kind is not base
-        and hasattr(kind, "model_dump")
+        and isinstance(cls, type)
+        and issubclass(cls, base)
+        and cls is not base
+        and hasattr(cls, "model_dump")
     )
 
 
-def root_model_type(kind: Any) -> Any:
-    """The type that a ``RootModel`` stands for; None: it is none."""
+def root_model_type(cls: Any) -> Any:
+    """Return the type that a ``RootModel`` wraps, or None if ``cls`` is not a root model."""
     return (
-        kind.model_fields["root"].annotation
-        if is_model(kind) and "root" in kind.model_fields and kind.__pydantic_root_model__
+        cls.model_fields["root"].annotation
+        if is_model(cls) and "root" in cls.model_fields and cls.__pydantic_root_model__
         else None
     )
 
 
 def iter_dumps(model: Any) -> Any:
-    """Plain values that may stand for it, the best first. Raises Unfit."""
+    """Yield candidate JSON values for a model, the preferred one first. Raises ``ConversionError``."""
     for options in _DUMP_OPTIONS:
         try:
-            plain = model.model_dump(mode="json", round_trip=True, warnings=False, **options)
+            data = model.model_dump(mode="json", round_trip=True, warnings=False, **options)
         except ValueError as error:
-            why = f"Pydantic cannot serialize the model as JSON ({error}). For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
-            raise ConversionError(why) from error
-        yield plain
+            reason = f"Pydantic cannot serialize the model as JSON ({error}). For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
+            raise ConversionError(reason) from error
+        yield data
 
 
-def load_model(kind: Any, plain: Any) -> Any:
-    """Raises ValidationError, a ValueError."""
-    text = json.dumps(plain)
-    if "by_name" in kind.model_validate_json.__kwdefaults__:  # since 2.11
-        return kind.model_validate_json(text, by_alias=True, by_name=True)
-    return kind.model_validate_json(text)
+def load_model(cls: Any, data: Any) -> Any:
+    """Build a model from a JSON value. Raises Pydantic's ``ValidationError``, which is a ``ValueError``."""
+    text = json.dumps(data)
+    if "by_name" in cls.model_validate_json.__kwdefaults__:  # Pydantic 2.11 added this parameter.
+        return cls.model_validate_json(text, by_alias=True, by_name=True)
+    return cls.model_validate_json(text)
 
 
 def model_contents(model: Any) -> dict[str, Any]:
-    """All that it holds, by name."""
+    """Return a model's fields, extra fields and private attributes by name, for comparing two models."""
     names = [*type(model).model_fields, "model_extra", "__pydantic_private__"]
     return {name: getattr(model, name, None) for name in names}

@@ -1,4 +1,4 @@
-"""Whether what comes back is what was sent, and if not, where it differs."""
+"""Compares a value with its deserialized copy, and locates the first difference."""
 
 from __future__ import annotations
 
@@ -18,61 +18,66 @@ from tq.app.serialization.json_values import Problem
 from tq.app.serialization.pydantic_models import is_model, model_contents
 
 _MISSING: Final = object()
-"""A field that was never set."""
+"""Stands for a field that was never set."""
 
 
-def find_difference(sent: Any, back: Any) -> Problem | None:
-    """The first place where they differ in class or value, or None.
+def find_difference(original: Any, restored: Any) -> Problem | None:
+    """Return the first difference in class or value, or None if there is none.
 
-    A list and a tuple are alike here, as are mappings of any class: both sides have what the hint declares.
+    Lists and tuples count as equal, and so do all mapping classes, because the type hint decides which one is built.
     """
-    if sent is back:
+    if original is restored:
         return None
-    kind = sent.__class__
-    same = _FAST_COMPARISON_KEYS.get(kind)
-    if same is not None and back.__class__ is kind and same(sent) == same(back):
+    cls = original.__class__
+    fast_key = _FAST_COMPARISON_KEYS.get(cls)
+    if fast_key is not None and restored.__class__ is cls and fast_key(original) == fast_key(restored):
         return None
-    if isinstance(sent, (list, tuple)) and isinstance(back, (list, tuple)):
-        return _compare_items(sent, back)
-    if back.__class__ is kind:
-        names = _field_names(kind)
+    if isinstance(original, (list, tuple)) and isinstance(restored, (list, tuple)):
+        return _compare_items(original, restored)
+    if restored.__class__ is cls:
+        names = _field_names(cls)
         if names is not None:
-            return _compare_fields(names, sent, back)
-    if isinstance(sent, Mapping) and isinstance(back, Mapping):
-        return _compare_entries(sent, back)
-    if isinstance(sent, Set) and isinstance(back, Set):
-        is_same = set(map(_comparison_key, sent)) == set(map(_comparison_key, back))
-        return None if is_same else _describe_change(sent, back)
-    if back.__class__ is not kind:
-        is_scalar = isinstance(sent, (str, int, float)) and not isinstance(sent, enum.Enum)
-        if is_scalar and isinstance(back, (str, int, float)) and sent == back:
+            return _compare_fields(names, original, restored)
+    if isinstance(original, Mapping) and isinstance(restored, Mapping):
+        return _compare_entries(original, restored)
+    if isinstance(original, Set) and isinstance(restored, Set):
+        is_same = set(map(_comparison_key, original)) == set(map(_comparison_key, restored))
+        return None if is_same else _describe_change(original, restored)
+    if restored.__class__ is not cls:
+        is_scalar = isinstance(original, (str, int, float)) and not isinstance(original, enum.Enum)
+        if is_scalar and isinstance(restored, (str, int, float)) and original == restored:
             return None
         return Problem(
-            "", f"{with_article(kind)} would be deserialized as {with_article(back.__class__)}. Declare its actual type"
+            "",
+            f"{with_article(cls)} would be deserialized as {with_article(restored.__class__)}. Declare its actual type",
         )
-    if is_model(kind):
-        return find_difference(model_contents(sent), model_contents(back))
-    return None if _comparison_key(sent) == _comparison_key(back) else _describe_change(sent, back)
+    if is_model(cls):
+        return find_difference(model_contents(original), model_contents(restored))
+    return None if _comparison_key(original) == _comparison_key(restored) else _describe_change(original, restored)
 
 
-def _describe_change(sent: Any, back: Any) -> Problem:
-    if short_repr(sent) == short_repr(
-        back
-    ):  # a secret of Pydantic, which writes stars, or an object that equals only itself
-        return Problem("", f"{short_repr(sent)} would be deserialized as a value that is not equal to it")
-    return Problem("", f"{short_repr(sent)} would be deserialized as {short_repr(back)}")
+def _describe_change(original: Any, restored: Any) -> Problem:
+    """Return the problem for a value that does not deserialize to an equal value."""
+    if short_repr(original) == short_repr(
+        restored
+    ):  # This is a masked Pydantic secret, or an object that equals only itself.
+        return Problem("", f"{short_repr(original)} would be deserialized as a value that is not equal to it")
+    return Problem("", f"{short_repr(original)} would be deserialized as {short_repr(restored)}")
 
 
 _FAST_COMPARISON_KEYS: Final[dict[type, Callable[[Any], Any]]] = {
     str: str, int: int, bool: bool, uuid.UUID: str, datetime.date: str,
     datetime.datetime: datetime.datetime.isoformat, decimal.Decimal: str,
 }  # fmt: skip
-"""Class -> what two values have in common only if they are the same; of those that are met often."""
+"""For common classes, a function whose results are equal only if the values are identical."""
 
 
 def _comparison_key(value: Any) -> Any:
-    """What two values have in common only if they are the same. Moments of a clock change are equal to none of another
-    zone, a NaN not to itself; 1, 1.0 and True are equal."""
+    """Return a key that is equal only for identical values.
+
+    ``==`` is not suitable. ``1``, ``1.0`` and ``True`` are equal, NaN differs from itself, and a time during a daylight
+    saving change differs from every time in another zone.
+    """
     match value:
         case datetime.datetime():
             return datetime.datetime, value.isoformat()
@@ -90,42 +95,42 @@ def _comparison_key(value: Any) -> Any:
             return value.__class__, value
 
 
-def _compare_fields(names: list[str], sent: Any, back: Any) -> Problem | None:
+def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem | None:
     for name in names:
-        fault = find_difference(getattr(sent, name, _MISSING), getattr(back, name, _MISSING))
-        if fault is not None:
-            return Problem(f".{name}{fault.location}", fault.reason)
+        problem = find_difference(getattr(original, name, _MISSING), getattr(restored, name, _MISSING))
+        if problem is not None:
+            return Problem(f".{name}{problem.location}", problem.reason)
     return None
 
 
-def _compare_items(sent: list[Any] | tuple[Any, ...], back: list[Any] | tuple[Any, ...]) -> Problem | None:
-    if len(sent) != len(back):
-        return Problem("", f"{len(sent)} items would be deserialized as {len(back)}")
-    for number, (item, other) in enumerate(zip(sent, back, strict=True)):
-        fault = find_difference(item, other)
-        if fault is not None:
-            return Problem(f"[{number}]{fault.location}", fault.reason)
+def _compare_items(original: list[Any] | tuple[Any, ...], restored: list[Any] | tuple[Any, ...]) -> Problem | None:
+    if len(original) != len(restored):
+        return Problem("", f"{len(original)} items would be deserialized as {len(restored)}")
+    for index, (item, restored_item) in enumerate(zip(original, restored, strict=True)):
+        problem = find_difference(item, restored_item)
+        if problem is not None:
+            return Problem(f"[{index}]{problem.location}", problem.reason)
     return None
 
 
-def _compare_entries(sent: Mapping[Any, Any], back: Mapping[Any, Any]) -> Problem | None:
-    """In their order, which is kept."""
-    if len(sent) != len(back):
-        return Problem("", f"{len(sent)} entries would be deserialized as {len(back)}")
-    for (key, item), (other_key, other) in zip(sent.items(), back.items(), strict=True):
-        if find_difference(key, other_key) is not None:
+def _compare_entries(original: Mapping[Any, Any], restored: Mapping[Any, Any]) -> Problem | None:
+    """Compare two mappings entry by entry, which also checks that their order is preserved."""
+    if len(original) != len(restored):
+        return Problem("", f"{len(original)} entries would be deserialized as {len(restored)}")
+    for (key, item), (restored_key, restored_item) in zip(original.items(), restored.items(), strict=True):
+        if find_difference(key, restored_key) is not None:
             return Problem("", f"the key {short_repr(key)} would change when it is deserialized")
-        fault = find_difference(item, other)
-        if fault is not None:
-            return Problem(f"{format_location(key)}{fault.location}", fault.reason)
+        problem = find_difference(item, restored_item)
+        if problem is not None:
+            return Problem(f"{format_location(key)}{problem.location}", problem.reason)
     return None
 
 
 @lru_cache(maxsize=1_000)
-def _field_names(kind: type) -> list[str] | None:
-    """Of a dataclass or an attrs class."""
-    if attrs.has(kind):
-        return [field.name for field in attrs.fields(kind)]
-    if dataclasses.is_dataclass(kind):
-        return [field.name for field in dataclasses.fields(kind)]
+def _field_names(cls: type) -> list[str] | None:
+    """Return the field names of a dataclass or attrs class, or None for any other class."""
+    if attrs.has(cls):
+        return [field.name for field in attrs.fields(cls)]
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
     return None

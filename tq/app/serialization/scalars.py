@@ -1,4 +1,4 @@
-"""Types that are carried as one text or number: who writes it, and who reads it again."""
+"""Converters for standard types that are written as a single string or number, such as dates, UUIDs and paths."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ from tq.errors import RemoteError
 
 
 def _require_string(read: Callable[[str], Any]) -> Callable[[Any], Any]:
-    def of_text(plain: Any) -> Any:
-        if plain.__class__ is not str:
-            raise ConversionError(f"must be a string, not {json_type_name(plain)} ({short_repr(plain)})")
-        return read(plain)
+    """Wrap a parser so that it rejects JSON values other than strings."""
 
-    return of_text
+    def read_string(data: Any) -> Any:
+        if data.__class__ is not str:
+            raise ConversionError(f"must be a string, not {json_type_name(data)} ({short_repr(data)})")
+        return read(data)
+
+    return read_string
 
 
 def _write_date(value: datetime.date) -> str:
@@ -35,7 +37,7 @@ def _write_date(value: datetime.date) -> str:
 
 
 def _write_datetime(value: datetime.datetime) -> str:
-    """With the offset of that moment, so the hour of a clock change is told from the one before."""
+    """Format a datetime with its UTC offset, which distinguishes the two occurrences of an hour at the end of DST."""
     if value.utcoffset() is None:
         raise ConversionError(f"{value!r} has no time zone. Use a timezone-aware datetime, such as `datetime.now(UTC)`")
     return value.isoformat()
@@ -49,7 +51,7 @@ def _read_datetime(text: str) -> datetime.datetime:
 
 
 def _write_time(value: datetime.time) -> str:
-    """The second of two equal hours begins with a T, which every reader of ISO 8601 skips."""
+    """Format a time in ISO 8601. ``fold=1`` is marked by the optional leading ``T``, which other parsers ignore."""
     if value.tzinfo is not None and value.utcoffset() is None:
         raise ConversionError(
             f"{value!r} has a time zone whose offset depends on the date. Send a datetime, or send the zone's name "
@@ -63,23 +65,23 @@ def _read_time(text: str) -> datetime.time:
 
 
 def _write_timedelta(value: datetime.timedelta) -> Any:
-    """Seconds; in parts where a float is not exact, after some 270 years."""
+    """Write a duration as seconds, or as its components if a float would lose precision (from about 270 years)."""
     seconds = value.total_seconds()
     try:
         if datetime.timedelta(seconds=seconds) == value:
             return seconds
-    except OverflowError:  # the longest one, rounded up
+    except OverflowError:  # The maximum timedelta rounds up beyond its range.
         pass
     return {"tq:days": [value.days, value.seconds, value.microseconds]}
 
 
-def _read_timedelta(plain: Any) -> datetime.timedelta:
-    match plain:
+def _read_timedelta(data: Any) -> datetime.timedelta:
+    match data:
         case {"tq:days": [int(days), int(seconds), int(microseconds)]}:
             return datetime.timedelta(days, seconds, microseconds)
-    if plain.__class__ not in (int, float):
-        raise ConversionError(f"must be a number of seconds, not {json_type_name(plain)} ({short_repr(plain)})")
-    return datetime.timedelta(seconds=plain)
+    if data.__class__ not in (int, float):
+        raise ConversionError(f"must be a number of seconds, not {json_type_name(data)} ({short_repr(data)})")
+    return datetime.timedelta(seconds=data)
 
 
 def _write_bytes(value: bytes | bytearray) -> str:
@@ -104,11 +106,11 @@ def _write_error(error: RemoteError) -> Any:
     return {"tq:error": [error.type, error.message, error.traceback]}
 
 
-def _read_error(plain: Any) -> RemoteError:
-    match plain:
+def _read_error(data: Any) -> RemoteError:
+    match data:
         case {"tq:error": [str(type), str(message), str(traceback)]}:
             return RemoteError(type, message, traceback)
-    raise ConversionError(f"must be a serialized RemoteError, not {json_type_name(plain)} ({short_repr(plain)})")
+    raise ConversionError(f"must be a serialized RemoteError, not {json_type_name(data)} ({short_repr(data)})")
 
 
 LEAF_CONVERTERS: Final[dict[Any, LeafConverter]] = {
@@ -122,8 +124,8 @@ LEAF_CONVERTERS: Final[dict[Any, LeafConverter]] = {
     decimal.Decimal: LeafConverter(decimal.Decimal, str, _require_string(_read_decimal)),
     os.PathLike: LeafConverter(pathlib.PurePath, str, _require_string(pathlib.Path)),
     **{
-        kind: LeafConverter(kind, str, _require_string(kind))
-        for kind in (
+        cls: LeafConverter(cls, str, _require_string(cls))
+        for cls in (
             uuid.UUID, fractions.Fraction, complex,
             pathlib.Path, type(pathlib.Path()), pathlib.PurePath, pathlib.PurePosixPath, pathlib.PureWindowsPath,
             ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Interface, ipaddress.IPv6Interface,
@@ -131,4 +133,4 @@ LEAF_CONVERTERS: Final[dict[Any, LeafConverter]] = {
         )
     },
 }  # fmt: skip
-"""By the type that is declared."""
+"""The converters by declared type."""

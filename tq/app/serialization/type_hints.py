@@ -1,6 +1,6 @@
-"""What a function declares, found when it is first asked for: by then all modules are there.
+"""Resolves a function's type hints. This happens on first use, when all modules have been imported.
 
-Each hint is found for itself, so that one which only type checkers can see spoils no other.
+Each hint is resolved separately, so that one that only type checkers can see does not affect the others.
 """
 
 from __future__ import annotations
@@ -17,17 +17,21 @@ from tq.app.serialization.codecs import Hints
 from tq.app.serialization.typed_json import UnresolvedHint
 
 
-def resolve_hints(function: Callable[..., Any], filled: Collection[str] = ()) -> tuple[Hints, Any]:
-    """(types by parameter, type of the result). filled: parameters to leave out."""
-    inner = inspect.unwrap(function)
-    scope = _annotation_namespace(inner)
+def resolve_hints(function: Callable[..., Any], injected: Collection[str] = ()) -> tuple[Hints, Any]:
+    """Return a function's parameter types by name and its result type, leaving out the ``injected`` parameters.
+
+    ``*args`` is typed as a list and ``**kwargs`` as a dict. A default of None makes a type optional.
+    """
+    unwrapped = inspect.unwrap(function)
+    namespace = _annotation_namespace(unwrapped)
     signature = signature_of(function)
     hints = Hints()
     for name, parameter in signature.parameters.items():
-        if name in filled:
+        if name in injected:
             continue
-        hint = _resolve_annotation(parameter.annotation, scope)
-        if typing.get_origin(hint) is typing.Unpack:  # of **options: Unpack[Options], or *args: *tuple[int, str]
+        hint = _resolve_annotation(parameter.annotation, namespace)
+        # As in `**options: Unpack[Options]` or `*args: *tuple[int, str]`.
+        if typing.get_origin(hint) is typing.Unpack:
             hint = typing.get_args(hint)[0]
         elif parameter.kind is parameter.VAR_POSITIONAL:
             hint = list[hint] if not isinstance(hint, UnresolvedHint) else hint  # type: ignore[valid-type]
@@ -36,18 +40,18 @@ def resolve_hints(function: Callable[..., Any], filled: Collection[str] = ()) ->
         elif parameter.default is None and hint is not Any and not isinstance(hint, UnresolvedHint):
             hint = _make_optional(hint)
         hints[name] = hint
-    return hints, _resolve_annotation(signature.return_annotation, scope)
+    return hints, _resolve_annotation(signature.return_annotation, namespace)
 
 
 def _make_optional(hint: Any) -> Any:
     try:
         return typing.Optional[hint]  # noqa: UP045 - of any object
-    except TypeError:  # it is no type: refused when a value is given
+    except TypeError:  # The annotation is not a type. That is reported when a value is passed.
         return hint
 
 
 def _annotation_namespace(function: Callable[..., Any]) -> dict[str, Any]:
-    """The names that its annotations may use: those of its module, and what it holds of the functions around it."""
+    """Return the names that a function's annotations can use: its module's globals and its closure variables."""
     names = dict(vars(sys.modules[function.__module__])) if function.__module__ in sys.modules else {}
     names |= getattr(function, "__globals__", {})
     code, cells = getattr(function, "__code__", None), getattr(function, "__closure__", None)
@@ -56,18 +60,19 @@ def _annotation_namespace(function: Callable[..., Any]) -> dict[str, Any]:
             try:
                 names[name] = cell.cell_contents
             except ValueError:
-                continue  # not bound yet
+                continue  # The variable is not assigned yet.
     return names
 
 
-def _resolve_annotation(annotation: Any, scope: dict[str, Any]) -> Any:
+def _resolve_annotation(annotation: Any, namespace: dict[str, Any]) -> Any:
+    """Evaluate an annotation. Returns ``Any`` if there is none, and an ``UnresolvedHint`` if evaluation fails."""
     if annotation is inspect.Parameter.empty:
         return Any
     try:
-        return evaluate_annotation(annotation, scope)
+        return evaluate_annotation(annotation, namespace)
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         text = annotation if isinstance(annotation, str) else getattr(annotation, "__forward_arg__", str(annotation))
         name = getattr(error, "name", None)
-        module = sys.modules.get(scope.get("__name__", ""))
-        may_come = module is None or name is None or not is_type_checking_only(module, name)
-        return UnresolvedHint(text, str(error), may_come)
+        module = sys.modules.get(namespace.get("__name__", ""))
+        may_resolve_later = module is None or name is None or not is_type_checking_only(module, name)
+        return UnresolvedHint(text, str(error), may_resolve_later)

@@ -1,17 +1,18 @@
-"""Values as their type hints declare them, to what JSON carries and back.
+"""Builds the converter that translates values to and from JSON according to a type hint.
 
-Theory. A hint becomes a tree of carriers, one for each type in it (``converters.py``), once, when its task is declared.
-Scalars (``str``, ``int | None``) pass as they are and only their class is looked at. Nothing declared (``Any``) passes
-what JSON carries exactly, see ``plain``.
+Each hint becomes a tree of converters (see ``converters``), once per task. Scalars such as ``str`` and ``int | None``
+pass through after a check of their class. Untyped values must be plain JSON (see ``json_values``).
 
-Everything else is read back at once when it is to be sent, by what the other side will do, and compared with what was
-given: classes of users do what they like when they are made. What would not arrive as it was is refused here, at the
-submit, with its place. That holds for what nobody thought of. And what arrives is not made to fit either: containers
-and scalars must have their JSON kind, a class must have no fields that it does not know.
+Every other value is deserialized immediately after it is serialized, exactly as the receiver would do it, and compared
+with the original. This is necessary because the constructors of user classes can do anything. A value that would change
+is rejected at submission, with its location, even in cases that no converter anticipates. Deserialization does not
+coerce either: each value must have the right JSON type, and a class must not receive unknown fields.
 
-Rejected: to look at values by their class alone (both sides would have to name classes on the wire); cattrs, which we
-use for the configuration: it keeps hooks by types that it takes for equal (``A | B`` and ``B | A``), forgets what a
-type that holds itself declares, and does not find quoted names.
+Rejected alternatives:
+
+- Converting values by their class alone would require class names in the serialized data.
+- cattrs, which tq uses for its configuration, caches hooks by types that it considers equal (``A | B`` and ``B | A``),
+  loses the annotations of recursive types, and does not resolve quoted names.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ from tq.app.serialization.unions import OptionalConverter, UnionConverter, is_un
 
 @attrs.frozen
 class UnresolvedHint:
-    """Stands for a hint that names what cannot be found. may_come: it may be defined later."""
+    """A placeholder for a type hint that refers to an undefined name."""
 
     text: str
     reason: str
@@ -74,48 +75,50 @@ class UnresolvedHint:
 
 
 class RoundTripConverter(Converter):
-    """What is to be sent is read back, and compared."""
+    """A wrapper that rejects any value that would not deserialize to an equal value."""
 
-    def __init__(self, carrier: Converter, *, is_recursive: bool) -> None:
-        self._inner = carrier
+    def __init__(self, converter: Converter, *, is_recursive: bool) -> None:
+        self._inner = converter
         self._is_recursive = is_recursive
 
     def to_json(self, value: Any) -> Any:
         return self._convert(self._to_verified_json, value)
 
-    def from_json(self, plain: Any) -> Any:
-        return self._convert(self._inner.from_json, plain)
+    def from_json(self, data: Any) -> Any:
+        return self._convert(self._inner.from_json, data)
 
-    def _convert(self, way: abc.Callable[[Any], Any], value: Any) -> Any:
+    def _convert(self, convert: abc.Callable[[Any], Any], value: Any) -> Any:
+        """Run a conversion, with memoization for a recursive type. Raises only ``ConversionError``."""
         try:
             if not self._is_recursive:
-                return call_converter(way, value)
+                return call_converter(convert, value)
             with memoize_conversions():
-                return call_converter(way, value)
+                return call_converter(convert, value)
         except RecursionError as error:
             raise ConversionError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself") from error
 
     def _to_verified_json(self, value: Any) -> Any:
-        plain = self._inner.to_json(value)
-        fault = None if self._inner.verifies_round_trip else find_difference(value, self._inner.from_json(plain))
-        if fault is None and self._is_recursive:
-            fault = find_problem(plain)
-        if fault is not None:
-            raise ConversionError(fault.reason, fault.location)
-        return plain
+        """Convert a value to JSON, and check that it converts back unchanged."""
+        data = self._inner.to_json(value)
+        problem = None if self._inner.verifies_round_trip else find_difference(value, self._inner.from_json(data))
+        if problem is None and self._is_recursive:
+            problem = find_problem(data)
+        if problem is not None:
+            raise ConversionError(problem.reason, problem.location)
+        return data
 
 
 class FlatContainerConverter(Converter):
-    """A list of scalars, or a dict of them by text: if that is what it is, it is
-    carried as it is. All else is for ``other``."""
+    """A fast path for a list of scalars, or a dict of scalars with string keys. Other values go to the fallback."""
 
-    def __init__(self, kind: type, scalar: ScalarConverter, other: Converter) -> None:
-        self._cls = kind
+    def __init__(self, cls: type, scalar: ScalarConverter, fallback: Converter) -> None:
+        self._cls = cls
         self._item_types = scalar.passthrough_types
         self._has_floats = scalar.has_floats
-        self._fallback = other
+        self._fallback = fallback
 
     def _is_flat(self, value: Any) -> bool:
+        """Return whether the value is already valid JSON of the declared type."""
         if value.__class__ is not self._cls:
             return False
         items: Any = value
@@ -123,36 +126,39 @@ class FlatContainerConverter(Converter):
             if not set(map(type, items)) <= _ONLY_STR:
                 return False
             items = items.values()
-        kinds = set(map(type, items))
-        if float in kinds and self._has_floats:
-            kinds.remove(float)
-            return kinds <= self._item_types and all(map(math.isfinite, items))
-        return kinds <= self._item_types
+        item_types = set(map(type, items))
+        if float in item_types and self._has_floats:
+            item_types.remove(float)
+            return item_types <= self._item_types and all(map(math.isfinite, items))
+        return item_types <= self._item_types
 
     def to_json(self, value: Any) -> Any:
         return value if self._is_flat(value) else self._fallback.to_json(value)
 
-    def from_json(self, plain: Any) -> Any:
-        return plain if self._is_flat(plain) else self._fallback.from_json(plain)
+    def from_json(self, data: Any) -> Any:
+        return data if self._is_flat(data) else self._fallback.from_json(data)
 
 
 def build_converter(hint: Any) -> Converter:
-    """Raises Unfit for a hint whose values cannot be carried, and Unknown if it names what cannot be found."""
-    maker = _ConverterBuilder()
-    carrier = maker.build(hint)
-    if isinstance(carrier, (UntypedConverter, ScalarConverter)):
-        return carrier
-    exact = RoundTripConverter(carrier, is_recursive=maker.is_recursive)
+    """Return the converter for a type hint.
+
+    Raises ``ConversionError`` if the type cannot be serialized, or ``UnresolvedTypeError`` for an undefined name.
+    """
+    builder = _ConverterBuilder()
+    converter = builder.build(hint)
+    if isinstance(converter, (UntypedConverter, ScalarConverter)):
+        return converter
+    verified = RoundTripConverter(converter, is_recursive=builder.is_recursive)
     hint = unwrap_hint(hint)
-    parts = [unwrap_hint(part) for part in get_args(hint)]
-    kind = _FLAT_CONTAINERS.get((get_origin(hint), len(parts)))
-    if kind is not None and parts[-1] in SCALAR_TYPES and parts[:-1] in ([], [str]):
-        return FlatContainerConverter(kind, ScalarConverter(parts[-1:]), exact)
-    return exact
+    args = [unwrap_hint(arg) for arg in get_args(hint)]
+    cls = _FLAT_CONTAINERS.get((get_origin(hint), len(args)))
+    if cls is not None and args[-1] in SCALAR_TYPES and args[:-1] in ([], [str]):
+        return FlatContainerConverter(cls, ScalarConverter(args[-1:]), verified)
+    return verified
 
 
 def unwrap_hint(hint: Any) -> Any:
-    """Without what says nothing of the value: Annotated, Final, Required ..."""
+    """Strip the wrappers that do not affect values, such as ``Annotated``, ``Final``, ``NewType`` and type aliases."""
     while True:
         origin = get_origin(hint)
         if origin is typing.Annotated or origin in _QUALIFIERS or getattr(origin, "__name__", "") == "ReadOnly":
@@ -172,23 +178,28 @@ def unwrap_hint(hint: Any) -> Any:
 
 
 def abstract_iterable_type(hint: Any) -> type | None:
-    """What a value has to be of which no more is declared than that one can go through it: any class will do, a
-    generator or a range too."""
+    """Return ``Iterable``, ``Collection`` or ``Sequence`` if the hint declares one of them, otherwise None.
+
+    Such a hint accepts values of many classes, such as generators and ranges, which ``materialize`` turns into lists.
+    """
     hint = unwrap_hint(hint)
-    if is_union(hint):  # with None, which it may be, too
-        parts = [part for part in union_members(hint) if part is not NONE]
-        return abstract_iterable_type(parts[0]) if len(parts) == 1 else None
-    kind = get_origin(hint) or hint
-    return kind if kind in (abc.Iterable, abc.Collection, abc.Sequence) else None
+    if is_union(hint):  # The type may be optional.
+        args = [arg for arg in union_members(hint) if arg is not NONE]
+        return abstract_iterable_type(args[0]) if len(args) == 1 else None
+    cls = get_origin(hint) or hint
+    return cls if cls in (abc.Iterable, abc.Collection, abc.Sequence) else None
 
 
-def materialize(value: Any, promise: Any) -> Any:
-    """As the list that is carried. Texts, maps and sets are no lists, though one can go through them."""
+def materialize(value: Any, iterable_type: Any) -> Any:
+    """Convert an instance of ``iterable_type`` to a list.
+
+    Tuples, strings, bytes, sets and mappings are left unchanged.
+    """
     if (
-        promise is None
+        iterable_type is None
         or value.__class__ is list
         or isinstance(value, _NOT_MATERIALIZED)
-        or not isinstance(value, promise)
+        or not isinstance(value, iterable_type)
     ):
         return value
     return list(value)
@@ -198,7 +209,7 @@ _NOT_MATERIALIZED: Final = (tuple, str, bytes, bytearray, memoryview, set, froze
 
 
 def _is_alias(hint: Any) -> bool:
-    """``type X = ...``, since Python 3.12; also with its parameters."""
+    """Return whether the hint is a ``type X = ...`` alias (Python 3.12), with or without arguments."""
     return type(get_origin(hint) or hint).__name__ == "TypeAliasType"
 
 
@@ -208,16 +219,20 @@ def _alias_parameters(alias: Any) -> tuple[Any, ...]:
 
 
 class _ConverterBuilder:
-    """Makes the carriers of one hint and all that it holds. found_circle: it holds itself."""
+    """Builds the converters for one type hint and all types nested in it.
+
+    Attributes:
+        is_recursive: Whether the hint turned out to contain itself.
+    """
 
     def __init__(self) -> None:
         self.is_recursive = False
-        self._self_type: Any = None  # what ``Self`` is here
+        self._self_type: Any = None  # The class that `Self` refers to.
         self._namespace: dict[str, Any] = {}
-        self._built: dict[tuple[int, str], Converter] = {}  # what may hold itself: by its class, or alias
+        self._built: dict[tuple[int, str], Converter] = {}  # By class or alias, for types that may be recursive.
 
     def build(self, hint: Any) -> Converter:
-        """Raises Unfit."""
+        """Return the converter for a hint. Raises ``ConversionError`` if the type cannot be serialized."""
         if _is_alias(hint):
             self._add_namespace(Namespace(vars(sys.modules.get(hint.__module__, typing))))
             return self._build_once(hint, lambda: self._build_unwrapped(unwrap_hint(hint)))
@@ -226,9 +241,9 @@ class _ConverterBuilder:
                 self._add_namespace(extra)
         return self._build_unwrapped(unwrap_hint(hint))
 
-    def _add_namespace(self, names: Any) -> None:
-        if isinstance(names, Namespace):
-            self._namespace.update(names.names)
+    def _add_namespace(self, metadata: Any) -> None:
+        if isinstance(metadata, Namespace):
+            self._namespace.update(metadata.names)
 
     def _build_forward_ref(self, text: str) -> Converter:
         try:
@@ -238,9 +253,10 @@ class _ConverterBuilder:
         return self.build(hint)
 
     def _build_unwrapped(self, hint: Any) -> Converter:
+        """Choose and build the converter for a hint that ``unwrap_hint`` has already stripped."""
         if isinstance(hint, UnresolvedHint):
-            why = f"the type {hint.text} cannot be found ({hint.reason}). Define it at the top level of a module, and import it at run time, not only under `TYPE_CHECKING`"
-            raise (UnresolvedTypeError if hint.may_resolve_later else ConversionError)(why)
+            reason = f"the type {hint.text} cannot be found ({hint.reason}). Define it at the top level of a module, and import it at run time, not only under `TYPE_CHECKING`"
+            raise (UnresolvedTypeError if hint.may_resolve_later else ConversionError)(reason)
         if isinstance(hint, (str, typing.ForwardRef)):
             text = hint if isinstance(hint, str) else hint.__forward_arg__
             return self._build_once(text, lambda: self._build_forward_ref(text))
@@ -253,121 +269,129 @@ class _ConverterBuilder:
         if get_origin(hint) is typing.Literal:
             values = get_args(hint)
             return LiteralConverter(values, [self._build_unwrapped(type(value)).to_json(value) for value in values])
-        kind = get_origin(hint) or hint
-        if isinstance(kind, type):
-            if kind in SCALAR_TYPES:
-                return ScalarConverter({kind})
-            if kind in LEAF_CONVERTERS:
-                return LEAF_CONVERTERS[kind]
-            make = next((make for is_of, make in _BUILDERS if is_of(kind)), None)
-            if make is not None:
-                return self._build_once(hint, partial(make, self, hint, kind))
-        raise ConversionError(f"the type {type_name(hint)} cannot be serialized as JSON. {_advice_for_type(kind)}")
+        cls = get_origin(hint) or hint
+        if isinstance(cls, type):
+            if cls in SCALAR_TYPES:
+                return ScalarConverter({cls})
+            if cls in LEAF_CONVERTERS:
+                return LEAF_CONVERTERS[cls]
+            build = next((build for matches, build in _BUILDERS if matches(cls)), None)
+            if build is not None:
+                return self._build_once(hint, partial(build, self, hint, cls))
+        raise ConversionError(f"the type {type_name(hint)} cannot be serialized as JSON. {_advice_for_type(cls)}")
 
-    def _build_once(self, hint: Any, make: abc.Callable[[], Converter]) -> Converter:
+    def _build_once(self, hint: Any, build: abc.Callable[[], Converter]) -> Converter:
+        """Build a hint's converter only once. A nested use during the build gets a placeholder, which ends the
+        recursion.
+        """
         key = 0 if isinstance(hint, str) else id(get_origin(hint) or hint), repr(hint)
-        known = self._built.get(key)
-        if known is not None:
-            self.is_recursive |= isinstance(known, ForwardConverter)
-            return known
-        later = self._built[key] = ForwardConverter()
-        later.target = self._built[key] = make()
-        return later.target
+        cached = self._built.get(key)
+        if cached is not None:
+            self.is_recursive |= isinstance(cached, ForwardConverter)
+            return cached
+        placeholder = self._built[key] = ForwardConverter()
+        placeholder.target = self._built[key] = build()
+        return placeholder.target
 
     def _build_union(self, hint: Any) -> Converter:
-        parts = union_members(hint)
-        bares = {unwrap_hint(part) for part in parts}
-        if bares <= _SCALARS_SET:
-            return ScalarConverter(bares)
-        if len(parts) == 2 and NONE in bares and not any(map(_has_null_member, bares)):
-            return OptionalConverter(self.build(next(part for part in parts if unwrap_hint(part) is not NONE)))
-        return UnionConverter(hint, [self.build(part) for part in parts])
+        members = union_members(hint)
+        unwrapped = {unwrap_hint(member) for member in members}
+        if unwrapped <= _SCALARS_SET:
+            return ScalarConverter(unwrapped)
+        if len(members) == 2 and NONE in unwrapped and not any(map(_has_null_member, unwrapped)):
+            return OptionalConverter(self.build(next(member for member in members if unwrap_hint(member) is not NONE)))
+        return UnionConverter(hint, [self.build(member) for member in members])
 
-    # ---- by kind of class ----------------------------------------------------------------------------
+    # ---- Builders for each kind of class -------------------------------------------------------------
 
-    def build_sequence(self, hint: Any, kind: type) -> Converter:
-        made = CONCRETE_TYPES.get(kind, kind)
-        taken = (list, tuple) if made is list else (abc.Set,) if issubclass(made, abc.Set) else (kind,)
+    def build_sequence(self, hint: Any, cls: type) -> Converter:
+        factory = CONCRETE_TYPES.get(cls, cls)
+        accepted = (list, tuple) if factory is list else (abc.Set,) if issubclass(factory, abc.Set) else (cls,)
         item = self.build(*(get_args(hint) or [Any]))
-        return (SetConverter if issubclass(made, abc.Set) else SequenceConverter)(type_name(hint), taken, made, item)
+        return (SetConverter if issubclass(factory, abc.Set) else SequenceConverter)(
+            type_name(hint), accepted, factory, item
+        )
 
-    def build_tuple(self, hint: Any, kind: type) -> Converter:
-        parts = get_args(hint)
-        if hint is tuple or parts[-1:] == (Ellipsis,):
-            return SequenceConverter(type_name(hint), (list, tuple), tuple, self.build(parts[0] if parts else Any))
-        return TupleConverter(type_name(hint), (list, tuple), tuple, [self.build(part) for part in parts])
+    def build_tuple(self, hint: Any, cls: type) -> Converter:
+        args = get_args(hint)
+        if hint is tuple or args[-1:] == (Ellipsis,):
+            return SequenceConverter(type_name(hint), (list, tuple), tuple, self.build(args[0] if args else Any))
+        return TupleConverter(type_name(hint), (list, tuple), tuple, [self.build(arg) for arg in args])
 
-    def build_mapping(self, hint: Any, kind: type) -> Converter:
-        parts = get_args(hint)
-        if issubclass(kind, collections.Counter):
-            parts = (parts[0] if parts else Any, Any)
-        made = kind if issubclass(kind, dict) and kind is not dict else None
-        key, item = parts or (Any, Any)
-        return MappingConverter(type_name(hint), made, self.build(key), self.build(item))
+    def build_mapping(self, hint: Any, cls: type) -> Converter:
+        args = get_args(hint)
+        if issubclass(cls, collections.Counter):
+            args = (args[0] if args else Any, Any)
+        factory = cls if issubclass(cls, dict) and cls is not dict else None
+        key, item = args or (Any, Any)
+        return MappingConverter(type_name(hint), factory, self.build(key), self.build(item))
 
     def _build_fields(self, hint: Any, names: abc.Collection[str]) -> dict[str, Converter]:
-        """Of these, if their types are declared."""
-        found = {}
-        outer, self._self_type = self._self_type, hint
+        """Return a converter for each of the named fields that has a type hint."""
+        converters = {}
+        outer_self_type, self._self_type = self._self_type, hint
         for name, type_ in field_types(hint).items():
             if name in names:
                 try:
-                    found[name] = self.build(type_)
+                    converters[name] = self.build(type_)
                 except ConversionError as error:
                     raise error.prepend_location(f".{name}") from error.__cause__
-        self._self_type = outer
-        return found
+        self._self_type = outer_self_type
+        return converters
 
-    def build_named_tuple(self, hint: Any, kind: type) -> Converter:
-        names: tuple[str, ...] = kind._fields  # type: ignore[attr-defined]
-        carriers = self._build_fields(hint, names)
-        parts = [carriers.get(name) or UntypedConverter() for name in names]
-        return TupleConverter(kind.__name__, (kind,), lambda items: kind(*items), parts)
+    def build_named_tuple(self, hint: Any, cls: type) -> Converter:
+        names: tuple[str, ...] = cls._fields  # type: ignore[attr-defined]
+        converters = self._build_fields(hint, names)
+        args = [converters.get(name) or UntypedConverter() for name in names]
+        return TupleConverter(cls.__name__, (cls,), lambda items: cls(*items), args)
 
-    def build_typed_dict(self, hint: Any, kind: type) -> Converter:
-        required = set(kind.__required_keys__)  # type: ignore[attr-defined]
-        for name, type_ in field_types(hint).items():  # Python does not see what stands in quoted annotations
+    def build_typed_dict(self, hint: Any, cls: type) -> Converter:
+        required = set(cls.__required_keys__)  # type: ignore[attr-defined]
+        # `__required_keys__` ignores markers inside quoted annotations.
+        for name, type_ in field_types(hint).items():
             if get_origin(type_) in (typing.Required, typing.NotRequired):
                 (required.add if get_origin(type_) is typing.Required else required.discard)(name)
-        return TypedDictConverter(kind, self._build_fields(hint, kind.__annotations__), required)
+        return TypedDictConverter(cls, self._build_fields(hint, cls.__annotations__), required)
 
-    def build_record(self, hint: Any, kind: type) -> Converter:
-        if not attrs.has(kind):
-            _check_init_vars(kind)
-        rows = record_fields(kind)
-        carriers = self._build_fields(hint, [name for name, _, _ in rows])
-        return RecordConverter(kind, [RecordField(*row, carriers.get(row[0]) or UntypedConverter()) for row in rows])
-
-
-def is_record(kind: Any) -> bool:
-    """A dataclass or an attrs class."""
-    return isinstance(kind, type) and (attrs.has(kind) or dataclasses.is_dataclass(kind))
+    def build_record(self, hint: Any, cls: type) -> Converter:
+        if not attrs.has(cls):
+            _check_init_vars(cls)
+        rows = record_fields(cls)
+        converters = self._build_fields(hint, [name for name, _, _ in rows])
+        return RecordConverter(cls, [RecordField(*row, converters.get(row[0]) or UntypedConverter()) for row in rows])
 
 
-def record_fields(kind: Any) -> list[tuple[str, str | None, bool]]:
-    """Of a record: the name of each field, of the argument that makes it, if there is one, and whether it must be
-    given."""
-    if attrs.has(kind):
-        return [(one.name, one.alias if one.init else None, one.default is attrs.NOTHING) for one in attrs.fields(kind)]
-    return [(one.name, one.name if one.init else None, _is_required(one)) for one in dataclasses.fields(kind)]
+def is_record(cls: Any) -> bool:
+    """Return whether ``cls`` is a dataclass or an attrs class."""
+    return isinstance(cls, type) and (attrs.has(cls) or dataclasses.is_dataclass(cls))
 
 
-def _has_null_member(kind: Any) -> bool:
-    """It is an enumeration with a member that is carried as null."""
-    return isinstance(kind, type) and issubclass(kind, enum.Enum) and None in [member.value for member in kind]
+def record_fields(cls: Any) -> list[tuple[str, str | None, bool]]:
+    """Return ``(name, constructor argument or None, is required)`` for each field of a dataclass or attrs class."""
+    if attrs.has(cls):
+        return [
+            (field.name, field.alias if field.init else None, field.default is attrs.NOTHING)
+            for field in attrs.fields(cls)
+        ]
+    return [(field.name, field.name if field.init else None, _is_required(field)) for field in dataclasses.fields(cls)]
+
+
+def _has_null_member(cls: Any) -> bool:
+    """Return whether ``cls`` is an enum with a member that is serialized as null."""
+    return isinstance(cls, type) and issubclass(cls, enum.Enum) and None in [member.value for member in cls]
 
 
 def _is_required(field: dataclasses.Field[Any]) -> bool:
     return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
 
 
-def _check_init_vars(kind: Any) -> None:
-    """What is given to the making and not kept."""
-    kept = {field.name for field in dataclasses.fields(kind)}
-    for name, field in kind.__dataclass_fields__.items():
-        if name not in kept and isinstance(field.type, dataclasses.InitVar) and _is_required(field):
+def _check_init_vars(cls: Any) -> None:
+    """Raise ``ConversionError`` if a dataclass requires an ``InitVar``, which it does not store."""
+    stored_names = {field.name for field in dataclasses.fields(cls)}
+    for name, field in cls.__dataclass_fields__.items():
+        if name not in stored_names and isinstance(field.type, dataclasses.InitVar) and _is_required(field):
             raise ConversionError(
-                f"{kind.__name__} does not store its InitVar {name!r}, so it cannot be deserialized. Give the InitVar "
+                f"{cls.__name__} does not store its InitVar {name!r}, so it cannot be deserialized. Give the InitVar "
                 "a default"
             )
 
@@ -376,19 +400,19 @@ CONCRETE_TYPES: Final[dict[Any, type]] = {
     list: list, abc.MutableSequence: list, abc.Sequence: list, abc.Collection: list, abc.Iterable: list,
     abc.MutableSet: set, abc.Set: frozenset,
 }  # fmt: skip
-"""What a value is made of that is declared as this."""
+"""The class that is built for each abstract collection type."""
 _BUILDERS: Final[tuple[tuple[abc.Callable[[Any], bool], abc.Callable[[Any, Any, Any], Converter]], ...]] = (
-    (is_model, lambda _maker, _hint, kind: PydanticConverter(kind)),
-    (lambda kind: issubclass(kind, enum.Enum) and len(kind) > 0, lambda _maker, _hint, kind: EnumConverter(kind)),
+    (is_model, lambda _maker, _hint, cls: PydanticConverter(cls)),
+    (lambda cls: issubclass(cls, enum.Enum) and len(cls) > 0, lambda _maker, _hint, cls: EnumConverter(cls)),
     (typing.is_typeddict, _ConverterBuilder.build_typed_dict),
-    (lambda kind: issubclass(kind, tuple) and hasattr(kind, "_fields"), _ConverterBuilder.build_named_tuple),
-    (lambda kind: is_record(kind) and not inspect.isabstract(kind), _ConverterBuilder.build_record),
-    (lambda kind: kind is tuple, _ConverterBuilder.build_tuple),
-    (lambda kind: kind in CONCRETE_TYPES or issubclass(kind, (collections.deque, set, frozenset)), _ConverterBuilder.build_sequence),
-    (lambda kind: issubclass(kind, abc.Mapping) and not issubclass(kind, collections.defaultdict), _ConverterBuilder.build_mapping),
-    (lambda kind: issubclass(kind, (str, int, float)) and not issubclass(kind, enum.Enum), lambda _maker, _hint, kind: ScalarSubclassConverter(kind)),
+    (lambda cls: issubclass(cls, tuple) and hasattr(cls, "_fields"), _ConverterBuilder.build_named_tuple),
+    (lambda cls: is_record(cls) and not inspect.isabstract(cls), _ConverterBuilder.build_record),
+    (lambda cls: cls is tuple, _ConverterBuilder.build_tuple),
+    (lambda cls: cls in CONCRETE_TYPES or issubclass(cls, (collections.deque, set, frozenset)), _ConverterBuilder.build_sequence),
+    (lambda cls: issubclass(cls, abc.Mapping) and not issubclass(cls, collections.defaultdict), _ConverterBuilder.build_mapping),
+    (lambda cls: issubclass(cls, (str, int, float)) and not issubclass(cls, enum.Enum), lambda _maker, _hint, cls: ScalarSubclassConverter(cls)),
 )  # fmt: skip
-"""(which classes, what makes their carrier), the first that fits."""
+"""Pairs of a class predicate and a converter builder. The first matching pair applies."""
 
 _QUALIFIERS: Final = (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar)
 _SCALARS_SET: Final = frozenset(SCALAR_TYPES)
@@ -397,15 +421,16 @@ _FLAT_CONTAINERS: Final[dict[tuple[Any, int], type]] = {
     (list, 1): list, (abc.Sequence, 1): list, (abc.Iterable, 1): list, (abc.Collection, 1): list,
     (dict, 2): dict, (abc.Mapping, 2): dict,
 }  # fmt: skip
-"""(what is declared, number of its arguments) -> what is carried as it is."""
+"""Maps ``(declared type, number of type arguments)`` to the class that needs no conversion if it holds scalars."""
 
 
-def _advice_for_type(kind: Any) -> str:
-    if isinstance(kind, type):
-        for known, instead in _ADVICE_BY_CLASS:
-            if issubclass(kind, known):
-                return instead
-        if issubclass(kind, enum.Enum) or inspect.isabstract(kind) or hasattr(kind, "model_dump"):
+def _advice_for_type(cls: Any) -> str:
+    """Return advice for a declared type that cannot be serialized."""
+    if isinstance(cls, type):
+        for base, advice in _ADVICE_BY_CLASS:
+            if issubclass(cls, base):
+                return advice
+        if issubclass(cls, enum.Enum) or inspect.isabstract(cls) or hasattr(cls, "model_dump"):
             return "It is a base class. Declare the possible concrete classes instead, as in `A | B`"
     return _DEFAULT_ADVICE
 
@@ -417,4 +442,3 @@ _ADVICE_BY_CLASS: Final[tuple[tuple[Any, str], ...]] = (
     (abc.Iterator, "Declare it as `list` instead"),
     (abc.Callable, "Send the function's name instead"),
 )
-"""(class, what to write)"""

@@ -1,14 +1,15 @@
-"""Unions: a value goes as its member carries it, and with the member's name where
-the reader would take it for another's.
+"""Converters for union types, which tag a value with its member type only when it would be ambiguous.
 
-The reader tries the members in the order of the declaration, and the first that fits has it. So who sends reads it back
-as the other side will. If something else came of it (``UUID | str`` and a text that looks like a UUID, two classes with
-the same fields), the value is sent in an object of one entry whose key names the member: ``{"tq:str": "0192..."}``.
-Workers of the first release do not know such names, so what they read rightly has none: lists and tuples pass for each
-other, as do equal numbers.
+The reader tries the members in declaration order and uses the first that matches. The writer therefore reads each value
+back the same way. If that gives a different value, the writer wraps it in an object whose only key names the member,
+such as ``{"tq:str": "0192..."}``. This happens with ``UUID | str`` and a string that looks like a UUID, or with two
+classes that have the same fields.
 
-A type that holds itself is read again on each level, by each member: in 2**depth steps. So there a union remembers what
-it has made of each part while one value is carried.
+Workers of release 0.1.0 do not understand tags, so values that they read correctly stay untagged. Lists and tuples
+count as equivalent, and so do equal numbers.
+
+With a recursive type, each member would convert every level again, which takes ``2 ** depth`` steps. Unions in such a
+type therefore memoize their results while one value is converted.
 """
 
 from __future__ import annotations
@@ -38,98 +39,107 @@ def union_members(union: Any) -> tuple[Any, ...]:
 
 
 class OptionalConverter(Converter):
-    """One type, or None."""
+    """The converter for ``T | None``."""
 
-    def __init__(self, carrier: Converter) -> None:
-        self._inner = carrier
-        self.passthrough_types = carrier.passthrough_types | {type(None)}
+    def __init__(self, converter: Converter) -> None:
+        self._inner = converter
+        self.passthrough_types = converter.passthrough_types | {type(None)}
 
     def to_json(self, value: Any) -> Any:
         return None if value is None else self._inner.to_json(value)
 
-    def from_json(self, plain: Any) -> Any:
-        return None if plain is None else self._inner.from_json(plain)
+    def from_json(self, data: Any) -> Any:
+        return None if data is None else self._inner.from_json(data)
 
 
 class UnionConverter(Converter):
-    """Of any other union."""
+    """The converter for any union that is neither a simple optional nor made only of scalars."""
 
     verifies_round_trip = True
 
-    def __init__(self, union: Any, carriers: Sequence[Converter]) -> None:
+    def __init__(self, union: Any, converters: Sequence[Converter]) -> None:
         self._union_name = type_name(union)
         self._members: dict[str, Converter] = {}
-        for part, carrier in zip(union_members(union), carriers, strict=True):
-            name = type_name(part)
-            alike = sum(other.partition("#")[0] == name for other in self._members)
-            self._members[f"{name}#{alike + 1}" if alike else name] = carrier
+        for member, converter in zip(union_members(union), converters, strict=True):
+            name = type_name(member)
+            namesakes = sum(other.partition("#")[0] == name for other in self._members)
+            self._members[f"{name}#{namesakes + 1}" if namesakes else name] = converter
 
     def to_json(self, value: Any) -> Any:
         return self._convert_memoized(self._write, value)
 
     def _write(self, value: Any) -> Any:
-        alike = changed = None
-        whys = []
-        for name, carrier in self._members.items():
+        """Serialize a value with the first member that preserves both its value and its class.
+
+        Failing that, use the first member that gives an equivalent value. If none does, raise the most specific
+        problem.
+        """
+        equivalent = change = None
+        problems = []
+        for name, converter in self._members.items():
             try:
-                plain = call_converter(carrier.to_json, value)
-                back = call_converter(carrier.from_json, plain)
+                data = call_converter(converter.to_json, value)
+                restored = call_converter(converter.from_json, data)
             except ConversionError as error:
-                whys.append(error.problem)
+                problems.append(error.problem)
                 continue
-            fault = find_difference(value, back)
-            if fault is not None:
-                changed = changed or fault
-            elif back.__class__ is value.__class__:
-                return self._tag_if_ambiguous(name, plain, back)
-            elif alike is None:  # a tuple for a list: unless another member has tuples
-                alike = self._tag_if_ambiguous(name, plain, back)
-        if alike is not None:
-            return alike
-        fault = changed or max(whys, key=lambda why: len(why.location))
-        if changed is None and not fault.location:
+            problem = find_difference(value, restored)
+            if problem is not None:
+                change = change or problem
+            elif restored.__class__ is value.__class__:
+                return self._tag_if_ambiguous(name, data, restored)
+            elif equivalent is None:  # For example, a tuple for a list member. A later member may match exactly.
+                equivalent = self._tag_if_ambiguous(name, data, restored)
+        if equivalent is not None:
+            return equivalent
+        problem = change or max(problems, key=lambda candidate: len(candidate.location))
+        if change is None and not problem.location:
             raise ConversionError(f"{short_repr(value)} does not match {self._union_name}")
-        raise ConversionError(fault.reason, fault.location)
+        raise ConversionError(problem.reason, problem.location)
 
-    def _tag_if_ambiguous(self, name: str, plain: Any, back: Any) -> Any:
-        """As it is if the reader will have ``back`` of it, else with the member's name."""
+    def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
+        """Return ``data`` unchanged if the reader would turn it into ``restored``, otherwise tag it with the member's
+        name.
+        """
         try:
-            return plain if _is_equivalent(back, self.from_json(plain)) else {TAG_PREFIX + name: plain}
+            return data if _is_equivalent(restored, self.from_json(data)) else {TAG_PREFIX + name: data}
         except ConversionError:
-            return {TAG_PREFIX + name: plain}
+            return {TAG_PREFIX + name: data}
 
-    def from_json(self, plain: Any) -> Any:
-        return self._convert_memoized(self._read, plain)
+    def from_json(self, data: Any) -> Any:
+        return self._convert_memoized(self._read, data)
 
-    def _convert_memoized(self, way: Callable[[Any], Any], thing: Any) -> Any:
-        known = getattr(_memo, "rows", None)
-        if known is None:
-            return way(thing)
-        key = way.__name__, id(self), id(thing)
-        if key not in known:
+    def _convert_memoized(self, convert: Callable[[Any], Any], value: Any) -> Any:
+        """Call ``convert(value)``, reusing an earlier result or error inside ``memoize_conversions``."""
+        memo = getattr(_memo, "rows", None)
+        if memo is None:
+            return convert(value)
+        key = convert.__name__, id(self), id(value)
+        if key not in memo:
             try:
-                known[key] = way(thing), None, thing  # which keeps its id by that
+                memo[key] = convert(value), None, value  # Holding the value keeps its `id` unique.
             except ConversionError as error:
-                known[key] = None, error.problem, thing
-        found, fault, _ = known[key]
-        if fault is not None:
-            raise ConversionError(fault.reason, fault.location)
-        return found
+                memo[key] = None, error.problem, value
+        result, problem, _ = memo[key]
+        if problem is not None:
+            raise ConversionError(problem.reason, problem.location)
+        return result
 
-    def _read(self, plain: Any) -> Any:
-        if plain.__class__ is dict and len(plain) == 1:
-            [(key, inner)] = plain.items()
-            carrier = self._members.get(key[len(TAG_PREFIX) :]) if key.startswith(TAG_PREFIX) else None
-            if carrier is not None:
-                return carrier.from_json(inner)
-        whys = []
-        for carrier in self._members.values():
+    def _read(self, data: Any) -> Any:
+        """Deserialize a value with the member that its tag names, or else with the first member that accepts it."""
+        if data.__class__ is dict and len(data) == 1:
+            [(key, tagged_data)] = data.items()
+            converter = self._members.get(key[len(TAG_PREFIX) :]) if key.startswith(TAG_PREFIX) else None
+            if converter is not None:
+                return converter.from_json(tagged_data)
+        reasons = []
+        for converter in self._members.values():
             try:
-                return call_converter(carrier.from_json, plain)
+                return call_converter(converter.from_json, data)
             except ConversionError as error:
-                whys.append(str(error))
+                reasons.append(str(error))
         raise ConversionError(
-            f"{short_repr(plain)} does not match {self._union_name}: {'; '.join(whys)[:REASONS_CHARS_MAX]}"
+            f"{short_repr(data)} does not match {self._union_name}: {'; '.join(reasons)[:REASONS_CHARS_MAX]}"
         )
 
 
@@ -138,7 +148,7 @@ _memo = threading.local()
 
 @contextmanager
 def memoize_conversions() -> Iterator[None]:
-    """While one value is carried, of a type that holds itself."""
+    """Memoize this thread's union conversions while one value of a recursive type is converted."""
     _memo.rows = {}
     try:
         yield
@@ -146,7 +156,9 @@ def memoize_conversions() -> Iterator[None]:
         _memo.rows = None
 
 
-def _is_equivalent(value: Any, read: Any) -> bool:
-    """``read`` may stand for it. Texts and sets are told apart by class, too."""
-    is_strict = isinstance(value, Set) or (isinstance(value, str) and isinstance(read, enum.Enum))
-    return find_difference(value, read) is None and (read.__class__ is value.__class__ or not is_strict)
+def _is_equivalent(value: Any, candidate: Any) -> bool:
+    """Return whether ``candidate`` can stand in for ``value``. Sets, and strings read as enums, must also match in
+    class.
+    """
+    is_strict = isinstance(value, Set) or (isinstance(value, str) and isinstance(candidate, enum.Enum))
+    return find_difference(value, candidate) is None and (candidate.__class__ is value.__class__ or not is_strict)

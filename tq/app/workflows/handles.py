@@ -50,14 +50,14 @@ class WorkflowHandle(TaskHandle[R]):
         submitted: Submitted,
         decode: ResultDecoder,
         steps: list[TaskHandle[Any]],
-        rescues: list[TaskHandle[Any]],
+        error_handlers: list[TaskHandle[Any]],
     ) -> None:
         super().__init__(app, submitted, decode)
         self.steps = steps
-        self._error_handlers = rescues
+        self._error_handlers = error_handlers
 
     def __reduce__(self) -> Any:
-        _of_task, (owner, submitted) = super().__reduce__()
+        _factory, (owner, submitted) = super().__reduce__()
         return _handle_of, (type(self), owner, submitted, self.steps, self._error_handlers)
 
     def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
@@ -85,7 +85,9 @@ class WorkflowHandle(TaskHandle[R]):
         return await super().acancel(wait=wait, grace=grace)
 
     def _ids_to_cancel(self) -> list[str]:
-        """The last ones first: none is skipped, or begins, because of another."""
+        """Return the IDs in reverse order, so that no task starts or is skipped because an earlier one
+        was cancelled.
+        """
         return [handle.id for handle in (*self._error_handlers, *reversed(self.steps))]
 
     def retry(self, *, delay: float = 0) -> str:
@@ -108,18 +110,21 @@ class WorkflowHandle(TaskHandle[R]):
         return await arun_effects(self._retry_steps(delay))
 
     def _retry_steps(self, delay: float) -> Effects[str]:
-        """One after the other: a step can go on when the one before it does."""
+        """Retry each step in order, because a step can resume only after the previous one. Return the final step's
+        state.
+        """
         self._raise_if_rejected()
-        refusal: TqError | None = None
+        last_error: TqError | None = None
         is_retried = False
         for step in self.steps or [self]:
             try:
                 yield client_call(self.app, "retry", step.id, delay=0 if is_retried else delay)
                 is_retried = True
-            except (InvalidState, NotFound) as error:  # it has completed, or came back with one before
-                refusal = error
-        if refusal is not None and not is_retried:
-            raise refusal
+            # The step has completed, or retrying an earlier step has already revived it.
+            except (InvalidState, NotFound) as error:
+                last_error = error
+        if last_error is not None and not is_retried:
+            raise last_error
         info: TaskInfo = yield client_call(self.app, "get", self.id)
         return info.state
 
@@ -145,6 +150,7 @@ class WorkflowHandle(TaskHandle[R]):
             return await arun_effects(self._fetch_result(timeout))
 
     def _fetch_result(self, timeout: float | None) -> Effects[R]:
+        """Wait for the last task and return its result. If it was skipped, raise the error that caused that."""
         self._raise_if_rejected()
         info = yield client_call(self.app, "wait", self.id, timeout)
         if info.state == "skipped":
@@ -152,11 +158,11 @@ class WorkflowHandle(TaskHandle[R]):
         return self._extract_result(info)
 
     def _raise_first_failure(self) -> Effects[None]:
-        """Raises the error of the first step that has failed."""
+        """Raise the error of the first step that failed, if there is one."""
         for step in self.steps:
             try:
                 info = yield client_call(self.app, "get", step.id)
-            except NotFound:  # purged meanwhile
+            except NotFound:  # The step was purged in the meantime.
                 continue
             if isinstance(step, GroupHandle):
                 yield from step.blaming_member()
@@ -186,14 +192,14 @@ class GroupHandle(WorkflowHandle[list[T]]):
         failed: str = "stop",
         returns: Any = None,
     ) -> None:
-        """returns: type of its results; None: not known here."""
+        """Create the handle. ``returns`` is the type of the group's results, or None if it is unknown."""
         super().__init__(app, submitted, decode, steps, rescues)
         self._failed = failed
         self.returns = returns
 
     def __reduce__(self) -> Any:
-        make, arguments = super().__reduce__()
-        return make, (*arguments, self._failed)
+        factory, arguments = super().__reduce__()
+        return factory, (*arguments, self._failed)
 
     @property
     def failed(self) -> str:
@@ -237,6 +243,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         return await self._with_failure_policy(failed).aresult(timeout)
 
     def _with_failure_policy(self, failed: str | None) -> GroupHandle[T]:
+        """Return a handle for the same group with another ``failed`` policy, or this handle if ``failed`` is None."""
         if failed is None:
             return self
         check_failure_policy(failed)
@@ -272,6 +279,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         return await self.aretry(delay=delay)
 
     def _fetch_result(self, timeout: float | None) -> Effects[list[T]]:
+        """Wait for the group and return its members' results. With ``failed="stop"``, raise the first failure."""
         self._raise_if_rejected()
         info = yield client_call(self.app, "wait", self.id, timeout)
         if not info.ended:
@@ -285,27 +293,31 @@ class GroupHandle(WorkflowHandle[list[T]]):
             )
         return (yield from self._collect_results(self.id, timeout))
 
-    def _collect_results(self, group: str, timeout: float | None) -> Effects[list[Any]]:
-        """One for each call, in their order; calls that are one task have one result."""
+    def _collect_results(self, group_id: str, timeout: float | None) -> Effects[list[Any]]:
+        """Return one result per call, in order, with a nested list for each nested group.
+
+        Calls that were deduplicated into one task have a single result.
+        """
         values: list[Any] = []
         cursor = None
         while True:
-            page: Page = yield client_call(self.app, "group_members", group, limit=PAGE_SIZE, cursor=cursor)
+            page: Page = yield client_call(self.app, "group_members", group_id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if info.step or info.reason == UNNEEDED:
                     continue
                 if info.members is not None:
                     values.append((yield from self._collect_results(info.id, timeout)))
                     continue
-                if info.replaced_by is not None:  # by one of another group, which may still run
+                # A debounced task of another group replaced this member, and may still be running.
+                if info.replaced_by is not None:
                     info = yield client_call(self.app, "wait", info.replaced_by, timeout)
                 if info.state == "completed":
                     values.append(self._extract_result(info))
                 elif self._failed == "keep":
                     values.append(remote_error(info))
                 elif info.state == PURGED:
-                    raise NotFound(f"cannot return the results of group {group}: its member {info.id} was purged")
-                elif self._failed == "stop":  # it took the place of one of this group, and failed
+                    raise NotFound(f"cannot return the results of group {group_id}: its member {info.id} was purged")
+                elif self._failed == "stop":  # The task that replaced this member has failed.
                     _raise_outcome_error(info)
             cursor = page.cursor
             if cursor is None:
@@ -328,18 +340,19 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
 
 def check_failure_policy(failed: object) -> None:
-    """Raises InvalidRequest."""
+    """Raise ``InvalidRequest`` unless ``failed`` is a valid policy."""
     if failed not in get_args(FailurePolicy):
         raise InvalidRequest.of("failed", failed, 'must be "stop", "skip" or "keep"')
 
 
 def _raise_outcome_error(info: TaskInfo) -> None:
+    """Raise the error of a finished task that did not complete."""
     error = outcome_error(info)
     if error is not None:
         raise error from error.remote
 
 
-def _handle_of(kind: Any, owner: Any, submitted: Submitted, *rest: Any) -> WorkflowHandle[Any]:
-    """owner: the last task, or the app."""
-    handle: WorkflowHandle[Any] = kind(getattr(owner, "app", owner), submitted, owner.decode, *rest)
+def _handle_of(cls: Any, owner: Any, submitted: Submitted, *arguments: Any) -> WorkflowHandle[Any]:
+    """Unpickle a workflow handle. ``owner`` is the last task or the app. Pickles refer to this function by name."""
+    handle: WorkflowHandle[Any] = cls(getattr(owner, "app", owner), submitted, owner.decode, *arguments)
     return handle

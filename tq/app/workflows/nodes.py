@@ -1,6 +1,6 @@
-"""What a workflow consists of.
+"""The nodes that a workflow consists of.
 
-The nodes stand in order of dependence: each waits only for earlier ones, and a group stands behind its members.
+Nodes are kept in dependency order: each one waits only for earlier nodes, and a group comes after its members.
 """
 
 from __future__ import annotations
@@ -19,23 +19,31 @@ if TYPE_CHECKING:
 SKIP_FAILED_MARKER: Final = "*"
 KEEP_FAILED_MARKER: Final = "+"
 DELEGATED_MARKER: Final = "="
-"""In place of a parameter: the task has been left to the one whose result this is; with
-LEFT_OUT or KEPT behind it, to a group."""
+"""Replaces a parameter name to mark the input as the result of a workflow that the task returned.
+
+If that workflow ends in a group, one of the ``GROUP_MARKERS`` may follow.
+"""
 GROUP_MARKERS: Final = SKIP_FAILED_MARKER + KEEP_FAILED_MARKER
-"""Before the name of a parameter: it gets a list, of a group; failed members are left out
-of it, or stand in it as their errors."""
+"""The prefixes of a parameter name that receives a group's results. Failed members are skipped or kept as errors."""
 
 
 class Role(enum.Enum):
+    """The part that a node plays in its workflow."""
+
     STEP = "step"
-    ERROR_HANDLER = "rescue"  # is there for a failure
-    MEMBER = "member"  # of a group, or a step on the way to one
+    ERROR_HANDLER = "rescue"  # Runs only if an earlier task fails.
+    MEMBER = "member"  # Belongs to a group, either directly or as part of a member's chain.
 
 
 @attrs.frozen
 class TaskNode:
-    """One task. after: number of the node that it waits for, and on what. takes: the parameter that gets its result;
-    empty: none, but ``current().parents`` has it; None: nothing."""
+    """One task call in a workflow.
+
+    Attributes:
+        after: The index of the node that this one waits for, and the outcome that it requires.
+        result_to: The parameter that receives that node's result. With an empty string, the result appears only in
+            ``current().parents``. With None, it is not passed at all.
+    """
 
     task: BoundTask[..., Any]
     args: tuple[Any, ...]
@@ -50,39 +58,49 @@ class TaskNode:
 
     @property
     def result_hint(self) -> Any:
-        """Its type hint."""
+        """The task's declared result type."""
         return self.task.definition.result_hint
 
     @property
     def order_key(self) -> str | None:
+        """The call's order key, or None if it has none or the key cannot be computed yet."""
         key = self.task.chosen.get("order_key")
         if not callable(key):
             return key
-        if self.result_to:  # with a result among its arguments it is refused
+        if self.result_to:  # The key would depend on an unknown result, which submission rejects.
             return None
-        made: str | None = self.task.definition.parameters.call_with_arguments(key, self.args, self.kwargs)
-        return made
+        computed_key: str | None = self.task.definition.parameters.call_with_arguments(key, self.args, self.kwargs)
+        return computed_key
 
-    def shift(self, by: int, after: tuple[int, str] | None, since: int = 0) -> TaskNode:
-        """Where the numbers from ``since`` on have risen. after: what it waits for, if it has waited for nothing."""
+    def shift(self, offset: int, after: tuple[int, str] | None, since: int = 0) -> TaskNode:
+        """Return a copy for a workflow in which the indexes from ``since`` on have increased by ``offset``.
+
+        ``after`` becomes the node's dependency if it had none.
+        """
         if self.after is not None:
-            number, on = self.after
-            after = (number + by if number >= since else number, on)
+            index, on = self.after
+            after = (index + offset if index >= since else index, on)
         return attrs.evolve(self, after=after)
 
     def spec(self, ids: Sequence[str], id: str) -> TaskSpec:
+        """Build the node's ``TaskSpec`` with the given ``id``. ``ids`` has the IDs of all nodes, by index."""
         spec = self.task.call(self.args, self.kwargs, (self.result_to or "").lstrip(GROUP_MARKERS) or None)
-        edges = [*spec.depends_on]
+        dependencies = [*spec.depends_on]
         if self.after is not None:
-            number, on = self.after
-            edges.append(After(ids[number], on, self.result_to))  # type: ignore[arg-type]
-        return attrs.evolve(spec, id=id, depends_on=tuple(edges))
+            index, on = self.after
+            dependencies.append(After(ids[index], on, self.result_to))  # type: ignore[arg-type]
+        return attrs.evolve(spec, id=id, depends_on=tuple(dependencies))
 
 
 @attrs.frozen
 class GroupNode:
-    """A group. members, steps: numbers of nodes, see ``GroupSpec``. failed: what
-    becomes of failed members, see ``group``."""
+    """A group in a workflow.
+
+    Attributes:
+        members: The indexes of the nodes whose results form the group's result.
+        steps: The indexes of intermediate nodes, which the group only waits for. See ``GroupSpec``.
+        failed: The policy for failed members. See ``group``.
+    """
 
     name: str
     members: tuple[int, ...]
@@ -91,8 +109,9 @@ class GroupNode:
     failed: str
     role: Role = Role.STEP
 
-    def shift(self, by: int, _after: tuple[int, str] | None, since: int = 0) -> GroupNode:
-        members, steps = (tuple([number + by for number in numbers]) for numbers in (self.members, self.steps))
+    def shift(self, offset: int, _after: tuple[int, str] | None, since: int = 0) -> GroupNode:
+        """Return a copy whose member indexes have increased by ``offset``."""
+        members, steps = (tuple([index + offset for index in indexes]) for indexes in (self.members, self.steps))
         return attrs.evolve(self, members=members, steps=steps)
 
 

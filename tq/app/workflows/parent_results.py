@@ -1,8 +1,10 @@
-"""Arguments that are results of other tasks: from what the worker has, to what the function declares.
+"""Binds the results of parent tasks to the parameters of a task's function.
 
-Of a group they are a list, or what is declared in its place. Where ``Iterable`` is declared, or ``AsyncIterable`` in an
-``async def``, they come page by page while the function reads: one page is in memory at a time. Each loop over an
-``Iterable`` begins anew, as over the list that it gets where it is submitted.
+A group's results become a list, or whichever collection type is declared. A parameter declared as ``Iterable``
+(``AsyncIterable`` in an ``async def`` function) receives them page by page, so that only one page is in memory. Each
+loop over such an iterable starts from the beginning, as it would with a list.
+
+A *target* is a parameter name, prefixed with one of the ``GROUP_MARKERS`` if it receives a group's results.
 """
 
 from __future__ import annotations
@@ -31,109 +33,135 @@ from tq.worker.context import Context
 
 
 def result_parameters(inputs: Inputs) -> frozenset[str]:
-    """The parameters that get results."""
-    return frozenset([to.lstrip(GROUP_MARKERS) for to in inputs.parameters if to])
+    """Return the names of the parameters that receive other tasks' results."""
+    return frozenset([target.lstrip(GROUP_MARKERS) for target in inputs.parameters if target])
 
 
 class ParentResults:
-    """Of one function. hints: of its parameters."""
+    """Converts parent results into the arguments of one function, whose parameter types are ``hints``."""
 
-    def __init__(self, gathering: ResultConverter, hints: Hints, *, is_async: bool) -> None:
-        self._converter = gathering
+    def __init__(self, converter: ResultConverter, hints: Hints, *, is_async: bool) -> None:
+        self._converter = converter
         self._hints = hints
         self._is_async = is_async
 
     def bind(self, context: Context) -> dict[str, Any]:
-        """In a thread or a process. Raises InvalidRequest."""
+        """Fetch the parents' results, blocking if necessary, and return them by parameter.
+
+        Raises ``InvalidRequest``.
+        """
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        to = self._find_stream_parameter(inputs)
-        if to is not None:
-            return self._bind_stream(to, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), to)))
+        target = self._find_stream_parameter(inputs)
+        if target is not None:
+            return self._bind_stream(
+                target, RestartableIterable(lambda: self._iter_items(inputs, iter_pages(context), target))
+            )
         fetch_all_inputs(context)
         return self._bind_all(inputs)
 
     async def abind(self, context: Context) -> dict[str, Any]:
+        """Fetch and bind the parents' results from a coroutine. See ``bind``."""
         inputs = context.inputs
         assert inputs is not None, "only a task with inputs binds results to parameters"
-        to = self._find_stream_parameter(inputs)
-        if to is not None:
-            return self._bind_stream(to, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, to)))
+        target = self._find_stream_parameter(inputs)
+        if target is not None:
+            return self._bind_stream(
+                target, AsyncRestartableIterable(lambda: self._aiter_items(context, inputs, target))
+            )
         await afetch_all_inputs(context)
         return self._bind_all(inputs)
 
-    def _bind_stream(self, to: str, again: Any) -> dict[str, Any]:
-        name = to.lstrip(GROUP_MARKERS)
-        is_once = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
-        return {name: (aiter if self._is_async else iter)(again) if is_once else again}
+    def _bind_stream(self, target: str, iterable: Any) -> dict[str, Any]:
+        """Bind a lazy iterable to the target's parameter, or an iterator over it if the parameter is declared
+        as one.
+        """
+        name = target.lstrip(GROUP_MARKERS)
+        wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
+        return {name: (aiter if self._is_async else iter)(iterable) if wants_iterator else iterable}
 
-    async def _aiter_items(self, context: Context, inputs: Inputs, to: str) -> AsyncIterator[Any]:
-        lists = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
+    async def _aiter_items(self, context: Context, inputs: Inputs, target: str) -> AsyncIterator[Any]:
+        """Yield a group's converted results, fetching each page when it is needed."""
+        assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
         async for rows in aiter_pages(context):
-            for found in lists.add(_apply_failure_policy(to, rows)):
-                yield self._convert_item(found, to)
-        for found in lists.finish():
-            yield self._convert_item(found, to)
+            for member in assembler.add(_apply_failure_policy(target, rows)):
+                yield self._convert_item(member, target)
+        for member in assembler.finish():
+            yield self._convert_item(member, target)
 
-    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], to: str) -> Iterator[Any]:
-        for found in iter_member_results(inputs, (_apply_failure_policy(to, rows) for rows in pages)):
-            yield self._convert_item(found, to)
+    def _iter_items(self, inputs: Inputs, pages: Iterable[Rows], target: str) -> Iterator[Any]:
+        """Yield a group's converted results from the given pages."""
+        for member in iter_member_results(inputs, (_apply_failure_policy(target, rows) for rows in pages)):
+            yield self._convert_item(member, target)
 
-    def _convert_item(self, found: MemberResult, to: str) -> Any:
-        """One of a group's, on its way to a loop."""
-        name = to.lstrip(GROUP_MARKERS)
+    def _convert_item(self, member: MemberResult, target: str) -> Any:
+        """Convert one member's result to the item type of a streamed parameter."""
+        name = target.lstrip(GROUP_MARKERS)
         with _errors_for_argument(name):
             return self._converter.convert_member(
-                found, self._converter.list_shapes(self._hints[name])[0].item_types[0]
+                member, self._converter.list_shapes(self._hints[name])[0].item_types[0]
             )
 
     def _find_stream_parameter(self, inputs: Inputs) -> str | None:
-        """Where a group is all that the task takes, and its results are wanted page by page."""
+        """Return the target if the task's only input is a group whose results are wanted page by page,
+        otherwise None.
+        """
         if len(inputs.parameters) != 1 or inputs.parameters[0][:1] not in tuple(GROUP_MARKERS):
             return None
-        (to,) = inputs.parameters
-        hint = self._hints.get(to.lstrip(GROUP_MARKERS), Any)
-        return None if stream_type(hint, is_async=self._is_async) is None else to
+        (target,) = inputs.parameters
+        hint = self._hints.get(target.lstrip(GROUP_MARKERS), Any)
+        return None if stream_type(hint, is_async=self._is_async) is None else target
 
     def _bind_all(self, inputs: Inputs) -> dict[str, Any]:
-        bound: dict[str, Any] = {}
-        for number, to in enumerate(inputs.parameters):
-            name = to.lstrip(GROUP_MARKERS)
+        """Convert all inputs, which have already been fetched, and return them by parameter name."""
+        arguments: dict[str, Any] = {}
+        for index, target in enumerate(inputs.parameters):
+            name = target.lstrip(GROUP_MARKERS)
             if name:
-                found = list(
+                results = list(
                     iter_member_results(
-                        inputs, [_apply_failure_policy(to, [row for row in inputs.rows if row[0] == number])]
+                        inputs, [_apply_failure_policy(target, [row for row in inputs.rows if row[0] == index])]
                     )
                 )
                 with _errors_for_argument(name):
-                    bound[name] = self._convert_argument(found, self._hints.get(name, Any), is_group=to != name)
-        return bound
+                    arguments[name] = self._convert_argument(
+                        results, self._hints.get(name, Any), is_group=target != name
+                    )
+        return arguments
 
-    def _convert_argument(self, found: list[MemberResult], hint: Any, *, is_group: bool) -> Any:
-        """is_group: it is sure that they are of one. Who submits by the client does not say it, and an older broker
-        neither: there one result is that of a task, if it fits."""
-        if is_group or len(found) != 1:
-            return self._converter.convert(found, hint)
+    def _convert_argument(self, results: list[MemberResult], hint: Any, *, is_group: bool) -> Any:
+        """Convert the results for one parameter to its declared type.
+
+        ``is_group`` is true if they certainly come from a group. The low-level client and older brokers do not mark
+        groups. Without the mark, a single result is first tried as a task's result, and then as a group with one
+        member.
+        """
+        if is_group or len(results) != 1:
+            return self._converter.convert(results, hint)
         try:
-            return self._converter.convert(found[0], hint)
+            return self._converter.convert(results[0], hint)
         except InvalidRequest:
             if not self._converter.list_shapes(hint):
                 raise
-            return self._converter.convert(found, hint)
+            return self._converter.convert(results, hint)
 
 
-def _apply_failure_policy(to: str, rows: Rows) -> Rows:
-    """Failed members are left out, unless they are kept. What is gone is no failure. Raises InvalidRequest."""
-    if to[:1] != SKIP_FAILED_MARKER:
+def _apply_failure_policy(target: str, rows: Rows) -> Rows:
+    """Drop the rows of failed members if the target says to skip them.
+
+    A purged member may well have succeeded, so it raises ``InvalidRequest`` instead of being dropped.
+    """
+    if target[:1] != SKIP_FAILED_MARKER:
         return rows
     for row in rows:
         if row[2] == PURGED:
-            raise InvalidRequest(f"argument {to[1:]!r} needs the result of task {row[1].hex()}, which was purged")
+            raise InvalidRequest(f"argument {target[1:]!r} needs the result of task {row[1].hex()}, which was purged")
     return [row for row in rows if row[2] in ("completed", GROUP)]
 
 
 @contextmanager
 def _errors_for_argument(name: str) -> Iterator[None]:
+    """Prefix the message of an ``InvalidRequest`` with the argument's name."""
     try:
         yield
     except InvalidRequest as error:

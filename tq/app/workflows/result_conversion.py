@@ -1,8 +1,8 @@
-"""What other tasks returned, made into what a function declares: for its arguments, and for its own result where it
-has returned a workflow.
+"""Converts other tasks' results to the types that a function declares.
 
-A result is read by the codec of who takes it, as the declared type says. Those of a group are a list, and whatever the
-declared type makes of one (``listing.py``). Where a task failed its error stands, if the type has room for one.
+This applies to arguments, and to the function's own result if it returned a workflow. The receiving task's codec
+deserializes each result. A group's results become a list or another declared collection (see
+``serialization/list_types``). A failed task is represented by its error if the declared type allows that.
 """
 
 from __future__ import annotations
@@ -18,75 +18,83 @@ from tq.errors import InvalidRequest, RemoteError
 from tq.worker.attempts.inputs import GroupAssembler, Inputs, Parent, Rows
 
 MemberResult = Parent | list[Any]
-"""Of one call: a list of the same, if that was a group."""
+"""The outcome of one call: a ``Parent`` for a task, or a nested list for a group."""
 
 
 def iter_member_results(inputs: Inputs, pages: Iterable[Rows]) -> Iterator[MemberResult]:
-    """Of the rows of a group, one for each of its calls."""
-    lists = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
+    """Yield one result per call from the pages of a group's rows, assembling nested groups into lists."""
+    assembler = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
     for rows in pages:
-        yield from lists.add(rows)
-    yield from lists.finish()
+        yield from assembler.add(rows)
+    yield from assembler.finish()
 
 
 class ResultConverter:
-    """For one codec. Raises InvalidRequest for what does not fit, without the name of who gets it."""
+    """Converts results with one codec.
+
+    Its methods raise ``InvalidRequest`` with a message that continues the name of the receiving argument.
+    """
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        self._list_shapes: dict[int, tuple[Any, list[ListShape]]] = {}  # codecs keep things by a type's id, so it stays
+        # Holding each hint keeps its `id` unique, which codecs rely on for their caches.
+        self._list_shapes: dict[int, tuple[Any, list[ListShape]]] = {}
 
-    def convert(self, found: MemberResult, hint: Any) -> Any:
-        """Of one task, or of a group."""
-        if isinstance(found, Parent):
-            if found.error is None or not _accepts_error(hint):
-                return self._decode_result(found, hint)
-            return found.error
-        refusal = InvalidRequest("receives the results of a group, but is not declared as a list")
-        for one in self.list_shapes(hint):
+    def convert(self, result: MemberResult, hint: Any) -> Any:
+        """Convert the result of a task or group to the type ``hint``."""
+        if isinstance(result, Parent):
+            if result.error is None or not _accepts_error(hint):
+                return self._decode_result(result, hint)
+            return result.error
+        last_error = InvalidRequest("receives the results of a group, but is not declared as a list")
+        for shape in self.list_shapes(hint):
             try:
-                return self._convert_list(found, one)
+                return self._convert_list(result, shape)
             except InvalidRequest as error:
-                refusal = error
-        raise refusal
+                last_error = error
+        raise last_error
 
-    def convert_member(self, found: MemberResult, hint: Any) -> Any:
-        """Of a group: an error stands whatever is declared, as ``failed="keep"`` says."""
-        return found.error if isinstance(found, Parent) and found.error is not None else self.convert(found, hint)
+    def convert_member(self, result: MemberResult, hint: Any) -> Any:
+        """Convert one member of a group. With ``failed="keep"``, a member's error is passed on whatever the type is."""
+        return result.error if isinstance(result, Parent) and result.error is not None else self.convert(result, hint)
 
     def list_shapes(self, hint: Any) -> list[ListShape]:
-        known = self._list_shapes.get(id(hint))
-        if known is None:
-            known = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)
-        return known[1]
+        """Return the cached result of ``find_list_shapes``."""
+        cached = self._list_shapes.get(id(hint))
+        if cached is None:
+            cached = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)
+        return cached[1]
 
-    def _convert_list(self, found: list[MemberResult], listing: ListShape) -> Any:
-        if listing.is_fixed_length and len(found) != len(listing.item_types):
+    def _convert_list(self, results: list[MemberResult], shape: ListShape) -> Any:
+        """Convert a group's results and build the declared collection from them."""
+        if shape.is_fixed_length and len(results) != len(shape.item_types):
             raise InvalidRequest(
-                f"is declared with {len(listing.item_types)} items, but the group has {len(found)} results"
+                f"is declared with {len(shape.item_types)} items, but the group has {len(results)} results"
             )
         values = [
-            self.convert_member(one, hint) for one, hint in zip(found, listing.types_for(len(found)), strict=True)
+            self.convert_member(member, hint)
+            for member, hint in zip(results, shape.types_for(len(results)), strict=True)
         ]
         try:
-            return listing.factory(values)
-        except (TypeError, ValueError) as error:  # what cannot be in a set; what a model of the user's says
+            return shape.factory(values)
+        except (TypeError, ValueError) as error:  # An item is unhashable, or the user's model rejected the items.
             raise InvalidRequest(f"cannot be built from the group's results: {error}") from error
 
     def _decode_result(self, parent: Parent, hint: Any) -> Any:
-        name = f"needs the result of task {parent.id}"
+        """Deserialize one task's result. Raises ``InvalidRequest`` if it has none or it does not match ``hint``."""
+        prefix = f"needs the result of task {parent.id}"
         if parent.result is None:
-            why = "is no longer retained" if parent.error is None else f"is {parent.state}: {parent.error}"
-            raise InvalidRequest(f"{name}, which {why}")
+            reason = "is no longer retained" if parent.error is None else f"is {parent.state}: {parent.error}"
+            raise InvalidRequest(f"{prefix}, which {reason}")
         if not parent.result and not parent.content_type:
             return None
         try:
             return self._codec.decode(parent.result, parent.content_type, hint)
         except InvalidRequest as error:
-            raise InvalidRequest(f"{name}, which cannot be deserialized: {error.message}") from error
+            raise InvalidRequest(f"{prefix}, which cannot be deserialized: {error.message}") from error
 
 
 def _accepts_error(hint: Any) -> bool:
-    """For an error."""
+    """Return whether a ``RemoteError`` is a valid value for this type."""
     hint = unwrap_hint(hint)
     return is_untyped(hint) or hint is RemoteError or (is_union(hint) and any(map(_accepts_error, union_members(hint))))

@@ -1,8 +1,9 @@
-"""How a workflow is submitted: by one request, which does all or nothing, or by as many as it takes.
+"""Submits a workflow in one atomic request, or in several batches if it is too large.
 
-Its nodes stand in order of dependence, so a part needs only what was sent before. The broker lets a group join another
-one only when it is made, and adds members to one group a request. So a group is made with its first member, and is open
-until it is sent whole; and a part ends where the next node would go to another group that is there.
+Nodes are in dependency order, so each batch refers only to itself and to earlier batches. The broker imposes two rules:
+a group can join another group only when it is created, and one request can add members to only one existing group. A
+group is therefore created with its first member and stays open until its last member is sent. A batch ends where the
+next node would extend a second existing group.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ if TYPE_CHECKING:
     from tq.app.app import App
 
 GROUP_OPEN_S: Final = 3_600
-"""A group that is sent in parts is given up if the next one does not come for so long."""
+"""How long a partly submitted group waits for its next batch before the broker abandons it."""
 BATCH_BYTES_MAX: Final = 8 * limits.MIB
 Memberships = dict[int, tuple[int, bool]]
-"""Of members: the group, and whether they are steps of it."""
+"""Maps a node's index to its group's index, and to whether it is an intermediate step instead of a member."""
 DuplicateCheck = Callable[[Conflict, list[str]], Effects[bool]]
-"""Gets also the groups that the part would make."""
+"""Takes a conflict and the IDs of the groups that the batch would create, and returns whether it was sent before."""
 
 
 def submit_nodes(
@@ -45,145 +46,171 @@ def submit_nodes(
     keys: list[bytes] | None = None,
     is_duplicate: DuplicateCheck | None = None,
 ) -> Effects[list[Submitted]]:
-    """Answers what became of each. by: all of it joins the group that this task is in. keys: gets what each node is
-    known by. is_in: for who submits it under the same ids until all is in: whether a part that is refused is there
-    already. Raises the error of the task that is to blame."""
-    homes = {
-        member: (number, is_step)
-        for number, node in enumerate(nodes)
+    """Submit a workflow's nodes under the given IDs, and return the outcome of each.
+
+    If a batch is rejected, raise the error of the task that caused the rejection.
+
+    Args:
+        by: A running task whose group the whole workflow joins.
+        keys: A list to which each node's step key is appended.
+        is_duplicate: Set by a durable task, whose replays resubmit under the same IDs. It recognizes batches that an
+            earlier run submitted. Without it, a failure cancels the batches that were already submitted.
+    """
+    memberships = {
+        member: (index, is_step)
+        for index, node in enumerate(nodes)
         if isinstance(node, GroupNode)
         for members, is_step in ((node.members, False), (node.steps, True))
         for member in members
     }
-    made: set[int] = set()
-    own = len(nodes)
+    created_groups: set[int] = set()
+    own_group = len(nodes)
     if by is not None:
-        last = max(number for number, node in enumerate(nodes) if node.role is Role.STEP)
-        homes |= {number: (own, number != last) for number, node in enumerate(nodes) if node.role is not Role.MEMBER}
-        ids = [*ids, to_text(by[0])]  # stands for its group
-        made.add(own)
-    done: list[Submitted] = []
-    while len(done) < own:
-        part = _Batch(nodes, ids, homes, made, keys)
-        while len(done) + len(part) < own and part.try_add(len(done) + len(part)):
+        last = max(index for index, node in enumerate(nodes) if node.role is Role.STEP)
+        memberships |= {
+            index: (own_group, index != last) for index, node in enumerate(nodes) if node.role is not Role.MEMBER
+        }
+        ids = [*ids, to_text(by[0])]  # The broker accepts a running task's ID in place of its group's ID.
+        created_groups.add(own_group)
+    outcomes: list[Submitted] = []
+    while len(outcomes) < own_group:
+        batch = _Batch(nodes, ids, memberships, created_groups, keys)
+        while len(outcomes) + len(batch) < own_group and batch.try_add(len(outcomes) + len(batch)):
             pass
         try:
-            found = yield from part.submit(app, by if own in part.groups else None)
+            batch_outcomes = yield from batch.submit(app, by if own_group in batch.groups else None)
         except (TqError, Stopped) as error:
             if is_duplicate is None:
                 # In an outbox, ``all_or_nothing`` discards the earlier parts.
-                if (done or isinstance(error, Stopped)) and current_outbox() is None:
+                if (outcomes or isinstance(error, Stopped)) and current_outbox() is None:
                     yield from _cancel_partial_submission(
-                        app, nodes, ids, {*range(len(done) + len(part)), *made, *part.groups} - {own}
+                        app,
+                        nodes,
+                        ids,
+                        {*range(len(outcomes) + len(batch)), *created_groups, *batch.groups} - {own_group},
                     )
                 raise
-            new = [ids[number] for number in part.groups if number not in made]
-            if not isinstance(error, Conflict) or not (yield from is_duplicate(error, new)):
+            new_group_ids = [ids[index] for index in batch.groups if index not in created_groups]
+            if not isinstance(error, Conflict) or not (yield from is_duplicate(error, new_group_ids)):
                 raise
-            found = {number: Submitted(to_bytes("id", ids[number]), "duplicate", None) for number in part.node_indexes}
-        done += [found[number] for number in part.node_indexes]
-        made.update(part.groups)
-    return done
+            batch_outcomes = {
+                index: Submitted(to_bytes("id", ids[index]), "duplicate", None) for index in batch.node_indexes
+            }
+        outcomes += [batch_outcomes[index] for index in batch.node_indexes]
+        created_groups.update(batch.groups)
+    return outcomes
 
 
-def _cancel_partial_submission(app: App, nodes: Nodes, ids: Sequence[str], numbers: set[int]) -> Effects[None]:
-    """Cancel what is in, or may be: who is told of an error submits all of it again. The last ones first, so that none
-    begins because of another; members go with their group. An id that the user gave may be of an older task."""
-    mine = [
-        ids[number]
-        for number in sorted(numbers, reverse=True)
-        if nodes[number].role is not Role.MEMBER
-        and not (isinstance(node := nodes[number], TaskNode) and node.task.chosen.get("id"))
+def _cancel_partial_submission(app: App, nodes: Nodes, ids: Sequence[str], indexes: set[int]) -> Effects[None]:
+    """Cancel the nodes that may have been submitted, because the caller will resubmit the whole workflow.
+
+    The last nodes are cancelled first, so that none starts because of another's cancellation. Members are cancelled
+    with their group. IDs that the user chose are skipped, because they may belong to older tasks.
+    """
+    to_cancel = [
+        ids[index]
+        for index in sorted(indexes, reverse=True)
+        if nodes[index].role is not Role.MEMBER
+        and not (isinstance(node := nodes[index], TaskNode) and node.task.chosen.get("id"))
     ]
     try:
-        yield client_call(app, "cancel_many", mine)
-    except TqError:  # the first error is the one to tell
+        yield client_call(app, "cancel_many", to_cancel)
+    except TqError:  # The caller reports the original error.
         return
 
 
 class _Batch:
-    """Some nodes in a row. made: groups that are there."""
+    """Consecutive nodes that are submitted in one request."""
 
     def __init__(
-        self, nodes: Nodes, ids: Sequence[str], homes: Memberships, made: set[int], keys: list[bytes] | None
+        self,
+        nodes: Nodes,
+        ids: Sequence[str],
+        memberships: Memberships,
+        created_groups: set[int],
+        keys: list[bytes] | None,
     ) -> None:
         self._all_nodes = nodes
         self._ids = ids
-        self._memberships = homes
-        self._created_groups = made
+        self._memberships = memberships
+        self._created_groups = created_groups
         self._keys = keys
-        self._extended_group: int | None = None  # the one that was there and gets members
+        self._extended_group: int | None = None  # The existing group that this batch adds members to.
         self._payload_bytes = 0
         self.node_indexes: list[int] = []
         self.specs: dict[int, TaskSpec] = {}
-        self.groups: dict[int, tuple[list[str], list[str]]] = {}  # members and steps
+        self.groups: dict[int, tuple[list[str], list[str]]] = {}  # The member IDs and step IDs of each group.
 
     def __len__(self) -> int:
         return len(self.node_indexes)
 
-    def try_add(self, number: int) -> bool:
-        """False: it has to go into the next one."""
+    def try_add(self, index: int) -> bool:
+        """Add the node at ``index`` to this batch. Return False if it must go into the next batch."""
         if len(self.specs) >= limits.BATCH_TASKS_MAX or self._payload_bytes >= BATCH_BYTES_MAX:
             return False
-        node = self._all_nodes[number]
-        joins = [] if number in self._created_groups or number in self.groups else self._groups_to_join(number)
-        if joins and joins[-1] in self._created_groups:
-            if self._extended_group not in (None, joins[-1]):
+        node = self._all_nodes[index]
+        groups_to_join = [] if index in self._created_groups or index in self.groups else self._groups_to_join(index)
+        if groups_to_join and groups_to_join[-1] in self._created_groups:
+            if self._extended_group not in (None, groups_to_join[-1]):
                 return False
-            self._extended_group = joins[-1]
-        member = number
-        for home in joins:
-            self.groups.setdefault(home, ([], []))[self._memberships[member][1]].append(self._ids[member])
-            member = home
+            self._extended_group = groups_to_join[-1]
+        member = index
+        for group_index in groups_to_join:
+            self.groups.setdefault(group_index, ([], []))[self._memberships[member][1]].append(self._ids[member])
+            member = group_index
         if isinstance(node, TaskNode):
-            spec = self.specs[number] = node.spec(self._ids, self._ids[number])
+            spec = self.specs[index] = node.spec(self._ids, self._ids[index])
             self._payload_bytes += len(spec.payload)
             if self._keys is not None:
                 self._keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
         else:
-            self.groups.setdefault(number, ([], []))
+            self.groups.setdefault(index, ([], []))
             if self._keys is not None:
                 self._keys.append(group_key(node.name))
-        self.node_indexes.append(number)
+        self.node_indexes.append(index)
         return True
 
-    def _groups_to_join(self, number: int) -> list[int]:
-        """The group that it joins, those that are made for that, and the one that they join."""
-        joins: list[int] = []
-        while number in self._memberships:
-            number = self._memberships[number][0]
-            joins.append(number)
-            if number in self._created_groups or number in self.groups:
+    def _groups_to_join(self, index: int) -> list[int]:
+        """Return the groups that enclose a node, from the innermost up to the first that already exists or is in this
+        batch.
+        """
+        groups: list[int] = []
+        while index in self._memberships:
+            index = self._memberships[index][0]
+            groups.append(index)
+            if index in self._created_groups or index in self.groups:
                 break
-        return joins
+        return groups
 
     def submit(self, app: App, by: AttemptRef | None) -> Effects[dict[int, Submitted]]:
+        """Send the batch, and return the outcomes by node index."""
         specs = list(self.specs.values())
         try:
             if not self.groups:
                 return dict(zip(self.specs, (yield client_call(app, "submit_many", specs, atomic=True)), strict=True))
-            answer = yield client_call(
-                app, "submit_groups", specs, [self._group_spec(number) for number in self.groups], by=by
+            response = yield client_call(
+                app, "submit_groups", specs, [self._group_spec(index) for index in self.groups], by=by
             )
         except BatchRefused as error:
             raise self._rejection_cause(error) from error
-        return dict(zip([*self.specs, *self.groups], [*answer.tasks, *answer.groups], strict=True))
+        return dict(zip([*self.specs, *self.groups], [*response.tasks, *response.groups], strict=True))
 
-    def _group_spec(self, number: int) -> GroupSpec:
-        members, steps = self.groups[number]
-        is_own = number == len(self._all_nodes)
-        name = None if is_own or number in self._created_groups else self._all_nodes[number].name
-        is_whole = is_own or number in self.node_indexes
-        return GroupSpec(self._ids[number], members, name, steps, None if is_whole else GROUP_OPEN_S)
+    def _group_spec(self, index: int) -> GroupSpec:
+        """Build the ``GroupSpec`` for a group's members in this batch. The group stays open if more batches follow."""
+        members, steps = self.groups[index]
+        is_callers_group = index == len(self._all_nodes)
+        name = None if is_callers_group or index in self._created_groups else self._all_nodes[index].name
+        is_complete = is_callers_group or index in self.node_indexes
+        return GroupSpec(self._ids[index], members, name, steps, None if is_complete else GROUP_OPEN_S)
 
-    def _rejection_cause(self, refused: BatchRefused) -> TqError:
-        """Of the one that is to blame."""
-        place = find_rejection_cause(refused.items)
-        number = [*self.specs, *self.groups][place]
-        error: TqError = refused.items[place].error
-        if number < len(self._all_nodes):
+    def _rejection_cause(self, rejection: BatchRefused) -> TqError:
+        """Return the error of the node that caused the batch to be rejected, with that node's name added."""
+        position = find_rejection_cause(rejection.items)
+        index = [*self.specs, *self.groups][position]
+        error: TqError = rejection.items[position].error
+        if index < len(self._all_nodes):
             error.message = (
-                f"cannot submit the workflow because {self._all_nodes[number].name} was rejected: {error.message}"
+                f"cannot submit the workflow because {self._all_nodes[index].name} was rejected: {error.message}"
             )
             error.args = (error.message,)
         return error

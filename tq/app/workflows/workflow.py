@@ -91,7 +91,7 @@ class Workflow(AttributeHints, Generic[R_co]):
     @property
     def last(self) -> int:
         """The index of the node that produces the workflow's result."""
-        return next(number for number in reversed(range(len(self.nodes))) if self.nodes[number].role is Role.STEP)
+        return next(index for index in reversed(range(len(self.nodes))) if self.nodes[index].role is Role.STEP)
 
     @overload
     def then(self, step: Group[S], /) -> Group[S]: ...
@@ -136,23 +136,23 @@ class Workflow(AttributeHints, Generic[R_co]):
                 )
             if any(isinstance(node, GroupNode) and not node.members for node in step.nodes):
                 raise InvalidRequest(EMPTY_GROUP_MESSAGE)
-            by, after = len(self.nodes), (self.last, SUCCESS)
-            return type(step)((*self.nodes, *[node.shift(by, after) for node in step.nodes]))
+            offset, after = len(self.nodes), (self.last, SUCCESS)
+            return type(step)((*self.nodes, *[node.shift(offset, after) for node in step.nodes]))
         task = _require_task(step, "then()")
-        to = task.definition.parameters.find_result_parameter(args, kwargs, result_to)
-        before = self.nodes[self.last]
-        why = find_mismatch(before.result_hint, task.definition.hints.get(to, Any))
-        if why is not None:
+        parameter = task.definition.parameters.find_result_parameter(args, kwargs, result_to)
+        previous = self.nodes[self.last]
+        mismatch = find_mismatch(previous.result_hint, task.definition.hints.get(parameter, Any))
+        if mismatch is not None:
             raise InvalidRequest(
-                f"{before.name}() returns {why[0]}, but argument {to!r} of {task.name}() is {why[1]}",
-                detail={"field": to},
+                f"{previous.name}() returns {mismatch[0]}, but argument {parameter!r} of {task.name}() is {mismatch[1]}",
+                detail={"field": parameter},
             )
-        task.definition.encode_partial_call(args, kwargs, to)
+        task.definition.encode_partial_call(args, kwargs, parameter)
         on = SUCCESS
-        if isinstance(before, GroupNode):
-            on = SUCCESS if before.failed == "stop" else DONE
-            to = (KEEP_FAILED_MARKER if before.failed == "keep" else SKIP_FAILED_MARKER) + to
-        return Workflow((*self.nodes, TaskNode(task, args, kwargs, (self.last, on), to)))
+        if isinstance(previous, GroupNode):
+            on = SUCCESS if previous.failed == "stop" else DONE
+            parameter = (KEEP_FAILED_MARKER if previous.failed == "keep" else SKIP_FAILED_MARKER) + parameter
+        return Workflow((*self.nodes, TaskNode(task, args, kwargs, (self.last, on), parameter)))
 
     def on_failure(self, step: BoundTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]:
         """Return a workflow that runs an error handler if any of the tasks added so far fails.
@@ -170,8 +170,8 @@ class Workflow(AttributeHints, Generic[R_co]):
         """
         task = _require_task(step, "on_failure()")
         task.definition.encode_call(args, kwargs)
-        rescue = TaskNode(task, args, kwargs, (self.last, FAILURE), "", Role.ERROR_HANDLER)
-        return type(self)((*self.nodes, rescue))
+        handler = TaskNode(task, args, kwargs, (self.last, FAILURE), "", Role.ERROR_HANDLER)
+        return type(self)((*self.nodes, handler))
 
     def options(self, **changes: Unpack[Options]) -> Workflow[R_co]:
         """Return a copy of the workflow with different options for its last task.
@@ -183,14 +183,14 @@ class Workflow(AttributeHints, Generic[R_co]):
             InvalidRequest: The workflow ends in a group. Set the options on the group's members instead.
             TypeError: An option name is unknown.
         """
-        at = self.last
-        last = self.nodes[at]
+        index = self.last
+        last = self.nodes[index]
         if isinstance(last, GroupNode):
             raise InvalidRequest(
                 "cannot set options on a group. Set them on its members with `task.options(...).task(...)`."
             )
         return Workflow(
-            (*self.nodes[:at], attrs.evolve(last, task=last.task.options(**changes)), *self.nodes[at + 1 :])
+            (*self.nodes[:index], attrs.evolve(last, task=last.task.options(**changes)), *self.nodes[index + 1 :])
         )
 
     def __await__(self) -> Generator[Any, None, R_co]:
@@ -229,8 +229,8 @@ class Workflow(AttributeHints, Generic[R_co]):
         """
         from tq.app.durable.await_tasks import submit_and_wait
 
-        found: R_co = submit_and_wait(self, timeout)
-        return found
+        value: R_co = submit_and_wait(self, timeout)
+        return value
 
     def submit(self) -> WorkflowHandle[R_co]:
         """Submit the workflow without waiting for it to finish.
@@ -328,29 +328,34 @@ class Workflow(AttributeHints, Generic[R_co]):
             "cannot submit an empty group. Add at least one call to it, or add a task after it with `.then(...)`."
         )
 
-    # ---- inside --------------------------------------------------------------------------------------
+    # ---- Internal ------------------------------------------------------------------------------------
 
     def new_ids(self) -> list[str]:
-        own = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in self.nodes]
-        return [given or new for given, new in zip(own, self.app.client.new_ids(len(own)), strict=True)]
+        """Return an ID for each node: the one that the user chose, or a new one."""
+        explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in self.nodes]
+        return [
+            explicit or generated
+            for explicit, generated in zip(explicit_ids, self.app.client.new_ids(len(explicit_ids)), strict=True)
+        ]
 
     def _make_handle(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
+        """Build the workflow's handle from the submission outcome of each node."""
         app = self.app
-        found: dict[Role, list[Any]] = {role: [] for role in Role}
-        for node, one in zip(self.nodes, submitted, strict=True):
+        handles: dict[Role, list[Any]] = {role: [] for role in Role}
+        for node, outcome in zip(self.nodes, submitted, strict=True):
             if node.role is Role.MEMBER:
                 continue
             if isinstance(node, GroupNode):
-                found[node.role].append(GroupHandle(app, one, app.decode, [], [], node.failed, node.result_hint))
+                handles[node.role].append(GroupHandle(app, outcome, app.decode, [], [], node.failed, node.result_hint))
             else:
-                found[node.role].append(node.task.handle(one.id).submitted_as(one))
-        steps, rescues = found[Role.STEP], found[Role.ERROR_HANDLER]
+                handles[node.role].append(node.task.handle(outcome.id).submitted_as(outcome))
+        steps, error_handlers = handles[Role.STEP], handles[Role.ERROR_HANDLER]
         last = self.nodes[self.last]
         if isinstance(last, GroupNode):
             return GroupHandle(  # type: ignore[return-value]
-                app, submitted[self.last], app.decode, steps, rescues, last.failed, last.result_hint
+                app, submitted[self.last], app.decode, steps, error_handlers, last.failed, last.result_hint
             )
-        return WorkflowHandle(app, submitted[self.last], last.task.decode, steps, rescues)
+        return WorkflowHandle(app, submitted[self.last], last.task.decode, steps, error_handlers)
 
 
 class Group(Workflow[list[T]]):
@@ -447,49 +452,52 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failur
     return build_group((), calls, name, failed)
 
 
-def build_group(before: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
-    """A group of calls that all begin with the nodes of ``before``, which are there once."""
-    since = len(before)
-    nodes = list(before)
+def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
+    """Build a group from calls that all start with the nodes in ``prefix``. The prefix is included only once."""
+    prefix_length = len(prefix)
+    nodes = list(prefix)
     members: list[int] = []
     steps: list[int] = []
     types: list[Any] = []
     for call in calls:
         if not isinstance(call, Workflow):
             raise InvalidRequest.of("a member of the group", call, "must be a call prepared with `task.task(...)`")
-        by, last = len(nodes) - since, call.last
-        for number, node in enumerate(call.nodes[since:], since):
-            if number == last:
-                members.append(by + number)
+        offset, last = len(nodes) - prefix_length, call.last
+        for index, node in enumerate(call.nodes[prefix_length:], prefix_length):
+            if index == last:
+                members.append(offset + index)
             elif node.role is not Role.MEMBER:
-                steps.append(by + number)
-            nodes.append(attrs.evolve(node.shift(by, None, since), role=Role.MEMBER))
+                steps.append(offset + index)
+            nodes.append(attrs.evolve(node.shift(offset, None, prefix_length), role=Role.MEMBER))
         types.append(call.nodes[last].result_hint)
-    if before and not members:
+    if prefix and not members:
         raise InvalidRequest(EMPTY_GROUP_MESSAGE)
-    returns = group_result_type(types, failed)
-    return Group((*nodes, GroupNode(name, tuple(members), tuple(steps), returns, failed)))
+    result_hint = group_result_type(types, failed)
+    return Group((*nodes, GroupNode(name, tuple(members), tuple(steps), result_hint, failed)))
 
 
 def final_result_hint(hint: Any) -> Any:
-    """The type of the result in the end, where ``Workflow[int]`` or ``int | Workflow[int]`` is declared."""
+    """Return the type of a task's final result, replacing ``Workflow[T]`` with ``T`` and ``Group[T]``
+    with ``list[T]``.
+    """
     if is_union(hint):
         return reduce(or_, map(final_result_hint, union_members(hint)))
-    kind, parts = get_origin(hint) or hint, get_args(hint)
-    if kind is Workflow:
-        return parts[0] if parts else Any
-    if kind is Group:
-        return list[parts[0]] if parts else list  # type: ignore[valid-type]
+    cls, args = get_origin(hint) or hint, get_args(hint)
+    if cls is Workflow:
+        return args[0] if args else Any
+    if cls is Group:
+        return list[args[0]] if args else list  # type: ignore[valid-type]
     return hint
 
 
-def _require_task(step: Any, where: str) -> BoundTask[..., Any]:
+def _require_task(step: Any, method: str) -> BoundTask[..., Any]:
+    """Return ``step`` if it is a task, and otherwise raise ``InvalidRequest``."""
     from tq.app.task import BoundTask
 
     if not isinstance(step, BoundTask):
         raise InvalidRequest.of(
             "step",
             step,
-            f"must be a task. Pass {where} a function that is decorated with `@app.task`, without calling it",
+            f"must be a task. Pass {method} a function that is decorated with `@app.task`, without calling it",
         )
     return step

@@ -1,1 +1,1 @@
-"""Drivers that run client operations on sockets, threads and event loops."""
+"""The drivers that connect the client's core to sockets, threads and event loops."""

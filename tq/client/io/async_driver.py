@@ -1,20 +1,23 @@
-"""The tasks and the socket under the asynchronous client: moves bytes, wakes callers, decides nothing.
+"""The asynchronous client's driver, which moves bytes between the core and the socket and wakes callers.
 
-Theory. All is in one thread, on trio or on asyncio, by anyio. Callers start a call and write its bytes at once, as far
-as the socket takes them; then they sleep until it is done. The *keeper* (``keep``) is the one task that lives as long
-as the client: it does what the core asks for, connects, and lets time pass. Each connection has a task that reads, owns
-its socket and closes it, and a second one only while the socket does not take what is written.
+Everything runs in one thread, on trio or asyncio through anyio. A caller starts a call, writes as much of its request
+as the socket accepts, and sleeps until the call is done. The *supervisor* (``supervise``) is the only task that lives
+as long as the client. It performs the core's actions, such as connecting, and handles timers. Each connection has a
+reader task that owns and closes the socket, plus a writer task while the socket's buffer is full.
 
-- Nothing is written behind an ``await``, so a caller that is cancelled never leaves half a frame: its bytes are the
-  socket's or wait in the wire. It gives its call up, the broker is told, and a reply that still comes is dropped.
-- The keeper gives up the calls whose deadline is over. It sleeps until the first of them, so it is woken by a call
-  only if that is to end before all others.
-- Besides it is woken when the core may have something new to say: after a start without connection, a lost
-  connection, an answer that means "not now". On a good connection calls come and go without it.
-- Callers that are woken together ask again together. The reader lets them, and then writes once for all.
+- No request is written after an ``await``, so a cancelled caller never leaves half a frame. Its bytes are either in the
+  socket or in the stream's buffer. Its call is given up, the broker is notified, and a late reply is dropped.
+- The supervisor gives up calls at their deadlines. It sleeps until the earliest one, so a new call wakes it only if
+  that call's deadline is earlier still.
+- The supervisor is also woken when the core may have a new action: after a call without a connection, a lost connection
+  or a retryable rejection. On a healthy connection, calls complete without it.
+- Callers that are woken together tend to send their next requests together. The reader lets them run, and then writes
+  all of their requests at once.
 
-Rejected: streams of anyio (their ``send`` may be cancelled in the middle of a frame, and asyncio's costs a buffer
-more); a cancel scope with a time-out round each wait, a sixth of the processor time of a call.
+Rejected alternatives:
+
+- anyio's streams. Their ``send`` can be cancelled in the middle of a frame, and on asyncio they need an extra buffer.
+- A cancel scope with a timeout around each wait, which took a sixth of a call's CPU time.
 """
 
 from __future__ import annotations
@@ -39,52 +42,54 @@ from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
 
-COALESCE_CALLERS_MIN = 4  # woken at once; for fewer a system call each costs no more
+COALESCE_CALLERS_MIN = 4  # With fewer callers woken together, one system call each is just as cheap.
 
 Connector = Callable[[Address], Awaitable[ConnectedSocket]]
-"""Connects; raises OSError, ConfigError."""
+"""Opens a connection to an address. Raises ``OSError`` or ``ConfigError``."""
 
 
 ANYIO = EventLoop(anyio.create_task_group, anyio.move_on_after, anyio.wait_readable, anyio.wait_writable)
 
 
 async def open_socket(address: Address, access: ConnectionOptions) -> ConnectedSocket:
-    """See ``dialing``."""
+    """Resolve an address and connect to it, with TLS if configured. See ``tq.net.connect``."""
     try:
-        found = resolve_unix(address) or await anyio.getaddrinfo(*address, type=socket.SOCK_STREAM)
+        candidates = resolve_unix(address) or await anyio.getaddrinfo(*address, type=socket.SOCK_STREAM)
     except UnicodeError as error:
         raise OSError(f"{address[0]} is not a valid host name") from error
-    return await run_async(connect_steps(access, address, found), ANYIO)
+    return await run_async(connect_steps(access, address, candidates), ANYIO)
 
 
 class AsyncDriver(AsyncRunner):
-    def __init__(self, core: ClientCore, clock: Clock, open_: Connector) -> None:
+    """Runs a ``ClientCore`` on the event loop that opened the client."""
+
+    def __init__(self, core: ClientCore, clock: Clock, connector: Connector) -> None:
         self._core = core
         self._clock = clock
-        self._connector = open_
+        self._connector = connector
         self._stream = SocketStream(core)
         self._is_started = False
         self._is_closed = False
-        self._tasks: anyio.abc.TaskGroup  # the keeper's: one task a connection
-        self._connection_tasks: anyio.abc.TaskGroup | None = None  # of the present connection
-        self._blocked_socket: socket.socket | None = None  # a task waits until it takes more
-        self._is_coalescing = False  # the reader is going to write what callers ask for
+        self._tasks: anyio.abc.TaskGroup  # The supervisor's task group, with one task per connection.
+        self._connection_tasks: anyio.abc.TaskGroup | None = None  # The current connection's task group.
+        self._blocked_socket: socket.socket | None = None  # The socket that a writer task is waiting on.
+        self._is_coalescing = False  # The reader will flush the callers' requests shortly.
         self._awaited_calls: set[Call] = set()
         self._next_wakeup_ms: float = math.inf  # the keeper
         self._wakeup: anyio.Event
         self._closed: anyio.Event
-        self._owner_thread = 0  # the thread of the event loop that keeps it
+        self._owner_thread = 0  # The thread of the event loop that runs the supervisor.
         register_for_fork(self)
 
     def begin_anew(self) -> None:
-        """In the child of a fork: the connection is the parent's."""
+        """Make the driver unusable in a forked child, because the connection belongs to the parent."""
         self._owner_thread = 0
 
-    # ---- callers -----------------------------------------------------------------------------------
+    # ---- Callers -------------------------------------------------------------------------------------
 
-    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call:
+    def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
         self._check_usable()
-        call = self._core.start(make, deadline_ms, anyio.Event())
+        call = self._core.start(make_request, deadline_ms, anyio.Event())
         self._after_start()
         return call
 
@@ -109,12 +114,15 @@ class AsyncDriver(AsyncRunner):
         self._flush()
 
     def _check_usable(self) -> None:
+        """Raise ``InvalidState`` if the client is not open yet or is used from the wrong thread."""
         if not self._is_started and not self._is_closed:
             raise InvalidState("this client is not open. Use it inside `async with AsyncClient(...) as client:`.")
         self._check_owner_thread()
 
     def _check_owner_thread(self) -> None:
-        """An event loop does not hear what is done from elsewhere, and two threads would have the core at once."""
+        """Raise ``InvalidState`` on any other thread, which could not wake the event loop and would race on
+        the core.
+        """
         if self._is_started and threading.get_ident() != self._owner_thread:
             raise InvalidState(
                 "this client belongs to the event loop that opened it. Open a separate AsyncClient in each process "
@@ -122,6 +130,7 @@ class AsyncDriver(AsyncRunner):
             )
 
     def _after_start(self) -> None:
+        """Flush a new call's request, and wake the supervisor if it must connect or check the connection."""
         if self._core.has_output and not self._is_coalescing:
             self._flush()
         if not self._core.is_ready or self._core.silence.is_after_long_idle:
@@ -129,6 +138,7 @@ class AsyncDriver(AsyncRunner):
         self._wake_callers()
 
     async def _await_reply(self, call: Call) -> Any:
+        """Wait for a call, and return its reply or raise its error. A cancelled wait abandons the call."""
         try:
             if call.done:
                 await anyio.lowlevel.checkpoint()
@@ -137,7 +147,7 @@ class AsyncDriver(AsyncRunner):
                 if call.deadline_ms is not None and call.deadline_ms < self._next_wakeup_ms:
                     self._wakeup.set()
                 await call.waiter.wait()
-        except BaseException:  # asyncio may cancel when the answer is here already
+        except BaseException:  # asyncio can cancel the caller even after the reply has arrived.
             self._core.abandon(call)
             self._flush()
             raise
@@ -155,19 +165,22 @@ class AsyncDriver(AsyncRunner):
                     call.waiter.set()
             finished.clear()
 
-    # ---- the keeper --------------------------------------------------------------------------------
+    # ---- The supervisor ------------------------------------------------------------------------------
 
     async def supervise(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
-        """Serve the core until ``close``, whatever is cancelled meanwhile: who is
-        cancelled may still have to say good-bye."""
+        """Run the core until ``close``.
+
+        This task is shielded from cancellation, because cancelled callers may still need to close their sessions.
+        """
         self._closed = anyio.Event()
         self._owner_thread = threading.get_ident()
         try:
             await self._supervise(task_status)
         finally:
-            self.close()  # an event loop ends, and nobody said so
+            self.close()  # The event loop is shutting down without a call to `close`.
 
     async def _supervise(self, task_status: anyio.abc.TaskStatus[None]) -> None:
+        """Perform the core's actions and expire calls until the client is closed."""
         with anyio.CancelScope(shield=True):
             async with anyio.create_task_group() as self._tasks:
                 self._wakeup = anyio.Event()
@@ -175,24 +188,25 @@ class AsyncDriver(AsyncRunner):
                 task_status.started()
                 while not self._is_closed:
                     self._wakeup = anyio.Event()
-                    first_ms = self._expire_calls()
-                    step = self._core.step()
+                    wakeup_ms = self._expire_calls()
+                    action = self._core.step()
                     self._flush()
                     self._wake_callers()
-                    match step:
+                    match action:
                         case Connect(address, within_ms):
                             self._drop_connection()
                             self._tasks.start_soon(self._connect, address, within_ms)
                         case Close():
                             self._drop_connection()
                         case Wait(until_ms):
-                            # Calls come without waking the keeper, so it looks now and then whether one waits for long.
-                            first_ms = min(first_ms, self._clock.monotonic_ms() + self._core.silence.ping_after_ms)
-                            await self._wait(first_ms if until_ms is None else min(first_ms, until_ms))
+                            # New calls do not wake the supervisor, so it checks periodically whether the broker has
+                            # gone silent.
+                            wakeup_ms = min(wakeup_ms, self._clock.monotonic_ms() + self._core.silence.ping_after_ms)
+                            await self._wait(wakeup_ms if until_ms is None else min(wakeup_ms, until_ms))
 
     def _expire_calls(self) -> float:
-        """End the calls whose deadline is over; when the first of the others is over."""
-        first_ms = math.inf
+        """Give up the calls whose deadline has passed, and return the earliest remaining deadline, or infinity."""
+        earliest_ms = math.inf
         now_ms = self._clock.monotonic_ms()
         for call in self._awaited_calls:
             if call.done or call.deadline_ms is None:
@@ -201,22 +215,24 @@ class AsyncDriver(AsyncRunner):
                 self._core.give_up(call)
                 call.waiter.set()
             else:
-                first_ms = min(first_ms, call.deadline_ms)
-        return first_ms
+                earliest_ms = min(earliest_ms, call.deadline_ms)
+        return earliest_ms
 
     async def _wait(self, until_ms: float) -> None:
+        """Sleep until the supervisor is woken, or until the monotonic time ``until_ms``."""
         self._next_wakeup_ms = until_ms
         if until_ms == math.inf:
             await self._wakeup.wait()
         else:
             with anyio.move_on_after(max(0, until_ms - self._clock.monotonic_ms()) / 1000):
                 await self._wakeup.wait()
-        self._next_wakeup_ms = -math.inf  # it is awake: it will look
+        self._next_wakeup_ms = -math.inf  # The supervisor is awake, so no new call needs to wake it.
 
     async def _connect(self, address: Address, within_ms: int) -> None:
+        """Open a connection, start its reader task, and report the outcome to the core."""
         try:
             with anyio.fail_after(within_ms / 1000):
-                way = await self._connector(address)
+                connection = await self._connector(address)
         except TimeoutError:
             self._core.on_connect_failed(f"the connection attempt timed out after {within_ms} ms")
         except OSError as error:
@@ -224,33 +240,34 @@ class AsyncDriver(AsyncRunner):
         except TqError as error:
             self._core.on_rejected(error)
         else:
-            self._stream.open(way)
-            self._tasks.start_soon(self._run_connection, way.socket)
+            self._stream.open(connection)
+            self._tasks.start_soon(self._run_connection, connection.socket)
             self._flush()
         self._wake_callers()
         self._wakeup.set()
 
     def _drop_connection(self) -> None:
-        """The present connection's task ends, and closes its socket."""
+        """Cancel the current connection's tasks, which closes its socket."""
         self._stream.drop()
         if self._connection_tasks is not None:
             self._connection_tasks.cancel_scope.cancel()
             self._connection_tasks = None
 
-    # ---- a connection ------------------------------------------------------------------------------
+    # ---- One connection ------------------------------------------------------------------------------
 
     async def _run_connection(self, sock: socket.socket) -> None:
+        """Read from a socket until the connection ends or is dropped, and then close it."""
         try:
-            async with anyio.create_task_group() as link:
+            async with anyio.create_task_group() as tasks:
                 if self._stream.socket is sock:
-                    self._connection_tasks = link
+                    self._connection_tasks = tasks
                     self._flush()
                     await self._read_loop(sock)
         finally:
             sock.close()
 
     async def _read_loop(self, sock: socket.socket) -> None:
-        """Until the connection is over."""
+        """Pass incoming bytes to the core and wake finished callers, until the connection ends."""
         while True:
             await anyio.wait_readable(sock)
             try:
@@ -258,15 +275,15 @@ class AsyncDriver(AsyncRunner):
             except BlockingIOError:
                 continue
             except OSError as error:
-                data, why = b"", describe_error(error)
+                data, close_reason = b"", describe_error(error)
             else:
-                why = "the broker closed the connection"
+                close_reason = "the broker closed the connection"
             if self._stream.socket is not sock:
                 return
             if data:
                 self._core.on_data(data)
             else:
-                self._core.on_connection_lost(why)
+                self._core.on_connection_lost(close_reason)
             self._flush()
             is_burst = len(self._core.finished) >= COALESCE_CALLERS_MIN
             self._wake_callers()
@@ -278,17 +295,17 @@ class AsyncDriver(AsyncRunner):
                 await self._coalesce_writes()
 
     async def _coalesce_writes(self) -> None:
-        """Let the callers that were woken ask again, then write for all of them."""
+        """Let the callers that were just woken start their next requests, then write them all at once."""
         self._is_coalescing = True
         try:
-            for _ in range(2):  # trio may let us run before the others
+            for _ in range(2):  # trio may schedule this task before the callers.
                 await anyio.lowlevel.checkpoint()
         finally:
             self._is_coalescing = False
         self._flush()
 
     async def _write_backlog(self, sock: socket.socket) -> None:
-        """What the socket did not take at once."""
+        """Write the bytes that the socket could not take immediately."""
         while self._stream.socket is sock and self._stream.unsent:
             await anyio.wait_writable(sock)
             if not self._stream.flush():
@@ -297,22 +314,26 @@ class AsyncDriver(AsyncRunner):
             self._blocked_socket = None
 
     def _flush(self) -> None:
-        wire = self._stream
-        if not wire.flush():
+        """Write the core's output, and start a writer task if the socket does not accept all of it."""
+        stream = self._stream
+        if not stream.flush():
             self._wakeup.set()
         elif (
-            wire.unsent
-            and wire.socket is not None
+            stream.unsent
+            and stream.socket is not None
             and self._connection_tasks is not None
-            and self._blocked_socket is not wire.socket
+            and self._blocked_socket is not stream.socket
         ):
-            self._blocked_socket = wire.socket
-            self._connection_tasks.start_soon(self._write_backlog, wire.socket)
+            self._blocked_socket = stream.socket
+            self._connection_tasks.start_soon(self._write_backlog, stream.socket)
 
-    # ---- the end -----------------------------------------------------------------------------------
+    # ---- Shutdown ------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End the calls under way, the connection and the keeper. Safe to call twice."""
+        """Fail the calls in progress, close the connection and stop the supervisor.
+
+        Calling this again has no effect.
+        """
         if self._is_closed:
             return
         self._check_owner_thread()

@@ -1,5 +1,8 @@
-"""What keeps an asynchronous client on asyncio: a task of its own, so that the client may be left by another task than
-has entered it. Fixtures of pytest-asyncio and hooks of web servers do that. Trio has no such tasks."""
+"""Runs the asynchronous client's supervisor in a standalone asyncio task.
+
+This lets one task enter the client's ``async with`` block and another task exit it, as pytest-asyncio fixtures and the
+lifecycle hooks of web servers do. trio has no standalone tasks.
+"""
 
 from __future__ import annotations
 
@@ -11,27 +14,28 @@ import anyio
 
 
 class AsyncioHost:
-    """Plays a task group of anyio that has one task."""
+    """A substitute for an anyio task group that runs a single task."""
 
     async def __aenter__(self) -> Self:
         return self
 
     async def start(self, function: Callable[..., Any]) -> None:
-        begun = asyncio.Event()
-        self._task = asyncio.create_task(self._run(function, begun))
+        """Run ``function`` in a new asyncio task, and wait until it reports that it has started."""
+        started = asyncio.Event()
+        self._task = asyncio.create_task(self._run(function, started))
         try:
-            await begun.wait()
+            await started.wait()
         except asyncio.CancelledError:
             self._task.cancel()
             raise
 
-    async def _run(self, function: Callable[..., Any], begun: asyncio.Event) -> None:
+    async def _run(self, function: Callable[..., Any], started: asyncio.Event) -> None:
         try:
             async with anyio.create_task_group() as group:
                 await group.start(function)
-                begun.set()
+                started.set()
         finally:
-            begun.set()
+            started.set()
 
     async def __aexit__(self, *_error: object) -> None:
         await self._task

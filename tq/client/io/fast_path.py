@@ -1,25 +1,26 @@
-"""The connection, lent to callers while nothing is under way on it: who calls alone writes his request and reads the
-answer himself, without a change of thread.
+"""The fast path for a lone caller, which writes its request and reads the reply itself, without switching threads.
 
-Theory. The I/O thread lends the connection, and takes it back when it has something to do itself. It cannot ask for it:
-a caller may be interrupted at any instruction, for good, or by another call on his own thread. So nobody *has* the
-connection. A call on it is a *trip* of two acts, to write and to read, and each act is one operation of the
-interpreter. That
+While no call is in flight, the I/O thread lends out the connection, and it reclaims the connection when it has work of
+its own. It cannot ask for the connection back, because a caller may be interrupted at any instruction, either
+permanently or by another call on the same thread. So no thread ever holds the connection exclusively.
 
-- takes the permission, which is the one item of an iterator: who comes second finds none, and does nothing;
-- does it;
-- notes what came of it.
+A call on a lent connection is a *round trip* with two actions, a write and a read. Each action is one atomic
+interpreter operation that does three things:
 
-So between two instructions an act is done and noted, or it is not done, and who takes
-the permission knows that it never will be.
+1. It takes the permit, which is the only item of an iterator. A second taker finds none and does nothing.
+2. It makes the system call.
+3. It records the result.
 
-Trips are a chain. When the last one is done, the next one is what is appended to it first. The I/O thread appends None,
-and there is no next one. Then it takes what permissions are left, and goes on from what was noted.
+Between any two instructions, an action is therefore either done and recorded, or not done. A thread that takes the
+permit knows that the action will never happen.
 
-``os.write`` and ``os.read`` make nothing that counts for the garbage collector, as the methods of a socket do. So no
-``__del__`` runs in the middle of an act, and the I/O thread may wait for its note. Only an act that failed can lack
-one, where the caller was interrupted before he noted that. Then the connection is given up, as every request may be
-sent again on another one.
+Round trips form a chain. Once the last one is done, the first trip that is appended to it becomes the next. The I/O
+thread ends the chain by appending None. It then takes the remaining permits and continues from the recorded results.
+
+Unlike socket methods, ``os.write`` and ``os.read`` allocate nothing that can trigger garbage collection. No ``__del__``
+can run in the middle of an action, so the I/O thread can safely wait for its record. Only a failed action can lack a
+record, if the caller was interrupted before recording the failure. The connection is then abandoned, which is safe
+because every request can be resent.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ from tq.client.requests import parse_single_reply
 from tq.protocol.peer import to_request_id
 
 READ_EVENTS = select.POLLIN | select.POLLHUP | select.POLLERR
-LOAN_IDLE_MS = 100  # nobody calls, or no answer comes: the I/O thread listens again
-RECORD_WAIT_MS_MAX = 200  # more than a thread waits for the interpreter, as a rule; else a connection is lost
+LOAN_IDLE_MS = 100  # The I/O thread takes over after this long without a call or a reply.
+RECORD_WAIT_MS_MAX = 200  # Longer than a thread normally waits for the GIL. After that, the connection is abandoned.
 
 
 class RoundTrip:
-    """What has its place in the chain from when it begins."""
+    """One call on a lent connection, with the permits and recorded results of its write and its read."""
 
     __slots__ = ("call", "read", "read_permit", "size", "successors", "write_permit", "written")
 
@@ -50,15 +51,20 @@ class RoundTrip:
         self.call = call
         self.size = len(frame)
         self.write_permit = iter((frame,))
-        self.written: list[int] = []  # bytes that the socket took
+        self.written: list[int] = []  # The number of bytes that the socket accepted.
         self.read_permit = iter((READ_BYTES,))
-        self.read: list[bytes | None] = []  # None: there was nothing
+        self.read: list[bytes | None] = []  # The data that was read, or None if the read failed.
         self.successors: list[RoundTrip | None] = []
 
 
 @attrs.frozen
 class UnfinishedTrip:
-    """What is to be done of a trip: the request is written as far as that; None: nobody knows. data: was read."""
+    """The state from which the I/O thread continues a round trip.
+
+    Attributes:
+        written: The number of request bytes that were written, or None if that is unknown.
+        data: The bytes that were already read, if any.
+    """
 
     call: Call
     written: int | None
@@ -66,20 +72,27 @@ class UnfinishedTrip:
 
 
 class ConnectionLoan:
-    def __init__(self, descriptor: int, ended: int, seen: list[int], done: Call) -> None:
-        """ended: a descriptor that is readable when a trip is not the caller's any more.
-        seen: the core's. done: any call that is."""
+    """A connection that callers may use directly, one round trip at a time."""
+
+    def __init__(self, descriptor: int, reclaimed_descriptor: int, index_cell: list[int], finished_call: Call) -> None:
+        """Lend out the socket with the file descriptor ``descriptor``.
+
+        Args:
+            reclaimed_descriptor: Becomes readable when the I/O thread has taken over a caller's round trip.
+            index_cell: The core's cell for the highest log index.
+            finished_call: Any finished call, which starts the chain.
+        """
         self._descriptors = (descriptor,)
-        self._index_cell = seen
+        self._index_cell = index_cell
         self._poll = select.poll()
         self._poll.register(descriptor, READ_EVENTS)
-        self._poll.register(ended, select.POLLIN)
-        self.last_trip = RoundTrip(done)  # or one before it
+        self._poll.register(reclaimed_descriptor, select.POLLIN)
+        self.last_trip = RoundTrip(finished_call)  # This can lag behind the real end of the chain.
 
-    # ---- callers -----------------------------------------------------------------------------------
+    # ---- Callers -------------------------------------------------------------------------------------
 
     def begin(self, call: Call) -> RoundTrip | None:
-        """None: another one is under way."""
+        """Append a round trip for ``call``. Return None if another one is in progress or the loan has ended."""
         last = self.last_trip
         if not last.call.done:
             return None
@@ -91,13 +104,13 @@ class ConnectionLoan:
         return trip
 
     def perform(self, trip: RoundTrip, wait_ms: int) -> None:
-        """The call is done behind this, or the I/O thread has to go on with it."""
+        """Write the request and read the reply. If the call is not done afterwards, the I/O thread must continue it."""
         call = trip.call
         call.sent = True
         try:
             trip.written.extend(map(os.write, self._descriptors, trip.write_permit))
         except OSError:
-            trip.written.append(0)  # it will see why
+            trip.written.append(0)  # The I/O thread will retry the write and see the error.
             return
         if trip.written != [trip.size] or not self._poll.poll(wait_ms):
             return
@@ -114,12 +127,15 @@ class ConnectionLoan:
         if reply is not None:
             heappushpop(self._index_cell, getattr(reply, "index", 0))
             call.reply = reply
-            call.done = True  # last of all: the next trip may begin
+            call.done = True  # This comes last, because it lets the next trip start.
 
-    # ---- the I/O thread ----------------------------------------------------------------------------
+    # ---- The I/O thread ------------------------------------------------------------------------------
 
     def end(self) -> UnfinishedTrip | None:
-        """No trip begins any more, and of the last one no act. None: it is done."""
+        """End the loan, and prevent any further action.
+
+        Return the state of the last round trip, or None if it is done.
+        """
         trip = self._end_chain()
         if trip.call.done:
             return None
@@ -134,25 +150,26 @@ class ConnectionLoan:
         return UnfinishedTrip(trip.call, trip.written[0], trip.read[0])
 
     def revoke(self) -> None:
-        """In the child of a fork: the connection is the parent's."""
+        """Prevent any further use in a forked child, because the connection belongs to the parent."""
         trip = self._end_chain()
         next(trip.write_permit, None)
         next(trip.read_permit, None)
 
     def _end_chain(self) -> RoundTrip:
+        """Stop new round trips from starting, and return the last one."""
         trip = self.last_trip
         while True:
             trip.successors.append(None)
-            after = trip.successors[0]
-            if after is None:
+            successor = trip.successors[0]
+            if successor is None:
                 return trip
-            trip = after
+            trip = successor
 
 
-def _wait_until_recorded(notes: list[int] | list[bytes | None]) -> bool:
-    """Wait for it."""
+def _wait_until_recorded(results: list[int] | list[bytes | None]) -> bool:
+    """Wait briefly for a caller to record an action's result, and return whether it did."""
     for _ in range(RECORD_WAIT_MS_MAX):
-        if notes:
+        if results:
             return True
         select.select([], [], [], 0.001)
     return False

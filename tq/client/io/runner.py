@@ -1,7 +1,7 @@
-"""Runs verbs: does what each step asks for until the verb returns; with threads, and by ``await``.
+"""The base classes that run an operation by performing its effects, in blocking and asynchronous form.
 
-A shell says how a step is done. There are two in each of two places, which run every verb alike: on sockets
-(``sync_driver.py``, ``async_driver.py``), and in the simulated world of users' tests.
+Subclasses define how each effect is performed. ``sync_driver`` and ``async_driver`` use sockets, and ``tq.testing``
+uses its simulated cluster. All of them run every operation in the same way.
 """
 
 from __future__ import annotations
@@ -15,36 +15,37 @@ from tq.errors import TqError
 
 
 class Runner(ABC):
-    """For callers that are threads."""
+    """Runs operations for callers that block."""
 
-    def run(self, verb: Operation[T]) -> T:
-        """Do what a verb asks for until it returns."""
-        begun: list[Call] = []
+    def run(self, operation: Operation[T]) -> T:
+        """Perform an operation's effects and return its result. Calls that it leaves unfinished are given up."""
+        started_calls: list[Call] = []
         try:
-            step = next(verb)
+            effect = next(operation)
             while True:
                 try:
-                    value = self._perform(step, begun)
+                    value = self._perform(effect, started_calls)
                 except TqError as error:
-                    step = verb.throw(error)
+                    effect = operation.throw(error)
                 else:
-                    step = verb.send(value)
+                    effect = operation.send(value)
         except StopIteration as stop:
             result: T = stop.value
-            begun[:] = [call for call in begun if not call.done]  # the others were waited for
+            started_calls[:] = [call for call in started_calls if not call.done]  # Finished calls need no cleanup.
             return result
         finally:
-            verb.close()
-            if begun:
-                self._give_up(begun)
+            operation.close()
+            if started_calls:
+                self._give_up(started_calls)
 
-    def _perform(self, step: Effect, begun: list[Call]) -> Any:
-        match step:
-            case SendRequest(make, deadline_ms):
-                return self._await_reply(self._start_call(make, deadline_ms))
-            case StartRequest(make, deadline_ms):
-                begun.append(self._start_call(make, deadline_ms))
-                return begun[-1]
+    def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
+        """Perform one effect and return its result. A call that is only started is added to ``started_calls``."""
+        match effect:
+            case SendRequest(make_request, deadline_ms):
+                return self._await_reply(self._start_call(make_request, deadline_ms))
+            case StartRequest(make_request, deadline_ms):
+                started_calls.append(self._start_call(make_request, deadline_ms))
+                return started_calls[-1]
             case AwaitReply(call):
                 return self._await_reply(call)
             case Subscribe(subscription, deadline_ms):
@@ -53,6 +54,7 @@ class Runner(ABC):
                 return self._pause(wait_ms)
 
     def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
+        """Subscribe and wait for the confirmation. Unsubscribe if that fails or is interrupted."""
         call = self.subscribe(subscription, deadline_ms)
         try:
             self._await_reply(call)
@@ -60,57 +62,60 @@ class Runner(ABC):
             self.unsubscribe(subscription)
             raise
 
-    def drop(self, subscription: Subscription) -> None:  # noqa: B027  # not all can
-        """Who read it was dropped without ``unsubscribe``: at any time, in the middle of anything. A shell
-        that cannot end it then goes on with it."""
+    def drop(self, subscription: Subscription) -> None:  # noqa: B027  # Overriding is optional.
+        """End a subscription whose reader was garbage-collected without ``unsubscribe``.
+
+        This can be called at any point on any thread. A driver that cannot handle that safely keeps the subscription.
+        """
 
     @abstractmethod
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call: ...
     @abstractmethod
     def unsubscribe(self, subscription: Subscription) -> None: ...
     @abstractmethod
-    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call: ...
+    def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call: ...
     @abstractmethod
     def _await_reply(self, call: Call) -> Any:
-        """Its reply. Who goes away before gives it up."""
+        """Wait for a call's reply. If the wait is interrupted, give up the call."""
 
     @abstractmethod
     def _pause(self, wait_ms: int) -> None: ...
     @abstractmethod
     def _give_up(self, calls: list[Call]) -> None:
-        """Those that a verb has begun: it waits for none of them any more."""
+        """Give up calls that an operation started and no longer waits for."""
 
 
 class AsyncRunner(ABC):
-    """For callers that are coroutines."""
+    """Runs operations for coroutines."""
 
-    async def run(self, verb: Operation[T]) -> T:
-        """Do what a verb asks for until it returns."""
-        begun: list[Call] = []
+    async def run(self, operation: Operation[T]) -> T:
+        """Perform an operation's effects and return its result. Calls that it leaves unfinished are given up."""
+        started_calls: list[Call] = []
         try:
-            step = next(verb)
+            effect = next(operation)
             while True:
                 try:
-                    value = await self._perform(step, begun)
+                    value = await self._perform(effect, started_calls)
                 except TqError as error:
-                    step = verb.throw(error)
+                    effect = operation.throw(error)
                 else:
-                    step = verb.send(value)
+                    effect = operation.send(value)
         except StopIteration as stop:
             result: T = stop.value
             return result
         finally:
-            verb.close()
-            if begun:
-                self._give_up(begun)
+            operation.close()
+            if started_calls:
+                self._give_up(started_calls)
 
-    async def _perform(self, step: Effect, begun: list[Call]) -> Any:
-        match step:
-            case SendRequest(make, deadline_ms):
-                return await self._await_reply(self._start_call(make, deadline_ms))
-            case StartRequest(make, deadline_ms):
-                begun.append(self._start_call(make, deadline_ms))
-                return begun[-1]
+    async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
+        """Perform one effect and return its result. A call that is only started is added to ``started_calls``."""
+        match effect:
+            case SendRequest(make_request, deadline_ms):
+                return await self._await_reply(self._start_call(make_request, deadline_ms))
+            case StartRequest(make_request, deadline_ms):
+                started_calls.append(self._start_call(make_request, deadline_ms))
+                return started_calls[-1]
             case AwaitReply(call):
                 return await self._await_reply(call)
             case Subscribe(subscription, deadline_ms):
@@ -119,6 +124,7 @@ class AsyncRunner(ABC):
                 return await self._pause(wait_ms)
 
     async def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
+        """Subscribe and wait for the confirmation. Unsubscribe if that fails or is cancelled."""
         call = self.subscribe(subscription, deadline_ms)
         try:
             await self._await_reply(call)
@@ -131,13 +137,13 @@ class AsyncRunner(ABC):
     @abstractmethod
     def unsubscribe(self, subscription: Subscription) -> None: ...
     @abstractmethod
-    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call: ...
+    def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call: ...
     @abstractmethod
     async def _await_reply(self, call: Call) -> Any:
-        """Its reply. Who goes away before gives it up."""
+        """Wait for a call's reply. If the wait is cancelled, give up the call."""
 
     @abstractmethod
     async def _pause(self, wait_ms: int) -> None: ...
     @abstractmethod
     def _give_up(self, calls: list[Call]) -> None:
-        """Those that a verb has begun: it waits for none of them any more."""
+        """Give up calls that an operation started and no longer waits for."""

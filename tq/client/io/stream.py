@@ -1,5 +1,4 @@
-"""The socket of the present connection, which never blocks, and the bytes it did
-not take yet. Both shells write by it."""
+"""The non-blocking socket and write buffer that both client drivers use."""
 
 from __future__ import annotations
 
@@ -13,46 +12,50 @@ READ_BYTES = limits.SOCKET_READ_BYTES
 
 
 class SocketStream:
+    """The current connection's socket, and the bytes that it has not accepted yet."""
+
     def __init__(self, core: ClientCore) -> None:
         self.socket: socket.socket | None = None
         self.unsent: bytes | memoryview = b""
         self._core = core
 
-    def open(self, way: ConnectedSocket) -> None:
-        """It is connected; the core says HELLO."""
-        self.socket = way.socket
-        self._core.on_connected(way.auth)
+    def open(self, connection: ConnectedSocket) -> None:
+        """Adopt a newly connected socket, and let the core start the handshake."""
+        self.socket = connection.socket
+        self._core.on_connected(connection.auth)
 
     @property
     def is_plaintext(self) -> bool:
-        """Its bytes are those of the socket's descriptor."""
+        """Whether the connection has no TLS, so that callers can read and write its file descriptor directly."""
         return self.socket.__class__ is socket.socket
 
     def drop(self) -> socket.socket | None:
-        """Have no socket any more; the caller closes it."""
+        """Detach and return the socket, discarding unsent bytes. The caller must close it."""
         sock, self.socket = self.socket, None
         self.unsent = b""
         return sock
 
     def resume_write(self, call: Call, written: int) -> None:
-        """With a request whose first bytes were written to this socket by its caller."""
+        """Take over a call whose caller has already written the first ``written`` bytes on the fast path."""
         self._core.write(call)
         frame = self._core.take_output()
         self.unsent = memoryview(frame)[written:] if written < len(frame) else b""
 
     def abandon(self) -> None:
-        """End the connection, and leave its descriptor open: somebody may still be
-        about to write there, by its number."""
+        """Shut down the connection, but leave its file descriptor open.
+
+        An interrupted caller may still write to that descriptor, so its number must not be reused.
+        """
         sock = self.drop()
         if sock is not None:
             try:
                 sock.shutdown(socket.SHUT_RDWR)
             except OSError:
-                pass  # it is over already
+                pass  # The connection has already ended.
             sock.detach()
 
     def flush(self) -> bool:
-        """Hand the socket what it takes now; keep the rest, in order. False: the connection is lost."""
+        """Write as much as the socket accepts and buffer the rest. Return False if the connection is lost."""
         sock = self.socket
         if sock is None:
             return True

@@ -1,28 +1,29 @@
-"""The threads and the socket under the blocking client: moves bytes, wakes callers, decides nothing.
+"""The blocking client's driver, which moves bytes between the core and the socket and wakes callers.
 
-One thread, the *I/O thread*, has the core and the connection. A caller makes its request's bytes, hands the call over
-and sleeps on a lock of its own until the call is done or its time is over. To hand over is to append to ``_orders``,
-one operation of the interpreter that needs no lock. That costs two changes of thread, as much as all the rest of a
-call. So while nothing is under way, the connection is lent to whoever calls alone, without a lock too
-(``fast_path.py``), and taken back for the next order.
+One *I/O thread* owns the core and the connection. A caller encodes its request, posts the call to that thread, and
+sleeps on its own lock until the call is done or times out. Posting appends to ``_commands``, which is atomic and needs
+no lock. It costs two thread switches, which is as much as the rest of a call. While no call is in flight, the
+connection is therefore lent to a lone caller, also without a lock (see ``fast_path``), and reclaimed for the next
+command.
 
-Therefore a caller may be anywhere when
+Because there are no shared locks, these things can happen to a caller at any point:
 
-- an exception is raised in it (a task's time-out, Ctrl-C): the call is in ``begun`` before anybody
-  else knows of it, and who leaves gives up what stands there. Should that be interrupted too, the
-  core forgets the call behind its deadline;
-- a signal handler or a ``__del__`` makes a call of its own: there is nothing that the interrupted one
-  could hold. A garbage collection may run such a ``__del__`` on the I/O thread itself. Its calls go by a
-  second shell, with a connection of its own;
-- the process forks: the child has no I/O thread, and its calls are refused, unless there was none yet.
+- An exception is raised in it, such as a task's timeout or Ctrl-C. The call is added to ``started_calls`` before any
+  other thread learns of it, and the caller gives up those calls as it unwinds. If that is interrupted too, the core
+  drops the call after its deadline.
+- A signal handler or ``__del__`` makes a call of its own. The interrupted code holds nothing that this call needs.
+  Garbage collection can even run a ``__del__`` on the I/O thread. Such calls use a second driver with its own
+  connection.
+- The process forks. The child has no I/O thread, so its calls are rejected unless the client was still unused.
 
-Waits are measured by the kernel, not by the difference of two readings of a clock. They are cut into pieces of LOOK_MS:
-who waits looks up whether there is somebody left to wait for.
+Waits are timed by the kernel, not by subtracting clock readings. They are split into intervals of ``CALLER_POLL_MS``,
+so that a caller notices if the I/O thread is gone.
 
-The I/O thread sleeps in ``poll``, and says so in ``_is_asleep`` before it looks at the orders for the last time; who
-hands one over looks there afterwards. So one of the two sees the other, and a busy thread costs its callers no wake.
+The I/O thread sets ``_is_asleep`` before it checks the commands for the last time and sleeps in ``poll``. A caller
+checks ``_is_asleep`` after posting. At least one of them therefore sees the other, and a busy I/O thread needs no
+wakeup.
 
-Rejected: a lock round the core (who is interrupted while he has it waits for himself).
+A lock around the core was rejected, because a caller that is interrupted while holding it would deadlock with itself.
 """
 
 from __future__ import annotations
@@ -60,15 +61,16 @@ from tq.protocol.addresses import Address
 from tq.system import Clock
 
 CALLER_POLL_MS = 1_000
-LOAN_COOLDOWN_MS = 100  # after a call that could not go alone to its end, none does for so long
+LOAN_COOLDOWN_MS = 100  # The fast path stays off for this long after a call could not finish on it.
 POLL_MS_MAX = 60_000
-CLOSE_TIMEOUT_S = 5.0  # more than the thread needs, unless it waits for a name server
+CLOSE_TIMEOUT_S = 5.0  # Enough for the I/O thread to exit, unless it is waiting for DNS.
 
 
 class SyncDriver(Runner):
-    """
+    """Runs a ``ClientCore`` on a background thread.
+
     Attributes:
-        lends: its connection, to callers; of all shells of a process.
+        is_fast_path_enabled: Whether connections are lent to callers. This applies to all drivers in the process.
     """
 
     is_fast_path_enabled = True
@@ -76,30 +78,32 @@ class SyncDriver(Runner):
     def __init__(
         self, core: ClientCore, access: ConnectionOptions, clock: Clock, new_core: Callable[[], ClientCore]
     ) -> None:
-        """new_core: makes another one like ``core``, for a connection of its own."""
+        """Create the driver. ``new_core`` creates another core like ``core``, for calls made on the I/O thread."""
         self._core = core
         self._access = access
         self._clock = clock
         self._new_core = new_core
         self._stream = SocketStream(core)
         self._commands: deque[tuple[Callable[[Any], object], Any]] = deque()
-        self._thread_token = deque([None])  # who takes it is the I/O thread
-        self._is_thread_started = False  # or is about to, or has died of an exception at its first instruction
-        self._io_thread_id = 0  # of that thread, as long as it lives
-        self._close_waiters: list[threading.Lock] = []  # released when it has ended
+        self._thread_token = deque([None])  # The thread that pops this token becomes the I/O thread.
+        # The thread may not be running yet, or may have died at its first instruction.
+        self._is_thread_started = False
+        self._io_thread_id = 0  # Zero unless the I/O thread is running.
+        self._close_waiters: list[threading.Lock] = []  # Released when the I/O thread exits.
         self._is_asleep = False
         self._is_closing = False
-        self._is_stopped = False  # nobody will look at the orders any more
+        self._is_stopped = False  # No further commands will be run.
         self._is_forked = False
-        self._reentrant_driver: SyncDriver | None = None  # for calls from the I/O thread
+        self._reentrant_driver: SyncDriver | None = None  # For calls made on the I/O thread itself.
         self._open_wakeup_sockets()
-        self._watched_descriptor: int | None = None  # besides: descriptor of the present socket
-        self._is_watching_writable = False  # to write
-        self._loan: ConnectionLoan | None = None  # while callers may use the connection
-        self._next_loan_ms = 0  # not before
+        self._watched_descriptor: int | None = None  # The socket that `_poll` watches, besides the wakeup socket.
+        self._is_watching_writable = False
+        self._loan: ConnectionLoan | None = None  # Set while callers may use the connection.
+        self._next_loan_ms = 0  # The earliest time for the next loan.
         register_for_fork(self)
 
     def _open_wakeup_sockets(self) -> None:
+        """Create the socket pair through which callers wake the I/O thread."""
         self._wake_read, self._wake_write = socket.socketpair()
         self._wake_write.setblocking(False)
         self._wake_descriptor = self._wake_read.fileno()
@@ -107,12 +111,15 @@ class SyncDriver(Runner):
         self._poll.register(self._wake_read, select.POLLIN)
 
     def __del__(self) -> None:
-        """Not before: somebody may be about to write there."""
+        """Close the wakeup sockets.
+
+        Doing so earlier would be unsafe, because a caller may be about to write to them.
+        """
         self._wake_read.close()
         self._wake_write.close()
 
     def begin_anew(self) -> None:
-        """In the child of a fork. Who was not used yet can be used there."""
+        """Reset the driver in a forked child. It stays usable only if it was never used in the parent."""
         if self._thread_token and not self._commands:
             self.__del__()
             self._open_wakeup_sockets()
@@ -122,45 +129,51 @@ class SyncDriver(Runner):
         if self._loan is not None:
             self._loan.revoke()
 
-    # ---- callers -----------------------------------------------------------------------------------
+    # ---- Callers -------------------------------------------------------------------------------------
 
-    def run(self, verb: Operation[T]) -> T:
+    def run(self, operation: Operation[T]) -> T:
         if threading.get_ident() == self._io_thread_id and not self._is_forked:
-            return self._run_reentrant(verb)
-        return super().run(verb)
+            return self._run_reentrant(operation)
+        return super().run(operation)
 
-    def _perform(self, step: Effect, begun: list[Call]) -> Any:
-        match step:
-            case SendRequest(make, deadline_ms):
-                while begun and begun[0].done:
-                    del begun[0]  # the verb has had its answer
-                call = self._core.prepare(make, deadline_ms, _new_waiter())
+    def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
+        """Perform one effect. A plain request tries the fast path before it is posted to the I/O thread."""
+        match effect:
+            case SendRequest(make_request, deadline_ms):
+                while started_calls and started_calls[0].done:
+                    del started_calls[0]  # The operation has already received this reply.
+                call = self._core.prepare(make_request, deadline_ms, _new_waiter())
                 left_ms = None if deadline_ms is None else deadline_ms - call.started_ms
-                self._track_call(call, begun)
+                self._track_call(call, started_calls)
                 if not call.done:
                     if self._try_fast_path(call, left_ms):
                         return self._await_reply(call)
                     self._post_command(self._core.begin, call)
                 return self._block_for_reply(call, left_ms)
-            case StartRequest(make, deadline_ms):
-                return self._submit_call(self._core.prepare(make, deadline_ms, _new_waiter()), begun)
+            case StartRequest(make_request, deadline_ms):
+                return self._submit_call(self._core.prepare(make_request, deadline_ms, _new_waiter()), started_calls)
             case _:
-                return super()._perform(step, begun)
+                return super()._perform(effect, started_calls)
 
-    def _submit_call(self, call: Call, begun: list[Call]) -> Call:
-        self._track_call(call, begun)
+    def _submit_call(self, call: Call, started_calls: list[Call]) -> Call:
+        """Post a prepared call to the I/O thread, and return it."""
+        self._track_call(call, started_calls)
         if not call.done:
             self._post_command(self._core.begin, call)
         return call
 
-    def _track_call(self, call: Call, begun: list[Call]) -> None:
+    def _track_call(self, call: Call, started_calls: list[Call]) -> None:
+        """Start the I/O thread if necessary, and list the call so that it is given up if the caller is interrupted."""
         self._check_usable()
         if not self._is_thread_started:
             self._start_thread()
-        begun.append(call)
+        started_calls.append(call)
 
     def _try_fast_path(self, call: Call, left_ms: int | None) -> bool:
-        """On the connection that is lent, if it is. The I/O thread goes on with what is not done behind this."""
+        """Send a call on the lent connection, and return False if that is unavailable.
+
+        If the call does not finish there, the I/O thread is woken to continue it.
+        """
         loan = self._loan
         trip = None if loan is None or self._commands else loan.begin(call)
         if loan is None or trip is None:
@@ -170,8 +183,8 @@ class SyncDriver(Runner):
             self._wake()
         return True
 
-    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call:
-        return self._submit_call(self._core.prepare(make, deadline_ms, _new_waiter()), [])
+    def _start_call(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
+        return self._submit_call(self._core.prepare(make_request, deadline_ms, _new_waiter()), [])
 
     def _await_reply(self, call: Call) -> Any:
         return self._block_for_reply(
@@ -179,19 +192,19 @@ class SyncDriver(Runner):
         )
 
     def _block_for_reply(self, call: Call, left_ms: int | None) -> Any:
-        """Wait for it. Raises BrokerUnavailable when that time is over."""
+        """Block until a call is done, and return its reply. Raises ``BrokerUnavailable`` after ``left_ms``."""
         while not call.done:
-            look_ms = CALLER_POLL_MS if left_ms is None or left_ms > CALLER_POLL_MS else max(0, left_ms)
-            if call.waiter.acquire(timeout=look_ms / 1000) or call.done:
+            poll_ms = CALLER_POLL_MS if left_ms is None or left_ms > CALLER_POLL_MS else max(0, left_ms)
+            if call.waiter.acquire(timeout=poll_ms / 1000) or call.done:
                 break
             self._check_usable(call)
-            gone = CALLER.cancelled
-            if gone is not None and gone.is_set():
+            caller_cancelled = CALLER.cancelled
+            if caller_cancelled is not None and caller_cancelled.is_set():
                 raise CallerGone
             if self._thread_token:
                 self._start_thread()
             if left_ms is not None:
-                left_ms -= look_ms
+                left_ms -= poll_ms
                 if left_ms <= 0:
                     error = self._core.timeout_error(call)
                     self._post_command(self._core.abandon, call)
@@ -227,21 +240,23 @@ class SyncDriver(Runner):
         _new_waiter().acquire(timeout=wait_ms / 1000)
         self._check_usable()
 
-    def _post_command(self, act: Callable[[Any], object], subject: Any) -> None:
+    def _post_command(self, command: Callable[[Any], object], argument: Any) -> None:
+        """Have the I/O thread run ``command(argument)``."""
         if self._is_forked or self._is_stopped:
             return
-        self._commands.append((act, subject))
+        self._commands.append((command, argument))
         if self._is_asleep:
             self._wake()
 
     def _wake(self) -> None:
+        """Wake the I/O thread from ``poll``."""
         try:
             self._wake_write.send(b"\0")
         except BlockingIOError:
-            return  # it has wakes enough
+            return  # The buffer is full, so a wakeup is already pending.
 
     def _check_usable(self, call: Call | None = None) -> None:
-        """Whether there is, or can be, somebody who answers."""
+        """Raise if no I/O thread can serve calls: after a fork, after ``close``, or during interpreter shutdown."""
         if self._is_forked:
             raise InvalidState(
                 "this client was opened before a fork, so its connection belongs to the parent process. Create a new "
@@ -254,28 +269,29 @@ class SyncDriver(Runner):
                 "the request was not sent because the interpreter is shutting down", detail={"sent": False}
             )
 
-    def _run_reentrant(self, verb: Operation[T]) -> T:
-        aside = self._reentrant_driver
-        if aside is None:
-            aside = self._reentrant_driver = SyncDriver(self._new_core(), self._access, self._clock, self._new_core)
+    def _run_reentrant(self, operation: Operation[T]) -> T:
+        """Run an operation that was started on the I/O thread, using a second driver so that it cannot deadlock."""
+        driver = self._reentrant_driver
+        if driver is None:
+            driver = self._reentrant_driver = SyncDriver(self._new_core(), self._access, self._clock, self._new_core)
         try:
-            return aside.run(verb)
+            return driver.run(operation)
         finally:
-            self._post_command(self._core.observe_index, aside.last_index)
+            self._post_command(self._core.observe_index, driver.last_index)
 
     @property
     def last_index(self) -> int:
         return self._core.last_index
 
-    # ---- the I/O thread ----------------------------------------------------------------------------
+    # ---- The I/O thread ------------------------------------------------------------------------------
 
     def _start_thread(self) -> None:
-        """One too many ends at once: who is interrupted here, or by somebody who is
-        here, does not know whether it has begun.
+        """Start an I/O thread. A surplus thread finds the token taken and exits, so calling this twice is safe.
 
-        CPython up to 3.12 may raise in a new thread what was meant for its starter. ``Thread.start``
-        waits for ever then, and where a signal handler has interrupted another start. So who waits for an
-        answer looks whether the turn was taken.
+        That matters because an interrupted caller cannot know whether its thread has started. Up to Python 3.12, an
+        exception meant for the starting thread can also be raised in the new one. ``Thread.start`` would then hang, as
+        it does when a signal handler interrupts another start. This method therefore uses ``_thread``, and waiting
+        callers check whether the token was taken.
         """
         try:
             _thread.start_new_thread(self._run_io_thread, ())
@@ -287,6 +303,7 @@ class SyncDriver(Runner):
         self._is_thread_started = True
 
     def _run_io_thread(self) -> None:
+        """Run posted commands and the core's actions until the client is closed."""
         try:
             self._thread_token.pop()
         except IndexError:
@@ -295,9 +312,9 @@ class SyncDriver(Runner):
             self._io_thread_id = threading.get_ident()
             while not self._is_closing:
                 self._run_commands()
-                step = self._core.step()
+                action = self._core.step()
                 self._stream.flush()
-                match step:
+                match action:
                     case Wait(until_ms):
                         self._wait_for_io(until_ms)
                     case Connect(address, within_ms):
@@ -309,25 +326,26 @@ class SyncDriver(Runner):
             self._shut_down()
 
     def _shut_down(self) -> None:
+        """Fail the remaining calls, close the connection, and release the threads that are waiting in ``close``."""
         self._is_closing = True
         if self._loan is not None:
             self._reclaim_connection(self._loan)
         self._core.close()
         self._close_socket()
-        self._is_stopped = True  # before the last look at the orders
+        self._is_stopped = True  # Set before the commands are run for the last time, so that none is missed.
         self._run_commands()
         self._wake_callers()
         if self._reentrant_driver is not None:
             self._reentrant_driver.close()
-        self._io_thread_id = 0  # before the last look at who waits for it
-        for closer in self._close_waiters:
-            closer.release()
+        self._io_thread_id = 0  # Cleared before the waiters are released, so that none is missed.
+        for waiter in self._close_waiters:
+            waiter.release()
 
     def _run_commands(self) -> None:
-        orders = self._commands
-        while orders:
-            act, subject = orders.popleft()
-            act(subject)
+        commands = self._commands
+        while commands:
+            command, argument = commands.popleft()
+            command(argument)
 
     def _wake_callers(self) -> None:
         finished = self._core.finished
@@ -338,7 +356,10 @@ class SyncDriver(Runner):
             finished.clear()
 
     def _wait_for_io(self, until_ms: int | None) -> None:
-        """Until a socket can go on, an order comes, or the time is there."""
+        """Wake finished callers, then sleep until the socket is ready, a command is posted or ``until_ms`` is reached.
+
+        An idle plaintext connection is lent to callers for the duration of the wait.
+        """
         now_ms = self._core.stepped_ms
         wait_ms = POLL_MS_MAX if until_ms is None else max(0, min(until_ms - now_ms, POLL_MS_MAX))
         if (
@@ -356,7 +377,7 @@ class SyncDriver(Runner):
         if self._commands or self._is_closing:
             wait_ms = 0
         if self._core.finished:
-            self._wake_callers()  # last of all: they want the interpreter, which we now leave to them
+            self._wake_callers()  # This comes last, because the callers need the GIL, which `poll` releases next.
         ready = self._poll.poll(wait_ms) if self._loan is None else self._wait_during_loan(self._loan)
         self._is_asleep = False
         for descriptor, events in ready:
@@ -365,62 +386,69 @@ class SyncDriver(Runner):
             elif events & READ_EVENTS:
                 self._read()
 
-    # ---- lending it --------------------------------------------------------------------------------
+    # ---- Lending the connection ----------------------------------------------------------------------
 
     def _lend_connection(self) -> None:
-        """To callers, who then do not look at pushes: at most for LEND_MS after the last call."""
+        """Let callers use the connection directly.
+
+        They do not read pushed messages, so the loan ends when they stop.
+        """
         self._unwatch()
         try:
             self._wake_write.recv(4096)
         except BlockingIOError:
-            pass  # nobody was told that he goes on alone no more
+            pass  # No earlier loan left a signal to clear.
         assert self._stream.socket is not None
         self._loan = ConnectionLoan(
             self._stream.socket.fileno(), self._wake_write.fileno(), self._core.index_cell, self._core.finished[-1]
         )
 
     def _wait_during_loan(self, loan: ConnectionLoan) -> list[tuple[int, int]]:
-        """As long as callers come, and none of them needs this thread."""
+        """Sleep while callers keep using the loan and none needs this thread, then reclaim the connection."""
         ready: list[tuple[int, int]] = []
-        last = None
-        while not ready and not self._commands and last is not loan.last_trip:
-            last = loan.last_trip
+        last_trip = None
+        while not ready and not self._commands and last_trip is not loan.last_trip:
+            last_trip = loan.last_trip
             ready = self._poll.poll(LOAN_IDLE_MS)
-        self._is_asleep = False  # before it takes time: who comes now need not wake us
+        self._is_asleep = False  # Cleared before reclaiming, which takes time, so that new callers skip the wakeup.
         self._reclaim_connection(loan)
         return ready
 
     def _reclaim_connection(self, loan: ConnectionLoan) -> None:
+        """End a loan, and continue any round trip that its caller has not finished."""
         self._loan = None
-        rest = loan.end()
-        if rest is None:
+        unfinished = loan.end()
+        if unfinished is None:
             return
         self._next_loan_ms = (
             self._clock.monotonic_ms() + LOAN_COOLDOWN_MS
-        )  # there are several callers, or answers take long
-        if rest.written is None:
-            self._core.write(rest.call)
+        )  # There are several callers, or replies are slow.
+        if unfinished.written is None:
+            self._core.write(unfinished.call)
             self._stream.abandon()
             self._core.on_connection_lost("the call was interrupted")
         else:
-            self._stream.resume_write(rest.call, rest.written)
-            if rest.data is not None:
-                self._receive(rest.data)
+            self._stream.resume_write(unfinished.call, unfinished.written)
+            if unfinished.data is not None:
+                self._receive(unfinished.data)
         self._wake_read.send(b"\0")
 
-    # ---- its socket --------------------------------------------------------------------------------
+    # ---- The socket ----------------------------------------------------------------------------------
 
     def _connect(self, address: Address, within_ms: int) -> None:
-        """Orders wait meanwhile, but not who closes the client."""
+        """Open a connection and report the outcome to the core.
+
+        Commands wait meanwhile, but ``close`` interrupts it.
+        """
         self._close_socket()
 
-        def heard() -> bool:
+        def should_abort() -> bool:
             self._wake_read.recv(4096)
             return self._is_closing
 
         try:
             steps = connect_steps(self._access, address, resolve(address))
-            self._stream.open(run_blocking(steps, within_ms, (self._wake_descriptor, heard)))
+            self._stream.open(run_blocking(steps, within_ms, (self._wake_descriptor, should_abort)))
         except OSError as error:
             self._core.on_connect_failed(describe_error(error))
         except TqError as error:
@@ -444,7 +472,7 @@ class SyncDriver(Runner):
             self._core.on_connection_lost("the broker closed the connection")
 
     def _watch(self) -> None:
-        """Have ``_poll`` look at the present socket, for what we wait for there."""
+        """Register the current socket with ``_poll``, also for writing if there are unsent bytes."""
         self._unwatch()
         sock = self._stream.socket
         if sock is not None:
@@ -455,7 +483,7 @@ class SyncDriver(Runner):
             )
 
     def _unwatch(self) -> None:
-        """Before the descriptor is closed, and may be another one's."""
+        """Unregister the socket. This must happen before it is closed, because its descriptor may then be reused."""
         if self._watched_descriptor is not None:
             self._poll.unregister(self._watched_descriptor)
             self._watched_descriptor = None
@@ -466,24 +494,27 @@ class SyncDriver(Runner):
         if sock is not None:
             sock.close()
 
-    # ---- the end -----------------------------------------------------------------------------------
+    # ---- Shutdown ------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """End the calls under way and the thread. Safe to call twice, from anywhere, and in a forked child."""
+        """Fail the calls in progress and stop the I/O thread.
+
+        This is safe twice, on any thread, and in a forked child.
+        """
         if self._is_forked:
             if self._stream.socket is not None:
-                self._stream.socket.close()  # the child's copy; the parent's connection goes on
+                self._stream.socket.close()  # This closes only the child's copy. The parent's connection stays open.
             return
         self._is_closing = True
         self._wake()
-        ended = _new_waiter()
-        self._close_waiters.append(ended)
+        thread_exited = _new_waiter()
+        self._close_waiters.append(thread_exited)
         if self._io_thread_id not in (0, threading.get_ident()):
-            ended.acquire(timeout=CLOSE_TIMEOUT_S)
+            thread_exited.acquire(timeout=CLOSE_TIMEOUT_S)
 
 
 def _new_waiter() -> threading.Lock:
-    """To sleep on until somebody releases it."""
+    """Return a locked lock, on which a thread can sleep until another thread releases it."""
     lock = threading.Lock()
     lock.acquire()
     return lock

@@ -1,1 +1,1 @@
-"""Client operations, written once for the synchronous and asynchronous clients."""
+"""The client's methods, written as generators that both the blocking and the asynchronous client run."""

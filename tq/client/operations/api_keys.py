@@ -22,7 +22,7 @@ from tq.protocol import messages as m
 from tq.util.redact import parse_key_reference
 
 KEEP_DEFAULT: Final = 86_400.0
-"""Seconds for which the old secret of a rotated key stays good: time to hand out the new one."""
+"""How many seconds a rotated key's old secret stays valid, which allows time to distribute the new one."""
 
 
 @attrs.frozen
@@ -67,7 +67,10 @@ class KeyInfo:
     def role(self) -> str:
         """The role that matches the key's permissions, or the comma-separated permissions if no role matches."""
         permissions = from_names(name for name in self.permissions if name in names_of(from_names(["admin"])))
-        return next((role for role, meant in ROLES.items() if meant == permissions), ",".join(self.permissions))
+        return next(
+            (role for role, role_permissions in ROLES.items() if role_permissions == permissions),
+            ",".join(self.permissions),
+        )
 
 
 @attrs.frozen
@@ -109,6 +112,8 @@ class Change:
 
 
 class ApiKeyOperations(BaseOperations):
+    """The client methods for API keys and the audit log."""
+
     def create_key(
         self,
         name: str,
@@ -143,23 +148,25 @@ class ApiKeyOperations(BaseOperations):
             Conflict: Another key has this name, or this key is already registered with different permissions.
             InvalidState: This key has expired or was revoked.
         """
-        chosen = passwords.parse(key) if isinstance(key, str) else None
-        if chosen is not None and chosen.name != name:
+        password = passwords.parse(key) if isinstance(key, str) else None
+        if password is not None and password.name != name:
             raise InvalidRequest(
                 f"a key with a chosen secret must begin with its name, as in {name}:SECRET", detail={"field": "key"}
             )
-        made = api_keys.new(self.random) if key is None or chosen is not None else api_keys.parse(key)
-        asked = {
-            "id": made.id,
+        api_key = api_keys.new(self.random) if key is None or password is not None else api_keys.parse(key)
+        arguments = {
+            "id": api_key.id,
             "name": check_text("name", name),
-            "secret": _encode_secret(made) if chosen is None else ["bcrypt", passwords.hash_password(chosen.secret)],
+            "secret": _encode_secret(api_key)
+            if password is None
+            else ["bcrypt", passwords.hash_password(password.secret)],
             "permissions": _expand_role(role),
             "queues": list(check_texts("queues", queues)),
             "expires_in_ms": None if expires_in is None else duration_ms("expires_in", expires_in, 1),
             "rate": None if rate is None else check_integer("rate", rate, 1, limits.KEY_RATE_MAX),
         }
-        found = yield from self._change_key("create", asked, timeout)
-        return attrs.evolve(found, key=made.text if chosen is None else key)
+        info = yield from self._change_key("create", arguments, timeout)
+        return attrs.evolve(info, key=api_key.text if password is None else key)
 
     def who_am_i(self, *, timeout: float | None = None) -> Operation[Visitor]:
         """Return the name, permissions and queue restrictions of this client's API key.
@@ -243,12 +250,12 @@ class ApiKeyOperations(BaseOperations):
         """
         key = parse_key_reference(check_text("key", key))
         if secret is None:
-            made = api_keys.new(self.random, find_valid_key((yield from self.list_keys(timeout=timeout)), key).id)
+            api_key = api_keys.new(self.random, find_valid_key((yield from self.list_keys(timeout=timeout)), key).id)
         else:
-            made = api_keys.parse(secret)
-        asked = {"key": made.id, "secret": _encode_secret(made), "keep_ms": duration_ms("keep", keep, 0)}
-        found = yield from self._change_key("rotate", asked, timeout)
-        return attrs.evolve(found, key=made.text)
+            api_key = api_keys.parse(secret)
+        arguments = {"key": api_key.id, "secret": _encode_secret(api_key), "keep_ms": duration_ms("keep", keep, 0)}
+        info = yield from self._change_key("rotate", arguments, timeout)
+        return attrs.evolve(info, key=api_key.text)
 
     def audit(
         self,
@@ -270,25 +277,25 @@ class ApiKeyOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         check_integer("limit", limit, 1)
-        wanted: dict[str, Any] = {}
+        filters: dict[str, Any] = {}
         if by is not None:
-            wanted["by"] = check_text("by", by)
+            filters["by"] = check_text("by", by)
         if what is not None:
-            wanted["what"] = check_text("what", what)
+            filters["what"] = check_text("what", what)
         if since is not None:
-            wanted["since_ms"] = absolute_ms("since", since)
-        found: list[Change] = []
+            filters["since_ms"] = absolute_ms("since", since)
+        changes: list[Change] = []
         before: int | None = None
         while True:
 
             def make(rid: int, before: int | None = before) -> m.Message:
-                return m.Audit(rid, before, wanted)
+                return m.Audit(rid, before, filters)
 
             reply = yield from self.request(make, m.AuditReply, timeout)
-            found += [_decode_change(row) for row in reply.rows]
+            changes += [_decode_change(row) for row in reply.rows]
             before = reply.before
-            if before is None or len(found) >= limit:
-                return found[:limit]
+            if before is None or len(changes) >= limit:
+                return changes[:limit]
 
     def _change_key(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Operation[KeyInfo]:
         reply = yield from self.request(lambda rid: m.Keys(rid, change, arguments), m.KeysReply, timeout)
@@ -302,19 +309,21 @@ def find_valid_key(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
         NotFound: No key has this ID, and no valid key has this name.
         InvalidState: The key with this ID has expired or was revoked.
     """
-    for one in keys:
-        if one.ended_at is None and key in (one.id, one.name):
-            return one
-        if key == one.id:
-            raise InvalidState(f"API key {one.id} has expired or was revoked. Create a new one with `tq keys create`.")
+    for info in keys:
+        if info.ended_at is None and key in (info.id, info.name):
+            return info
+        if key == info.id:
+            raise InvalidState(f"API key {info.id} has expired or was revoked. Create a new one with `tq keys create`.")
     raise NotFound(f"there is no API key {key[: limits.NAME_CHARS_MAX]!r}. Run `tq keys` to see the keys.")
 
 
 def _encode_secret(key: ApiKey) -> list[object]:
+    """Return the hash of a key's secret in the form that the broker stores."""
     return ["sha256", key.hash]
 
 
 def _expand_role(role: str | Iterable[str]) -> list[str]:
+    """Return the permission names for a role name or a list of permissions."""
     if not isinstance(role, str):
         return list(check_texts("role", role))
     if role not in ROLES:
@@ -338,8 +347,8 @@ def _decode_key_info(row: dict[str, Any]) -> KeyInfo:
         is_time = name in _TIME_FIELDS and value is not None
         values[_TIME_FIELDS.get(name, name)] = value / 1000 if is_time else value
     values["permissions"], values["queues"] = tuple(values["permissions"]), tuple(values["queues"])
-    more = {name: values.pop(name) for name in list(values) if name not in _FIELDS}
-    return KeyInfo(**values, more=more)
+    unknown = {name: values.pop(name) for name in list(values) if name not in _FIELDS}
+    return KeyInfo(**values, more=unknown)
 
 
 def _decode_change(row: dict[str, Any]) -> Change:

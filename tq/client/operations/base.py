@@ -1,4 +1,4 @@
-"""What all verbs stand on: the core, the clock, ids, and the time a request may take."""
+"""The base class of all client operations, which provides the core, the clock, new IDs and request deadlines."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tq.system import Clock, Random
 
 
 class BaseOperations:
-    """Collaborators are shared with the shell."""
+    """The state that operations need. The core and the clock are shared with the driver."""
 
     caller_name = "unknown"
-    """Who asks, where no ``by`` is given. For people: it proves nothing."""
+    """The default for ``by`` arguments. It is only informational and is not authenticated."""
 
     def __init__(self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int) -> None:
-        """timeout_ms: of a request that names none."""
+        """Store the collaborators. ``timeout_ms`` is the default request timeout."""
         self.core = core
         self.clock = clock
         self.random = random
@@ -27,24 +27,28 @@ class BaseOperations:
         self.ids: IdGenerator | KeyedIdGenerator = IdGenerator(clock, random)
 
     def once(self, key: str) -> Self:
-        """The same, whose ids are made of ``key``."""
-        found = copy(self)
-        found.ids = KeyedIdGenerator(check_text("key", key))
-        return found
+        """Return a copy whose IDs are derived from ``key``, which makes its requests idempotent."""
+        view = copy(self)
+        view.ids = KeyedIdGenerator(check_text("key", key))
+        return view
 
     def deadline_ms(self, timeout: float | None) -> int:
-        """Of a request that begins now. timeout: seconds, None: the client's. What is
-        left of a time may be less than nothing."""
+        """Return the monotonic deadline for a request that starts now.
+
+        ``timeout`` is in seconds, and None means the client's default. A negative remainder of a longer timeout counts
+        as 0.
+        """
         wait_ms = self.timeout_ms if timeout is None else max(0, to_ms("timeout", timeout))
         return self.clock.monotonic_ms() + wait_ms
 
-    def request(self, make: RequestFactory, kind: type[R], timeout: float | None) -> Operation[R]:
-        reply = yield SendRequest(make, self.deadline_ms(timeout))
-        return expect_reply(reply, kind)
+    def request(self, make_request: RequestFactory, reply_type: type[R], timeout: float | None) -> Operation[R]:
+        """Send one request, and return its reply after checking that it has the expected type."""
+        reply = yield SendRequest(make_request, self.deadline_ms(timeout))
+        return expect_reply(reply, reply_type)
 
     def new_id(self) -> bytes:
         return self.ids.take(1)[0].to_bytes(16, "big")
 
     def read_index(self, min_index: int = 0) -> int:
-        """The index a read must have reached: what was asked for, and whatever this client saw."""
+        """Return the log index that a read must reflect: ``min_index``, or the highest that this client has seen."""
         return max(check_integer("min_index", min_index), self.core.last_index)

@@ -1,6 +1,6 @@
 """Client methods for bulk operations (jobs), which retry, purge or cancel all tasks that match a filter.
 
-``legacy_jobs.py`` provides fallbacks for older brokers.
+``legacy_jobs`` provides fallbacks for older brokers.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ ListOf = list
 
 
 class BulkOperations(BaseOperations):
+    """The client methods for bulk operations."""
+
     def retry_where(
         self,
         *,
@@ -150,16 +152,16 @@ class BulkOperations(BaseOperations):
         """
         if check_text("verb", verb) not in JOB_OPERATIONS:
             raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_OPERATIONS)}")
-        asked, most = encode_filters(self.clock, filter), _validate_limit(limit)
-        for undos in [True, False] if verb == "cancel" else [False]:  # a broker of 0.2.0 knows none
-            make = bind_request(undos, lambda rid, undos: m.DryRun(rid, verb, asked, most, undos))
+        wire_filter, max_tasks = encode_filters(self.clock, filter), _validate_limit(limit)
+        for undos in [True, False] if verb == "cancel" else [False]:  # Brokers of 0.2.0 cannot count compensations.
+            make = bind_request(undos, lambda rid, undos: m.DryRun(rid, verb, wire_filter, max_tasks, undos))
             try:
                 reply = yield from self.request(make, m.DryRunReply, timeout)
             except Unsupported:
                 continue
             tasks = tuple([decode.task_info(row, reply.index) for row in reply.tasks])
             return DryRun(verb, reply.count, not reply.is_whole, tasks, reply.as_of_ms / 1000, reply.undos)
-        return (yield from legacy_jobs.count_matching(self, verb, asked, most))
+        return (yield from legacy_jobs.count_matching(self, verb, wire_filter, max_tasks))
 
     def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Operation[ListOf[Job]]:
         """Return the running bulk operations, followed by the finished ones, newest first.
@@ -169,7 +171,7 @@ class BulkOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         limit = check_integer("limit", limit, 1)
-        found: ListOf[Job] = []
+        jobs: ListOf[Job] = []
         cursor: bytes | None = None
         while True:
 
@@ -177,10 +179,10 @@ class BulkOperations(BaseOperations):
                 return m.Jobs(rid, None, cursor, self.read_index())
 
             reply = yield from self.request(make, m.JobsReply, timeout)
-            found += [decode.job(row) for row in reply.jobs]
+            jobs += [decode.job(row) for row in reply.jobs]
             cursor = reply.cursor
-            if cursor is None or len(found) >= limit:
-                return found[:limit]
+            if cursor is None or len(jobs) >= limit:
+                return jobs[:limit]
 
     def get_job(self, id: TaskId, *, timeout: float | None = None) -> Operation[Job]:
         """Return the progress or outcome of a bulk operation.
@@ -215,7 +217,7 @@ class BulkOperations(BaseOperations):
         reply = yield from self.request(lambda rid: m.StopJob(rid, raw, self.caller_name), m.StopJobReply, timeout)
         return decode.job(reply.job)
 
-    # ---- inside ------------------------------------------------------------------------------------
+    # ---- Internal ------------------------------------------------------------------------------------
 
     def _run_job(
         self,
@@ -230,8 +232,8 @@ class BulkOperations(BaseOperations):
         """Start a bulk operation, and poll until it finishes or ``timeout`` seconds have passed."""
         if progress is not None and not callable(progress):
             raise InvalidRequest.of("progress", progress, "must be a function that takes a Job")
-        asked, most = encode_filters(self.clock, filter), _validate_limit(limit)
-        if filter and not asked:  # a variable that was not set must not mean every task
+        wire_filter, max_tasks = encode_filters(self.clock, filter), _validate_limit(limit)
+        if filter and not wire_filter:  # An unset variable must not select every task.
             names = ", ".join(f"{name}=None" for name in filter)
             raise InvalidRequest(
                 f"{verb}_where({names}) would {verb} every task, because all of its filters are None. If you intend "
@@ -239,36 +241,38 @@ class BulkOperations(BaseOperations):
             )
         as_of_ms = None if as_of is None else absolute_ms("as_of", as_of)
         operation = self.new_id()
-        end_ms = None if timeout is None else self.deadline_ms(timeout)
+        deadline_ms = None if timeout is None else self.deadline_ms(timeout)
 
         def begin(rid: int) -> m.Message:
-            return m.BeginJob(rid, operation, verb, asked, most, delay_ms, as_of_ms, self.caller_name)
+            return m.BeginJob(rid, operation, verb, wire_filter, max_tasks, delay_ms, as_of_ms, self.caller_name)
 
-        def show(rid: int) -> m.Message:
+        def get_status(rid: int) -> m.Message:
             return m.Jobs(rid, operation, None, self.read_index())
 
-        look: RequestFactory = show
+        poll_request: RequestFactory = get_status
 
         try:
             job = decode.job(
-                expect_reply((yield SendRequest(begin, _request_deadline_ms(self, end_ms))), m.BeginJobReply).job
+                expect_reply((yield SendRequest(begin, _request_deadline_ms(self, deadline_ms))), m.BeginJobReply).job
             )
         except Unsupported:
             if as_of_ms is not None:
-                asked = legacy_jobs.apply_cutoff(asked, verb, as_of_ms)
+                wire_filter = legacy_jobs.apply_cutoff(wire_filter, verb, as_of_ms)
             if verb == "cancel":
                 return (
-                    yield from legacy_jobs.cancel_matching(self, operation, asked, most, delay_ms, progress, end_ms)
+                    yield from legacy_jobs.cancel_matching(
+                        self, operation, wire_filter, max_tasks, delay_ms, progress, deadline_ms
+                    )
                 )
-            look = legacy_jobs.job_request(operation, verb, asked, most, delay_ms)
-            job = legacy_jobs.decode_job((yield SendRequest(look, _request_deadline_ms(self, end_ms))))
+            poll_request = legacy_jobs.job_request(operation, verb, wire_filter, max_tasks, delay_ms)
+            job = legacy_jobs.decode_job((yield SendRequest(poll_request, _request_deadline_ms(self, deadline_ms))))
         pause_ms = POLL_MS_MIN
         while True:
             if progress is not None:
                 progress(job)
             if job.finished:
                 return job
-            if end_ms is not None and self.clock.monotonic_ms() + pause_ms >= end_ms:
+            if deadline_ms is not None and self.clock.monotonic_ms() + pause_ms >= deadline_ms:
                 raise WaitTimeout(
                     f"timed out waiting for the bulk {job.verb}, which has changed {job.done} tasks so far. It "
                     f"continues in the background as job {job.operation}.",
@@ -276,13 +280,13 @@ class BulkOperations(BaseOperations):
                 )
             yield Pause(pause_ms)
             pause_ms = min(pause_ms * 2, POLL_MS_MAX)
-            reply = yield SendRequest(look, _request_deadline_ms(self, end_ms))
+            reply = yield SendRequest(poll_request, _request_deadline_ms(self, deadline_ms))
             job = decode.job(reply.jobs[0]) if isinstance(reply, m.JobsReply) else legacy_jobs.decode_job(reply)
 
 
-def _request_deadline_ms(verbs: BulkOperations, end_ms: int | None) -> int:
+def _request_deadline_ms(operations: BulkOperations, end_ms: int | None) -> int:
     """Return the deadline for one request of a bulk operation that must finish by ``end_ms``."""
-    deadline_ms = verbs.deadline_ms(None)
+    deadline_ms = operations.deadline_ms(None)
     return deadline_ms if end_ms is None else min(deadline_ms, end_ms)
 
 

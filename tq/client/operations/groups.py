@@ -112,6 +112,7 @@ class GroupInfo:
 
     @classmethod
     def of(cls, row: dict[str, Any], index: int) -> GroupInfo:
+        """Decode a group from a GET reply that was read at the log index ``index``."""
         members = dict(row["members"])
         total, failed = members.pop("total"), members.pop("failed")
         ended_ms, group = row["ended_ms"], row["group"]
@@ -123,6 +124,8 @@ class GroupInfo:
 
 
 class GroupOperations(SubmitOperations):
+    """The client methods for groups."""
+
     def submit_groups(
         self,
         specs: Iterable[TaskSpec],
@@ -162,8 +165,8 @@ class GroupOperations(SubmitOperations):
         tasks = check_list("specs", specs, "a list of TaskSpec")
         for task in tasks:
             check_spec("specs", task)
-        wanted = check_list("groups", groups, "a list of GroupSpec")
-        if not wanted or not all(isinstance(group, GroupSpec) for group in wanted):
+        group_specs = check_list("groups", groups, "a list of GroupSpec")
+        if not group_specs or not all(isinstance(group, GroupSpec) for group in group_specs):
             raise InvalidRequest.of("groups", groups, "must be a non-empty list of GroupSpec")
         if len(tasks) > limits.BATCH_TASKS_MAX:
             raise InvalidRequest.of(
@@ -171,31 +174,37 @@ class GroupOperations(SubmitOperations):
                 len(tasks),
                 f"one call can submit at most {limits.BATCH_TASKS_MAX} tasks. Split the group over several calls",
             )
-        rows = [group.row() for group in wanted]
-        adder = None if by is None else list(id_and_fence(by))
+        rows = [group.row() for group in group_specs]
+        running_task = None if by is None else list(id_and_fence(by))
         chain = self._chain
         if chain is not None:
             tasks = [chain.before(task) for task in tasks]
-        ids, raws, refused = self._encode_all(tasks)
-        size = sum(map(len, raws))
+        ids, encoded_specs, rejections = self._encode_all(tasks)
+        size = sum(map(len, encoded_specs))
         if size > limits.BATCH_BYTES_MAX:
             raise PayloadTooLarge.of("specs", size, limits.BATCH_BYTES_MAX)
-        if refused:
-            done = GroupsSubmitted(
-                [refused.get(place) or not_done(id) for place, id in enumerate(ids)], [not_done(row[0]) for row in rows]
+        if rejections:
+            outcomes = GroupsSubmitted(
+                [rejections.get(position) or not_done(id) for position, id in enumerate(ids)],
+                [not_done(row[0]) for row in rows],
             )
         else:
             reply = expect_reply(
-                (yield SendRequest(lambda rid: m.SubmitTask(rid, raws, True, rows, adder), self.deadline_ms(timeout))),
+                (
+                    yield SendRequest(
+                        lambda rid: m.SubmitTask(rid, encoded_specs, True, rows, running_task),
+                        self.deadline_ms(timeout),
+                    )
+                ),
                 m.SubmitReply,
             )
-            groups_done = [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], rows, strict=True)]
-            done = GroupsSubmitted(decode_submit_reply(reply, ids), groups_done)
+            group_outcomes = [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], rows, strict=True)]
+            outcomes = GroupsSubmitted(decode_submit_reply(reply, ids), group_outcomes)
         if chain is not None:
-            for task, item in zip(tasks, done.tasks, strict=True):
+            for task, item in zip(tasks, outcomes.tasks, strict=True):
                 chain.after(task, item)
-        raise_if_rejected([*done.tasks, *done.groups])
-        return done
+        raise_if_rejected([*outcomes.tasks, *outcomes.groups])
+        return outcomes
 
     def group(self, id: TaskId, *, min_index: int = 0, timeout: float | None = None) -> Operation[GroupInfo]:
         """Return a group's current state and the number of its members in each state.

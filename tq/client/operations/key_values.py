@@ -23,6 +23,8 @@ CHANGES_FORMAT: Final = (
 
 
 class KeyValueOperations(BaseOperations):
+    """The client methods for publish/subscribe and the key-value store."""
+
     def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
         """Publish messages to the current subscribers (see ``hear``). Messages are not stored and can be lost.
 
@@ -72,8 +74,8 @@ class KeyValueOperations(BaseOperations):
         reply = yield SendRequest(
             lambda rid: m.Hear(rid, raw, rows, after, wait_ms), self.deadline_ms(timeout) + wait_ms
         )
-        heard = expect_reply(reply, m.HearReply)
-        return Heard(heard.last, tuple((topic, key, data) for topic, key, data in heard.words))
+        response = expect_reply(reply, m.HearReply)
+        return Heard(response.last, tuple((topic, key, data) for topic, key, data in response.words))
 
     def change_notes(
         self,
@@ -109,17 +111,17 @@ class KeyValueOperations(BaseOperations):
             ```
         """
         rows, ranks = [], []
-        for what, key, body, seconds, *rank in _validate_rows("changes", changes, 4, CHANGES_FORMAT, 5):
+        for operation, key, body, seconds, *rank in _validate_rows("changes", changes, 4, CHANGES_FORMAT, 5):
             rows.append(
                 [
-                    _encode_change(what),
+                    _encode_change(operation),
                     check_text("key", key),
-                    _encode_body(what, body),
+                    _encode_body(operation, body),
                     duration_ms("seconds", seconds),
                 ]
             )
             ranks.append(check_integer("rank", rank[0]) if rank else None)
-            if rank and what != "set":
+            if rank and operation != "set":
                 raise InvalidRequest.of("rank", rank[0], 'is allowed only for the "set" operation')
         if any(rank is not None for rank in ranks):
             try:
@@ -146,36 +148,41 @@ class KeyValueOperations(BaseOperations):
         Returns:
             The log index of the read, and a list of the values in order, with None for each missing key.
         """
-        wanted, after = check_texts("keys", keys), check_integer("after", after)
+        all_keys, after = check_texts("keys", keys), check_integer("after", after)
         wait_ms = min(duration_ms("wait", wait), limits.WAIT_MS_MAX)
         values: list[bytes | None] = []
-        while True:  # large ones come in several answers
-            asked = wanted[len(values) :], wait_ms
+        while True:  # Large values arrive in several replies.
+            arguments = all_keys[len(values) :], wait_ms
             make = bind_request(
-                asked, lambda rid, asked: m.ReadNotes(rid, asked[0], after, asked[1], self.read_index())
+                arguments, lambda rid, arguments: m.ReadNotes(rid, arguments[0], after, arguments[1], self.read_index())
             )
             reply = expect_reply((yield SendRequest(make, self.deadline_ms(timeout) + wait_ms)), m.ReadNotesReply)
             values += reply.notes
             wait_ms = 0
-            if len(values) >= len(wanted):
+            if len(values) >= len(all_keys):
                 return reply.index, values
 
 
-def _validate_rows(field: str, value: Any, size: int, what: str, size_max: int = 0) -> list[Any]:
-    found = check_list(field, value, what)
-    for row in found:
-        if not isinstance(row, (tuple, list)) or not size <= len(row) <= max(size, size_max):
-            raise InvalidRequest.of(field, row, f"must be {what}")
-    return found
+def _validate_rows(field: str, value: Any, size_min: int, expected: str, size_max: int = 0) -> list[Any]:
+    """Return ``value`` as a list of tuples that have ``size_min`` items, or up to ``size_max``. Raises
+    ``InvalidRequest``.
+    """
+    rows = check_list(field, value, expected)
+    for row in rows:
+        if not isinstance(row, (tuple, list)) or not size_min <= len(row) <= max(size_min, size_max):
+            raise InvalidRequest.of(field, row, f"must be {expected}")
+    return rows
 
 
-def _encode_change(what: Any) -> int:
-    if not isinstance(what, str) or what not in CHANGES:
-        raise InvalidRequest.of("what", what, f"the operation must be one of {', '.join(CHANGES)}")
-    return CHANGES.index(what)
+def _encode_change(operation: Any) -> int:
+    """Return an operation's wire number. Raises ``InvalidRequest`` for an unknown name."""
+    if not isinstance(operation, str) or operation not in CHANGES:
+        raise InvalidRequest.of("what", operation, f"the operation must be one of {', '.join(CHANGES)}")
+    return CHANGES.index(operation)
 
 
-def _encode_body(what: str, body: Any) -> bytes | str | None:
-    if what == "set":
+def _encode_body(operation: str, body: Any) -> bytes | str | None:
+    """Validate the body of a change: bytes for ``set``, a string for ``count``, and None for other operations."""
+    if operation == "set":
         return as_bytes("body", body)
-    return check_text("body", body) if what == "count" else None
+    return check_text("body", body) if operation == "count" else None

@@ -1,5 +1,7 @@
-"""Jobs with a broker of the first release, or while some nodes still are: it retries and purges by
-filter, and the rest is done from here."""
+"""Bulk operations for clusters that still have nodes of release 0.1.0.
+
+Those brokers can retry and purge by filter. The client emulates cancellation by filter, and dry runs, by listing tasks.
+"""
 
 from __future__ import annotations
 
@@ -19,55 +21,63 @@ from tq.protocol import messages as m
 
 PAGE_SIZE: Final = limits.LIST_TASKS_MAX
 WireFilter = dict[str, Any]
-"""A filter, as on the wire."""
+"""A task filter in the wire format."""
 
 
-def apply_cutoff(asked: WireFilter, verb: str, as_of_ms: int) -> WireFilter:
-    """And nothing that came later."""
-    field = "created_before_ms" if verb == "cancel" else "ended_before_ms"
-    return {**asked, field: min(as_of_ms + 1, asked.get(field, as_of_ms + 1))}
+def apply_cutoff(wire_filter: WireFilter, action: str, as_of_ms: int) -> WireFilter:
+    """Return the filter restricted to tasks that were submitted (for a cancellation) or finished by ``as_of_ms``."""
+    field = "created_before_ms" if action == "cancel" else "ended_before_ms"
+    return {**wire_filter, field: min(as_of_ms + 1, wire_filter.get(field, as_of_ms + 1))}
 
 
-def job_request(operation: bytes, verb: str, asked: WireFilter, most: int | None, delay_ms: int) -> RequestFactory:
-    """Begins a retry or purge, and sent again tells how far it is."""
-    if verb == "retry":
-        return lambda rid: m.RetryTasks(rid, operation, None, asked, most, delay_ms)
-    return lambda rid: m.PurgeTasks(rid, operation, None, asked, most)
+def job_request(
+    operation: bytes, action: str, wire_filter: WireFilter, limit: int | None, delay_ms: int
+) -> RequestFactory:
+    """Return the request that starts a bulk retry or purge. Resending it returns the operation's progress."""
+    if action == "retry":
+        return lambda rid: m.RetryTasks(rid, operation, None, wire_filter, limit, delay_ms)
+    return lambda rid: m.PurgeTasks(rid, operation, None, wire_filter, limit)
 
 
 def decode_job(reply: Any) -> Job:
+    """Return the status in the reply to a ``job_request``."""
     if not isinstance(reply, m.BulkReply) or reply.job is None:
         raise ProtocolError("the broker's response is missing the status of the bulk operation")
     return Job.of(reply.job)
 
 
 def cancel_matching(
-    asking: BaseOperations,
+    operations: BaseOperations,
     operation: bytes,
-    asked: WireFilter,
-    most: int | None,
+    wire_filter: WireFilter,
+    limit: int | None,
     grace_ms: int,
     progress: Callable[[Job], None] | None,
-    end_ms: int | None,
+    deadline_ms: int | None,
 ) -> Operation[Job]:
-    """The newest first: what is submitted meanwhile is newer, so there is an end."""
+    """Cancel the matching tasks page by page, and return the final status.
+
+    It starts with the newest tasks, so that tasks submitted meanwhile cannot keep it running forever.
+    """
     job = Job(to_text(operation), "cancel", 0, 0, False)
     cursor: bytes | None = None
     while not job.finished:
-        ids, cursor = yield from _fetch_page(asking, {"state": "live", **asked}, cursor)
-        wanted = [info.id for info in ids if info.state not in FINAL_STATE_NAMES][
-            : None if most is None else most - job.done
+        tasks, cursor = yield from _fetch_page(operations, {"state": "live", **wire_filter}, cursor)
+        unfinished_ids = [info.id for info in tasks if info.state not in FINAL_STATE_NAMES][
+            : None if limit is None else limit - job.done
         ]
-        states = yield from _cancel_batch(asking, [bytes.fromhex(id.replace("-", "")) for id in wanted], grace_ms)
-        asked_to_stop, cancelled = states.count(State.RUNNING), states.count(State.CANCELLED)
-        done = job.done + asked_to_stop + cancelled
+        states = yield from _cancel_batch(
+            operations, [bytes.fromhex(id.replace("-", "")) for id in unfinished_ids], grace_ms
+        )
+        stopping, cancelled = states.count(State.RUNNING), states.count(State.CANCELLED)
+        done = job.done + stopping + cancelled
         job = Job(
-            job.operation, "cancel", done, job.matched + len(wanted), cursor is None or done == most,
-            asked=job.asked + asked_to_stop,
+            job.operation, "cancel", done, job.matched + len(unfinished_ids), cursor is None or done == limit,
+            asked=job.asked + stopping,
         )  # fmt: skip
         if progress is not None:
             progress(job)
-        if not job.finished and end_ms is not None and asking.clock.monotonic_ms() >= end_ms:
+        if not job.finished and deadline_ms is not None and operations.clock.monotonic_ms() >= deadline_ms:
             raise WaitTimeout(
                 f"the bulk cancellation timed out after cancelling {job.done} tasks. Repeat it to cancel the rest.",
                 detail={"done": job.done},
@@ -75,35 +85,39 @@ def cancel_matching(
     return job
 
 
-def count_matching(asking: BaseOperations, verb: str, asked: WireFilter, most: int | None) -> Operation[DryRun]:
-    end_ms = asking.clock.monotonic_ms() + limits.DRY_RUN_MS
-    states = {name for name in STATE_NAMES if (name in FINAL_STATE_NAMES) is (verb != "cancel")}
-    if verb == "retry":
+def count_matching(
+    operations: BaseOperations, action: str, wire_filter: WireFilter, limit: int | None
+) -> Operation[DryRun]:
+    """Emulate a dry run by listing the tasks that the action would change, for at most ``DRY_RUN_MS``."""
+    deadline_ms = operations.clock.monotonic_ms() + limits.DRY_RUN_MS
+    states = {name for name in STATE_NAMES if (name in FINAL_STATE_NAMES) is (action != "cancel")}
+    if action == "retry":
         states.discard("completed")
-    found, first, cursor = 0, list[TaskInfo](), None
+    count, sample, cursor = 0, list[TaskInfo](), None
     while True:
-        tasks, cursor = yield from _fetch_page(asking, asked, cursor)
-        touched = [info for info in tasks if info.state in states]
-        found += len(touched)
-        first += touched[: limits.DRY_RUN_SAMPLE_TASKS - len(first)]
-        if most is not None and found >= most:
-            return DryRun(verb, most, False, tuple(first[:most]))
-        if cursor is None or asking.clock.monotonic_ms() >= end_ms:
-            return DryRun(verb, found, cursor is not None, tuple(first))
+        tasks, cursor = yield from _fetch_page(operations, wire_filter, cursor)
+        affected = [info for info in tasks if info.state in states]
+        count += len(affected)
+        sample += affected[: limits.DRY_RUN_SAMPLE_TASKS - len(sample)]
+        if limit is not None and count >= limit:
+            return DryRun(action, limit, False, tuple(sample[:limit]))
+        if cursor is None or operations.clock.monotonic_ms() >= deadline_ms:
+            return DryRun(action, count, cursor is not None, tuple(sample))
 
 
 def _fetch_page(
-    asking: BaseOperations, asked: WireFilter, cursor: bytes | None
+    operations: BaseOperations, wire_filter: WireFilter, cursor: bytes | None
 ) -> Operation[tuple[list[TaskInfo], bytes | None]]:
-    reply = yield from asking.request(
-        lambda rid: m.ListTasks(rid, asked, PAGE_SIZE, cursor, asking.read_index()), m.ListReply, None
+    """Return one page of matching tasks and the cursor of the next page."""
+    reply = yield from operations.request(
+        lambda rid: m.ListTasks(rid, wire_filter, PAGE_SIZE, cursor, operations.read_index()), m.ListReply, None
     )  # fmt: skip
     return [decode.task_info(row, reply.index) for row in reply.tasks], reply.cursor
 
 
-def _cancel_batch(asking: BaseOperations, ids: list[bytes], grace_ms: int) -> Operation[list[Any]]:
-    """The state of each after it."""
+def _cancel_batch(operations: BaseOperations, ids: list[bytes], grace_ms: int) -> Operation[list[Any]]:
+    """Cancel tasks, and return the resulting state of each."""
     if not ids:
         return []
-    reply = yield from asking.request(lambda rid: m.CancelTask(rid, ids, grace_ms), m.CancelReply, None)
+    reply = yield from operations.request(lambda rid: m.CancelTask(rid, ids, grace_ms), m.CancelReply, None)
     return [state for state, _error in reply.items]

@@ -58,7 +58,7 @@ class OutboxEntry:
 
 
 class Outbox(Protocol):
-    def write(self, kept: list[OutboxEntry]) -> Awaitable[None] | None:
+    def write(self, entries: list[OutboxEntry]) -> Awaitable[None] | None:
         """Add the requests to the current transaction. If an awaitable is returned, the caller must await it."""
         ...
 
@@ -82,8 +82,8 @@ class _Buffer:
 
     entries: list[OutboxEntry] = attrs.field(factory=list)
 
-    def write(self, kept: list[OutboxEntry]) -> None:
-        self.entries.extend(kept)
+    def write(self, entries: list[OutboxEntry]) -> None:
+        self.entries.extend(entries)
 
 
 _SCOPE: Final[ContextVar[_OutboxScope | None]] = ContextVar("tq_outbox", default=None)
@@ -95,22 +95,22 @@ OUTBOX_PROVIDERS: Final[list[Callable[[], Outbox | None]]] = []
 @contextmanager
 def use_outbox(outbox: Outbox | None) -> Iterator[None]:
     """Write the block's submissions to ``outbox``. With None, send them to the brokers even inside a transaction."""
-    block = _OutboxScope(outbox)
+    scope = _OutboxScope(outbox)
     before = _SCOPE.get()
-    _SCOPE.set(block)
+    _SCOPE.set(scope)
     try:
         yield
     finally:
         _SCOPE.set(before)
-        block.outbox, block.is_open = None, False
+        scope.outbox, scope.is_open = None, False
 
 
 def current_outbox() -> Outbox | None:
     """Return the outbox that receives this context's submissions, or None if they go to the brokers."""
-    block = _SCOPE.get()
-    if block is not None and block.is_open:
-        return block.outbox
-    return next(filter(None, (ask() for ask in OUTBOX_PROVIDERS)), None)
+    scope = _SCOPE.get()
+    if scope is not None and scope.is_open:
+        return scope.outbox
+    return next(filter(None, (provider() for provider in OUTBOX_PROVIDERS)), None)
 
 
 def can_await() -> bool:
@@ -118,30 +118,30 @@ def can_await() -> bool:
     return _PENDING_WRITES.get() is not None
 
 
-def write_to_outbox(steps: Operation[T], outbox: Outbox, verbs: object) -> Operation[T]:
-    """Run one of the ``SUBMITS`` methods of ``verbs`` against ``outbox`` instead of a broker.
+def write_to_outbox(operation: Operation[T], outbox: Outbox, operations: object) -> Operation[T]:
+    """Run one of the ``SUBMIT_METHODS`` against ``outbox`` instead of a broker.
 
     Raises:
         InvalidRequest, PayloadTooLarge: no broker would accept the request.
     """
     yield from ()  # Callers drive this function as a generator.
     requests: list[m.SubmitTask] = []
-    result = _capture_requests(steps, requests)
-    destination = tuple(map(format_address, verbs.destination)) if isinstance(verbs, SubmitOperations) else ()
-    _write(outbox, [one for request in requests for one in _to_outbox_entries(request, destination)])
+    result = _capture_requests(operation, requests)
+    destination = tuple(map(format_address, operations.destination)) if isinstance(operations, SubmitOperations) else ()
+    _write(outbox, [entry for request in requests for entry in _to_outbox_entries(request, destination)])
     return result
 
 
 async def call_and_await_writes(call: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Await ``call`` and then the outbox writes that it started."""
-    later: list[Awaitable[None]] = []
-    before = _PENDING_WRITES.set(later)
+    pending_writes: list[Awaitable[None]] = []
+    token = _PENDING_WRITES.set(pending_writes)
     try:
         result = await call(*args, **kwargs)
     finally:
-        _PENDING_WRITES.reset(before)
-    for one in later:
-        await one
+        _PENDING_WRITES.reset(token)
+    for write in pending_writes:
+        await write
     return result
 
 
@@ -162,41 +162,43 @@ def all_or_nothing() -> Iterator[None]:
     _write(outbox, buffer.entries)
 
 
-def _write(outbox: Outbox, kept: list[OutboxEntry]) -> None:
-    pending = outbox.write(kept) if kept else None
+def _write(outbox: Outbox, entries: list[OutboxEntry]) -> None:
+    """Write entries to an outbox. An asynchronous write is left for ``call_and_await_writes`` to await."""
+    pending = outbox.write(entries) if entries else None
     if pending is None:
         return
-    later = _PENDING_WRITES.get()
-    if later is None:
+    pending_writes = _PENDING_WRITES.get()
+    if pending_writes is None:
         if isinstance(pending, Coroutine):
             pending.close()  # This avoids the "never awaited" warning.
         raise InvalidState(
             "cannot submit with a blocking call because the outbox's connection is asynchronous. "
             "Use `await task.asubmit(...)`."
         )
-    later.append(pending)
+    pending_writes.append(pending)
 
 
-def _capture_requests(steps: Operation[T], requests: list[m.SubmitTask]) -> T:
+def _capture_requests(operation: Operation[T], requests: list[m.SubmitTask]) -> T:
     """Run a submit method as if every task were new, and append its requests to ``requests``."""
     try:
-        step = next(steps)
+        effect = next(operation)
         while True:
-            if isinstance(step, SendRequest | StartRequest):
-                request = step.make_request(0)
+            if isinstance(effect, SendRequest | StartRequest):
+                request = effect.make_request(0)
                 assert isinstance(request, m.SubmitTask), "submit methods send no other request"
                 requests.append(request)
                 reply: Any = m.SubmitReply(0, 0, [0] * len(request.specs), [0] * len(request.groups or []))
             else:
-                assert isinstance(step, AwaitReply)
-                reply = step.call  # For Begin, the reply above served as the call.
-            step = steps.send(reply)
-    except StopIteration as done:
-        result: T = done.value
+                assert isinstance(effect, AwaitReply)
+                reply = effect.call  # For Begin, the reply above served as the call.
+            effect = operation.send(reply)
+    except StopIteration as stop:
+        result: T = stop.value
         return result
 
 
 def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> Iterator[OutboxEntry]:
+    """Yield one entry for an atomic batch, or one entry per task for any other request."""
     if request.by is not None:
         raise InvalidRequest(
             "cannot add a task to the running task's group through the outbox, because the group may finish before "
@@ -215,7 +217,7 @@ def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> I
         yield OutboxEntry(to_text(spec.id), spec.type, spec.queue, raw, destination)
 
 
-# ---- delivery -----------------------------------------------------------------------------------------
+# ---- Delivery ----------------------------------------------------------------------------------------
 
 
 def is_atomic_batch(data: bytes) -> bool:
@@ -229,45 +231,50 @@ def unpack(data: bytes) -> tuple[list[bytes], list[Any]]:
     return specs, groups
 
 
-def send(verbs: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float) -> Operation[list[Submitted]]:
+def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float) -> Operation[list[Submitted]]:
     """Submit stored requests: either as many single tasks as fit into one request, or one atomic batch.
 
     Each row is ``Kept.data`` and the milliseconds it has waited. The result lists the tasks and then the groups.
     """
     groups: list[Any] = []
-    whole = is_atomic_batch(rows[0][0])
-    if whole:
+    is_batch = is_atomic_batch(rows[0][0])
+    if is_batch:
         ((data, waited_ms),) = rows
         specs, groups = unpack(data)
-        raws = [_subtract_elapsed(raw, waited_ms) for raw in specs]
+        encoded_specs = [_subtract_elapsed(raw, waited_ms) for raw in specs]
     else:
-        raws = [_subtract_elapsed(raw, waited_ms) for raw, waited_ms in rows]
+        encoded_specs = [_subtract_elapsed(raw, waited_ms) for raw, waited_ms in rows]
     reply = expect_reply(
-        (yield SendRequest(lambda rid: m.SubmitTask(rid, raws, whole, groups or None), verbs.deadline_ms(timeout))),
+        (
+            yield SendRequest(
+                lambda rid: m.SubmitTask(rid, encoded_specs, is_batch, groups or None), operations.deadline_ms(timeout)
+            )
+        ),
         m.SubmitReply,
     )
-    done = decode_submit_reply(reply, [raw[_ID_SLICE] for raw in raws])
-    return done + [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], groups, strict=True)]
+    outcomes = decode_submit_reply(reply, [raw[_ID_SLICE] for raw in encoded_specs])
+    return outcomes + [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], groups, strict=True)]
 
 
-def memory_window_ms(verbs: SubmitOperations, timeout: float) -> Operation[int]:
+def memory_window_ms(operations: SubmitOperations, timeout: float) -> Operation[int]:
     """Ask a broker for the minimum time for which it deduplicates task IDs."""
-    yield from verbs.request(m.WhoAmI, m.WhoAmIReply, timeout)
-    hello = verbs.core.hello
+    yield from operations.request(m.WhoAmI, m.WhoAmIReply, timeout)
+    hello = operations.core.hello
     assert hello is not None, "a response implies a completed handshake"
     return hello.memory_window_ms
 
 
 def _subtract_elapsed(raw: bytes, waited_ms: int) -> bytes:
+    """Return an encoded task with its relative times reduced by the time that it waited in the outbox."""
     if not waited_ms:
         return raw
     spec = parse(raw)
-    less: dict[str, Any] = {}
+    changes: dict[str, Any] = {}
     if spec.deadline_ms is not None:
-        less["deadline_ms"] = max(1, spec.deadline_ms - waited_ms)
+        changes["deadline_ms"] = max(1, spec.deadline_ms - waited_ms)
     if not spec.depends_on:  # With dependencies, these times count from when the dependencies finish.
         if spec.delay_ms:
-            less["delay_ms"] = max(0, spec.delay_ms - waited_ms)
+            changes["delay_ms"] = max(0, spec.delay_ms - waited_ms)
         if spec.expires_in_ms is not None:
-            less["expires_in_ms"] = max(1, spec.expires_in_ms - waited_ms)
-    return encode(spec._replace(**less)) if less else raw
+            changes["expires_in_ms"] = max(1, spec.expires_in_ms - waited_ms)
+    return encode(spec._replace(**changes)) if changes else raw

@@ -28,6 +28,7 @@ def check_data(data: bytes) -> None:
 
 
 def _parse_batch(data: bytes) -> list[bytes]:
+    """Return the encoded tasks of an atomic batch, after decoding it as a broker would."""
     match loads_shaped(data):
         case [list(specs), list(groups)] if specs or groups:
             decode(m.SubmitTask.TYPE, dumps([1, specs, True, groups or None]))

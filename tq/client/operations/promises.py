@@ -17,6 +17,8 @@ from tq.protocol.outcomes import build_error
 
 
 class PromiseOperations(BaseOperations):
+    """The client methods for promises."""
+
     def complete(
         self,
         promise: TaskId | TaskSpec,
@@ -66,12 +68,13 @@ class PromiseOperations(BaseOperations):
         """
         return self._settle(promise, [FAIL, build_error(*describe_error(error))], timeout)
 
-    def _settle(self, promise: TaskId | TaskSpec, answer: list[Any], timeout: float | None) -> Operation[bool]:
+    def _settle(self, promise: TaskId | TaskSpec, outcome: list[Any], timeout: float | None) -> Operation[bool]:
+        """Send a promise's outcome, and return whether this call was the one that settled it."""
         if not isinstance(promise, TaskSpec):
-            named = to_bytes("promise", promise)
+            id_or_spec = to_bytes("promise", promise)
         elif promise.id is not None:
-            named = encode(promise, to_bytes("promise.id", promise.id))
+            id_or_spec = encode(promise, to_bytes("promise.id", promise.id))
         else:
             raise InvalidRequest.of("promise.id", None, "must be set, because waiting tasks find the promise by its ID")
-        reply = yield from self.request(lambda rid: m.Settle(rid, named, answer), m.SettleReply, timeout)
+        reply = yield from self.request(lambda rid: m.Settle(rid, id_or_spec, outcome), m.SettleReply, timeout)
         return bool(reply.outcome == SettleOutcome.APPLIED)

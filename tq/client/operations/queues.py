@@ -27,6 +27,8 @@ UNSET: Final = Unset.UNSET
 
 
 class QueueOperations(BaseOperations):
+    """The client methods that change queue settings."""
+
     def pause(
         self, queue: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
     ) -> Operation[QueueSettings]:
@@ -120,31 +122,33 @@ class QueueOperations(BaseOperations):
             client.set_queue("mail", rate="100/s", concurrency=20, max_length=100_000)
             ```
         """
-        given: dict[str, Any] = {
+        settings: dict[str, Any] = {
             "max_length": max_length, "timeout": timeout, "expires_in": expires_in, "result_ttl": result_ttl,
             "retry": retry, "finished_keep": finished_keep, "dead_keep": dead_keep, "rate": rate,
             "concurrency": concurrency, "key_rate": key_rate, "key_concurrency": key_concurrency, "wait_max": wait_max,
         }  # fmt: skip
         changes = {
-            field.wire_name: _encode_setting(field, given[field.name])
+            field.wire_name: _encode_setting(field, settings[field.name])
             for field in QUEUE
-            if given[field.name] is not UNSET
+            if settings[field.name] is not UNSET
         }
         return self._set_queue(queue, changes, by, request_timeout)
 
     def _set_queue(
         self, queue: str, changes: dict[str, Any], by: str | None, timeout: float | None
     ) -> Operation[QueueSettings]:
+        """Send changes that are already in the wire format, and return the queue's new settings."""
         operation = self.new_id()
         check_text("queue", queue)
-        who = check_text("by", by or self.caller_name)
+        author = check_text("by", by or self.caller_name)
         reply = yield from self.request(
-            lambda rid: m.SetQueue(rid, operation, queue, changes, who), m.SetQueueReply, timeout
+            lambda rid: m.SetQueue(rid, operation, queue, changes, author), m.SetQueueReply, timeout
         )  # fmt: skip
         return decode.queue_settings(reply.settings)
 
 
 def _encode_setting(field: Field, value: Any) -> Any:
+    """Validate a queue setting and convert it to the wire format. None resets the setting."""
     if value is None:
         return None
     if field.form is not None:

@@ -142,6 +142,8 @@ class CronInfo:
 
 
 class ScheduleOperations(BaseOperations):
+    """The client methods for schedules."""
+
     def crons(
         self, *, limit: int | None = None, after: str = "", min_index: int = 0, timeout: float | None = None
     ) -> Operation[list[CronInfo]]:
@@ -154,29 +156,31 @@ class ScheduleOperations(BaseOperations):
                 recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        after, most, found = (
+        after, max_count, schedules = (
             check_text("after", after),
             None if limit is None else check_integer("limit", limit, 1),
             list[CronInfo](),
         )
         end_ms = self.deadline_ms(timeout)
-        place: str | None = after
-        while place is not None and (most is None or len(found) < most):
-            page = PAGE_SIZE if most is None else min(PAGE_SIZE, most - len(found))
+        cursor: str | None = after
+        while cursor is not None and (max_count is None or len(schedules) < max_count):
+            page_size = PAGE_SIZE if max_count is None else min(PAGE_SIZE, max_count - len(schedules))
             make = bind_request(
-                (page, place), lambda rid, asked: m.Crons(rid, None, self.read_index(min_index), *asked)
+                (page_size, cursor), lambda rid, paging: m.Crons(rid, None, self.read_index(min_index), *paging)
             )
             try:
                 reply = expect_reply((yield SendRequest(make, end_ms)), m.CronsReply)
-            except Unsupported:  # a broker of 0.2.0 knows no pages
+            except Unsupported:  # Brokers of 0.2.0 do not support paging.
                 reply = expect_reply(
                     (yield SendRequest(lambda rid: m.Crons(rid, None, self.read_index(min_index)), end_ms)),
                     m.CronsReply,
                 )
-                return [one for one in map(decode_cron_info, reply.crons) if one.name > after][:most]
-            found += map(decode_cron_info, reply.crons)
-            place = reply.next
-        return found
+                return [schedule for schedule in map(decode_cron_info, reply.crons) if schedule.name > after][
+                    :max_count
+                ]
+            schedules += map(decode_cron_info, reply.crons)
+            cursor = reply.next
+        return schedules
 
     def get_cron(self, name: str, *, min_index: int = 0, timeout: float | None = None) -> Operation[CronInfo]:
         """Return one schedule, with its last run and upcoming run times.
@@ -269,9 +273,9 @@ class ScheduleOperations(BaseOperations):
         if not isinstance(spec, CronSpec):
             raise InvalidRequest.of("spec", spec, "must be a CronSpec")
         plan = encode_schedule(spec)
-        odd = find_schedule_problem(spec, plan)
-        if odd is not None:
-            raise odd
+        problem = find_schedule_problem(spec, plan)
+        if problem is not None:
+            raise problem
         return (yield from self._change_existing(spec.name, "set", {"plan": plan}, by, timeout))
 
     def remove_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Operation[None]:
@@ -306,8 +310,8 @@ class ScheduleOperations(BaseOperations):
         Raises:
             NotFound: The schedule does not exist.
         """
-        said = {} if reason is None else {"reason": sanitize_text("reason", reason)}
-        return self._change_existing(name, "pause", said, by, timeout)
+        arguments = {} if reason is None else {"reason": sanitize_text("reason", reason)}
+        return self._change_existing(name, "pause", arguments, by, timeout)
 
     def resume_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Operation[CronInfo]:
         """Resume a paused schedule from its next run time, without catching up on skipped runs.
@@ -346,19 +350,27 @@ class ScheduleOperations(BaseOperations):
         return to_text(id)
 
     def _change_existing(
-        self, name: str, change: str, asked: dict[str, Any], by: str | None, timeout: float | None
+        self, name: str, change: str, arguments: dict[str, Any], by: str | None, timeout: float | None
     ) -> Operation[CronInfo]:
-        row = yield from self._set_cron(name, change, asked, by, timeout)
+        """Apply a change to a schedule, and return the updated schedule."""
+        row = yield from self._set_cron(name, change, arguments, by, timeout)
         if row is None:
-            raise _not_found_error(name)  # it was removed at the same moment
+            raise _not_found_error(name)  # The schedule was removed concurrently.
         return decode_cron_info(row)
 
     def _set_cron(
-        self, name: str, change: str, asked: dict[str, Any], by: str | None, timeout: float | None, id: bytes = b""
+        self,
+        name: str,
+        change: str,
+        change_arguments: dict[str, Any],
+        by: str | None,
+        timeout: float | None,
+        id: bytes = b"",
     ) -> Operation[dict[str, Any] | None]:
+        """Send a change, and return the schedule's row, or None if it no longer exists. ``id`` is the operation ID."""
         operation = id or self.new_id()
         check_text("name", name)
-        arguments = {**asked, "by": check_text("by", by or self.caller_name)}
+        arguments = {**change_arguments, "by": check_text("by", by or self.caller_name)}
         reply = yield from self.request(
             lambda rid: m.SetCron(rid, operation, name, change, arguments), m.SetCronReply, timeout
         )
@@ -369,15 +381,15 @@ def _not_found_error(name: str) -> NotFound:
     return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}. Run `tq cron list` to see the schedules.")
 
 
-# ---- to and from the wire ------------------------------------------------------------------------------
+# ---- Validation and wire format ----------------------------------------------------------------------
 
 
 def validate_cron_specs(crons: Any) -> list[CronSpec]:
-    found = check_list("crons", crons, "a list of CronSpec")
-    for one in found:
-        if not isinstance(one, CronSpec):
-            raise InvalidRequest.of("crons", one, "must be a CronSpec")
-    return found
+    specs = check_list("crons", crons, "a list of CronSpec")
+    for spec in specs:
+        if not isinstance(spec, CronSpec):
+            raise InvalidRequest.of("crons", spec, "must be a CronSpec")
+    return specs
 
 
 def encode_schedule(spec: CronSpec) -> dict[str, Any]:
@@ -392,9 +404,9 @@ def encode_schedule(spec: CronSpec) -> dict[str, Any]:
             )
     raw = encode(task, NO_ID)
     zone = str(spec.tz) if isinstance(spec.tz, datetime.tzinfo) else check_text("tz", spec.tz)
-    when = {field.wire_name: encode_option(field, getattr(spec, field.name)) for field in SCHEDULE}
-    cron.get_timetable(check_text("expression", spec.expression), zone, when["start_ms"], when["end_ms"])
-    return {"expression": spec.expression, "task": raw, "zone": zone, **when}
+    timing = {field.wire_name: encode_option(field, getattr(spec, field.name)) for field in SCHEDULE}
+    cron.get_timetable(check_text("expression", spec.expression), zone, timing["start_ms"], timing["end_ms"])
+    return {"expression": spec.expression, "task": raw, "zone": zone, **timing}
 
 
 def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | None:
@@ -403,9 +415,9 @@ def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidReq
     ``set_cron`` raises this error. Schedules in an app's code only cause a warning, because older versions accepted
     them.
     """
-    never = find_blocking_option(spec.task)
-    if never is not None:
-        return InvalidRequest.of(never[0], getattr(spec.task, never[0]), never[1])
+    blocking = find_blocking_option(spec.task)
+    if blocking is not None:
+        return InvalidRequest.of(blocking[0], getattr(spec.task, blocking[0]), blocking[1])
     fault = cron.describe_mistake(spec.expression, plan["zone"], plan["start_ms"], plan["end_ms"])
     if fault is not None:
         return InvalidRequest.of("expression", spec.expression, fault)
@@ -415,8 +427,12 @@ def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidReq
             spec.grace,
             'must be more than 0 when the misfire policy is "skip", or every run would count as missed',
         )
-    odd = find_ineffective_option(spec.task)
-    return None if odd is None else InvalidRequest(f"{odd[0]} {odd[1]}", detail={"field": odd[0]})
+    ineffective = find_ineffective_option(spec.task)
+    return (
+        None
+        if ineffective is None
+        else InvalidRequest(f"{ineffective[0]} {ineffective[1]}", detail={"field": ineffective[0]})
+    )
 
 
 _DEFAULT_SPEC: Final = TaskSpec("")
@@ -425,6 +441,7 @@ _CRON_FIELDS: Final = {field.name for field in attrs.fields(CronInfo)}
 
 
 def decode_cron_info(row: Mapping[str, Any]) -> CronInfo:
+    """Convert a schedule in a broker's reply to a ``CronInfo``."""
     values = dict(row)
     values.pop("next_ms", None)
     for name in _TIMESTAMP_STEMS:
@@ -437,5 +454,5 @@ def decode_cron_info(row: Mapping[str, Any]) -> CronInfo:
     values["task"] = parse(values["task"])
     pause = values["paused"]
     values["paused"] = None if pause is None else QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
-    more = {name: values.pop(name) for name in list(values) if name not in _CRON_FIELDS}
-    return CronInfo(**values, more=more)
+    unknown = {name: values.pop(name) for name in list(values) if name not in _CRON_FIELDS}
+    return CronInfo(**values, more=unknown)

@@ -51,9 +51,9 @@ from tq.protocol.outcomes import (
 TASKS_FORMAT: Final = "a list of tasks returned by `claim()`, or of (id, fence) tuples"
 
 HeldTask = Grant | tuple[Any, int]
-"""A task to report on: its grant, or (id, fence)."""
+"""A task that the session holds: its ``Grant``, or an ``(id, fence)`` tuple."""
 ReportResult = Outcome | StaleFence
-"""What became of one outcome: "applied", "already", or the refusal, not raised."""
+"""The broker's response to one report: ``"applied"``, ``"already"``, or a ``StaleFence`` that is not raised."""
 
 
 class CallbackGuard:
@@ -74,30 +74,32 @@ class CallbackGuard:
 class SessionOperations:
     """The methods that ``Session`` and ``AsyncSession`` expose. After ``SessionLost``, a new session is needed."""
 
-    registration: m.RegisterReply  # once it is open
+    registration: m.RegisterReply  # Set when the session opens.
 
     def __init__(
         self,
-        asking: BaseOperations,
+        operations: BaseOperations,
         types: Sequence[str],
         queues: Sequence[str],
         name: str,
         on_cancel: Callable[[list[CancelRequest]], None] | None = None,
     ) -> None:
-        self.id = asking.random.bytes(16)
+        self.id = operations.random.bytes(16)
         self.name = name
         self.types = list(types)
         self.queues = list(queues)
-        self.seq = 0  # of the last claim that was answered
-        self.held: dict[tuple[bytes, int], None] = {}  # (id, fence); changes by single operations, so needs no lock
-        self._operations = asking
+        self.seq = 0  # The sequence number of the last claim that got a reply.
+        # (id, fence) pairs. Each update is atomic, so no lock is needed.
+        self.held: dict[tuple[bytes, int], None] = {}
+        self._operations = operations
         self._on_cancel = on_cancel
         self._is_closed = False
-        self._last_checkpoint_number = 0  # number of the last one
+        self._last_checkpoint_number = 0
 
-    # ---- life --------------------------------------------------------------------------------------
+    # ---- Lifecycle -----------------------------------------------------------------------------------
 
     def open(self, info: dict[str, Any], timeout: float | None) -> Operation[None]:
+        """Register the session with the broker, and install the cancellation callback."""
         try:
             if self._on_cancel is not None:
                 self._operations.core.on_cancel[self.id] = self._on_cancel_pushed
@@ -152,24 +154,24 @@ class SessionOperations:
         Raises:
             SessionLost: The session has ended. Open a new one.
         """
-        named = (
+        leases = (
             list(self.held)
             if tasks is None
             else [id_and_fence(task) for task in check_list("tasks", tasks, TASKS_FORMAT)]
         )
-        rows = [[key, fence] for key, fence in named]
+        rows = [[task_id, fence] for task_id, fence in leases]
         reply = yield from self._operations.request(
             lambda rid: m.Heartbeat(rid, self.id, rows, stats or {}), m.HeartbeatReply, timeout
         )
-        for key, fence in reply.lost:
-            self.held.pop((key, fence), None)
+        for task_id, fence in reply.lost:
+            self.held.pop((task_id, fence), None)
         return Beat(
             tuple(CancelRequest.of(row) for row in reply.cancel),
-            tuple((to_text(key), fence) for key, fence in reply.lost),
+            tuple((to_text(task_id), fence) for task_id, fence in reply.lost),
             reply.drain,
         )
 
-    # ---- claims ------------------------------------------------------------------------------------
+    # ---- Claims --------------------------------------------------------------------------------------
 
     def claim(
         self,
@@ -197,10 +199,10 @@ class SessionOperations:
         Raises:
             SessionLost: The session has ended. Open a new one.
         """
-        asking = self._operations
+        operations = self._operations
         left_ms = max(0, to_ms("wait", wait))
-        end_ms = asking.clock.monotonic_ms() + left_ms
-        named = check_texts("queues", queues)
+        end_ms = operations.clock.monotonic_ms() + left_ms
+        queue_names = check_texts("queues", queues)
         max_n = check_integer("max_n", max_n, 1, limits.CLAIM_TASKS_MAX)
         if seq is not None:
             seq = check_integer("seq", seq)
@@ -209,17 +211,17 @@ class SessionOperations:
             number = self.seq + 1 if seq is None else seq
 
             def make(rid: int, wait_ms: int = wait_ms, number: int = number) -> m.Message:
-                return m.ClaimTask(rid, self.id, number, named, max_n, wait_ms)
+                return m.ClaimTask(rid, self.id, number, queue_names, max_n, wait_ms)
 
-            reply = expect_reply((yield SendRequest(make, asking.deadline_ms(timeout) + wait_ms)), m.ClaimReply)
+            reply = expect_reply((yield SendRequest(make, operations.deadline_ms(timeout) + wait_ms)), m.ClaimReply)
             self.seq = max(self.seq, number)
             grants = [decode.grant(row) for row in reply.grants]
-            left_ms = end_ms - asking.clock.monotonic_ms()
+            left_ms = end_ms - operations.clock.monotonic_ms()
             if grants or left_ms <= 0 or seq is not None:
                 self.held.update(dict.fromkeys([(grant.spec.id, grant.fence) for grant in grants]))
                 return grants
 
-    # ---- while it runs -----------------------------------------------------------------------------
+    # ---- Schedules, progress and checkpoints ---------------------------------------------------------
 
     def declare_crons(
         self, crons: Sequence[CronSpec], *, timeout: float | None = None
@@ -233,9 +235,9 @@ class SessionOperations:
         Returns:
             One entry per schedule, in order: None if it was accepted, or the error if it was rejected.
         """
-        said = [[spec.name, encode_schedule(spec)] for spec in validate_cron_specs(crons)]
+        plans = [[spec.name, encode_schedule(spec)] for spec in validate_cron_specs(crons)]
         reply = yield from self._operations.request(
-            lambda rid: m.DeclareCrons(rid, self.id, said), m.DeclareCronsReply, timeout
+            lambda rid: m.DeclareCrons(rid, self.id, plans), m.DeclareCronsReply, timeout
         )
         return [decode_error(item) for item in reply.items]
 
@@ -284,10 +286,10 @@ class SessionOperations:
             PayloadTooLarge: ``data`` is larger than 64 KiB.
             StaleFence: The attempt no longer holds the task.
         """
-        said = (yield from self.checkpoint_many([(task, data)], timeout=timeout))[0]
-        if isinstance(said, StaleFence):
-            raise said
-        return said
+        report_result = (yield from self.checkpoint_many([(task, data)], timeout=timeout))[0]
+        if isinstance(report_result, StaleFence):
+            raise report_result
+        return report_result
 
     def checkpoint_many(
         self, checkpoints: Iterable[tuple[HeldTask, bytes | None]], *, timeout: float | None = None
@@ -303,7 +305,7 @@ class SessionOperations:
             is already stored. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
             returned instead of raised.
         """
-        # Rises over the sessions of a worker, too, as far as its clock does.
+        # Using the wall clock makes the numbers increase across a worker's sessions too.
         self._last_checkpoint_number = max(self._last_checkpoint_number + 1, self._operations.clock.wall_ms())
         items: list[OutcomeItem] = []
         for task, data in check_pairs("checkpoints", checkpoints, "a list of (task, data)"):
@@ -316,11 +318,11 @@ class SessionOperations:
             lambda rid: m.Checkpoint(rid, self.id, items), m.CheckpointReply, timeout
         )
         return [
-            "applied" if answer == 0 else _decode_report_result(item, answer)
-            for item, answer in zip(items, reply.items, strict=True)
+            "applied" if response == 0 else _decode_report_result(item, response)
+            for item, response in zip(items, reply.items, strict=True)
         ]
 
-    # ---- outcomes ----------------------------------------------------------------------------------
+    # ---- Outcomes ------------------------------------------------------------------------------------
 
     def complete(
         self,
@@ -542,32 +544,34 @@ class SessionOperations:
             was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
             returned instead of raised.
         """
-        said: list[ReportResult] = []
-        at = 0
-        while at < len(items):
-            part = list(items[at : at + limits.BATCH_TASKS_MAX])
-            part = part[: count_fitting(map(estimate_size, part))]
-            at += len(part)
+        results: list[ReportResult] = []
+        position = 0
+        while position < len(items):
+            batch = list(items[position : position + limits.BATCH_TASKS_MAX])
+            batch = batch[: count_fitting(map(estimate_size, batch))]
+            position += len(batch)
             reply = yield from self._operations.request(
-                bind_request(part, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
+                bind_request(batch, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
             )
-            for item, answer in zip(part, reply.items, strict=True):
-                said.append("applied" if answer == 0 else _decode_report_result(item, answer))
-            for item in part:
+            for item, response in zip(batch, reply.items, strict=True):
+                results.append("applied" if response == 0 else _decode_report_result(item, response))
+            for item in batch:
                 self.held.pop((item[0], item[1]), None)
-        return said
+        return results
 
     def _report_one(self, item: OutcomeItem, timeout: float | None) -> Operation[Outcome]:
-        said = (yield from self.report_many([item], timeout=timeout))[0]
-        if isinstance(said, StaleFence):
-            raise said
-        return said
+        """Report one outcome. Unlike ``report_many``, this raises ``StaleFence``."""
+        result = (yield from self.report_many([item], timeout=timeout))[0]
+        if isinstance(result, StaleFence):
+            raise result
+        return result
 
 
-# ---- items -----------------------------------------------------------------------------------------
+# ---- Building outcome items --------------------------------------------------------------------------
 
 
 def completed(task: HeldTask, result: Any, content_type: str) -> OutcomeItem:
+    """Build the ``report_many`` item for a task that succeeded."""
     return [*id_and_fence(task), *encode_result(result, content_type)]
 
 
@@ -580,6 +584,7 @@ def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
 
 
 def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: float | None) -> OutcomeItem:
+    """Build the ``report_many`` item for an attempt that failed."""
     after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
     return [
         *id_and_fence(task),
@@ -593,23 +598,29 @@ def describe_error(error: str | BaseException) -> tuple[str, str, str]:
     """Return the type, message and traceback of an error."""
     if not isinstance(error, BaseException):
         return "", sanitize_text("error", error), ""
-    shown = traceback.TracebackException.from_exception(error)  # also of one whose own __str__ fails
-    return type(error).__name__, str(shown), "".join(shown.format())
+    formatted = traceback.TracebackException.from_exception(
+        error
+    )  # This works even if the exception's `__str__` raises.
+    return type(error).__name__, str(formatted), "".join(formatted.format())
 
 
 def released(task: HeldTask) -> OutcomeItem:
+    """Build the ``report_many`` item that returns a task to its queue."""
     return [*id_and_fence(task), RELEASE, None]
 
 
 def snoozed(task: HeldTask, seconds: float) -> OutcomeItem:
+    """Build the ``report_many`` item that postpones a task."""
     return [*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds)]
 
 
 def cancelled(task: HeldTask) -> OutcomeItem:
+    """Build the ``report_many`` item that confirms a cancellation."""
     return [*id_and_fence(task), CANCELLED, None]
 
 
 def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
+    """Return a held task's ID as bytes and its fencing token. Raises ``InvalidRequest`` for other values."""
     if isinstance(task, Grant):
         return task.spec.id, task.fence
     if isinstance(task, tuple) and len(task) == 2:
@@ -617,13 +628,14 @@ def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
     raise InvalidRequest.of("task", task, "must be a task returned by `claim()`, or an (id, fence) tuple")
 
 
-def _decode_report_result(item: OutcomeItem, answer: Any) -> ReportResult:
-    if answer == 1:
+def _decode_report_result(item: OutcomeItem, response: Any) -> ReportResult:
+    """Decode the response to a report that was not applied, because it was either a repeat or stale."""
+    if response == 1:
         return "already"
-    state = state_name(answer[1])
-    now = "no longer exists" if state is None else f"is now {state}"
+    state = state_name(response[1])
+    current_state = "no longer exists" if state is None else f"is now {state}"
     return StaleFence(
         f"the report for task {to_text(item[0])} was discarded because fencing token {item[1]} is stale. The task "
-        f"{now}.",
+        f"{current_state}.",
         detail={"id": to_text(item[0]), "fence": item[1], "state": state},
     )

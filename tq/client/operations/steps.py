@@ -77,6 +77,8 @@ class StepPage:
 
 
 class StepOperations(BaseOperations):
+    """The client methods for a durable task's step history."""
+
     def steps(
         self, id: TaskId, *, cursor: bytes | None = None, min_index: int = 0, timeout: float | None = None
     ) -> Operation[StepPage]:
@@ -93,10 +95,10 @@ class StepOperations(BaseOperations):
             NotFound: The task does not exist.
         """
         raw = to_bytes("id", id)
-        place = b"" if cursor is None else as_bytes("cursor", cursor)
-        if len(place) > CURSOR_BYTES_MAX:
+        start = b"" if cursor is None else as_bytes("cursor", cursor)
+        if len(start) > CURSOR_BYTES_MAX:
             raise InvalidRequest.of("cursor", cursor, "must be the `cursor` of the previous page")
-        reply = yield from self._fetch_rows(raw, place, min_index, timeout)
+        reply = yield from self._fetch_rows(raw, start, min_index, timeout)
         steps = [step for time_ms, row in reply.rows or () if (step := decode_step_info(time_ms, row)) is not None]
         return StepPage(merge_by_key(steps), reply.cursor, reply.index)
 
@@ -122,9 +124,9 @@ class StepOperations(BaseOperations):
         """
         raw = to_bytes("id", id)
         rows = [] if step is None else (yield from self._inherited_row_numbers(raw, step, timeout))
-        new = self.new_id()
-        reply = yield from self.request(lambda rid: m.RunAgain(rid, new, raw, rows), m.RunAgainReply, timeout)
-        return Submitted(new, state=state_name(reply.state))
+        new_id = self.new_id()
+        reply = yield from self.request(lambda rid: m.RunAgain(rid, new_id, raw, rows), m.RunAgainReply, timeout)
+        return Submitted(new_id, state=state_name(reply.state))
 
     def _inherited_row_numbers(self, id: bytes, step: str, timeout: float | None) -> Operation[ListOf[int]]:
         """Return the numbers of the history rows that the new task inherits."""
@@ -137,9 +139,9 @@ class StepOperations(BaseOperations):
         while key and cursor is not None:
             reply = yield from self._fetch_rows(id, cursor, 0, timeout)
             steps += [_decode_without_result(row) for _time_ms, row in reply.rows or ()]
-            found = rows_finished_before(steps, key)
-            if found is not None:
-                return found
+            row_numbers = rows_finished_before(steps, key)
+            if row_numbers is not None:
+                return row_numbers
             cursor = reply.cursor
         raise InvalidRequest.of("step", step, f"must be the key of a step of task {to_text(id)}")
 
@@ -157,25 +159,25 @@ def _decode_without_result(row: bytes) -> StepRecord:
     """Decode a history row and drop its result, which can be large."""
     try:
         return attrs.evolve(decode(row), result=None)
-    except ValueError:  # of a later version
+    except ValueError:  # The row comes from a newer version.
         return StepRecord(Kind.PASSED, b"", "")
 
 
 def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
     """Merge the entries that share a key, such as a step that starts on one page and finishes on the next."""
-    found: dict[str, StepInfo] = {}
+    merged: dict[str, StepInfo] = {}
     for step in steps:
-        before = found.get(step.key)
-        if before is not None:  # a step that has begun, or a wait
+        earlier = merged.get(step.key)
+        if earlier is not None:  # The earlier entry is the start of this step or wait.
             step = attrs.evolve(
                 step,
-                kind=before.kind,
-                started_at=before.started_at if before.kind == "task" else step.started_at,
-                tasks=step.tasks or before.tasks,
-                undo=step.undo or before.undo,
+                kind=earlier.kind,
+                started_at=earlier.started_at if earlier.kind == "task" else step.started_at,
+                tasks=step.tasks or earlier.tasks,
+                undo=step.undo or earlier.undo,
             )
-        found[step.key] = step
-    return list(found.values())
+        merged[step.key] = step
+    return list(merged.values())
 
 
 def decode_step_info(time_ms: int, row: bytes) -> StepInfo | None:

@@ -17,9 +17,9 @@ from tq.errors import InvalidRequest, WaitTimeout
 if TYPE_CHECKING:
     from tq.client.operations.tasks import Operations
 
-POLL_WAIT_S: Final = 2.0  # then it looks whether the task has ended without a word
-FINISH_WAIT_S: Final = 1.0  # from the end of a run to that of its task
-END: Final = b""  # else a word is the content type of a part, a line feed, and its bytes
+POLL_WAIT_S: Final = 2.0  # After this long without parts, check whether the task has finished.
+FINISH_WAIT_S: Final = 1.0  # How long a task may take to reach its final state after `END`.
+END: Final = b""  # Any other message is a part's content type, a line feed and its data.
 
 
 @attrs.frozen
@@ -66,36 +66,43 @@ class StreamPage:
 
 
 def encode_part(part: Part) -> bytes:
+    """Encode a part as the data of a publish/subscribe message."""
     return part.content_type.encode() + b"\n" + part.data
 
 
-def decode_part(word: bytes) -> Part:
-    content_type, _, data = word.partition(b"\n")
+def decode_part(message: bytes) -> Part:
+    content_type, _, data = message.partition(b"\n")
     return Part(data, content_type.decode(errors="replace"))
 
 
-def next_page(verbs: Operations, id: TaskId, after: StreamPage | None, timeout: float | None) -> Operation[StreamPage]:
-    """Implement ``Verbs.streamed``."""
-    raw, end = to_bytes("id", id), None
+def next_page(
+    operations: Operations, id: TaskId, after: StreamPage | None, timeout: float | None
+) -> Operation[StreamPage]:
+    """Wait for a task's next partial results, and check whether it has finished.
+
+    This implements ``Client.streamed``.
+    """
+    raw, final_state = to_bytes("id", id), None
     if after is None:
-        task = yield from verbs.get(raw, parts=0, timeout=timeout)  # who may not see it may not listen
-        ear = Ear(verbs.random.bytes(len(raw)), (task.queue, task.id))
+        # This also checks that the caller may see the task.
+        task = yield from operations.get(raw, parts=0, timeout=timeout)
+        subscriber = Ear(operations.random.bytes(len(raw)), (task.queue, task.id))
         if task.ended:
-            return StreamPage([], task.state, ear)
+            return StreamPage([], task.state, subscriber)
     elif isinstance(after, StreamPage):
-        ear = after.ear
+        subscriber = after.ear
     else:
         raise InvalidRequest.of("after", after, "must be the page that the previous call returned")
-    if ear.ends_within is not None:
+    if subscriber.ends_within is not None:
         try:
-            end = (yield from verbs.wait(raw, ear.ends_within)).state
+            final_state = (yield from operations.wait(raw, subscriber.ends_within)).state
         except WaitTimeout:
-            pass  # it runs again, or later
-    wait = POLL_WAIT_S if after is not None and end is None else 0
-    heard = yield from verbs.hear(ear.id, [ear.topic], ear.last, wait, timeout=timeout)
-    if end is not None:
-        yield from verbs.hear(ear.id, [], heard.last, timeout=timeout)
-    words = [word for _queue, _id, word in heard.words]
-    ends_within = 0 if not words else FINISH_WAIT_S if words[-1] == END else None
-    ear = attrs.evolve(ear, last=heard.last, ends_within=ends_within)
-    return StreamPage([decode_part(word) for word in words if word != END], end, ear)
+            pass  # The task will run again.
+    wait = POLL_WAIT_S if after is not None and final_state is None else 0
+    response = yield from operations.hear(subscriber.id, [subscriber.topic], subscriber.last, wait, timeout=timeout)
+    if final_state is not None:
+        yield from operations.hear(subscriber.id, [], response.last, timeout=timeout)
+    messages = [message for _queue, _id, message in response.words]
+    ends_within = 0 if not messages else FINISH_WAIT_S if messages[-1] == END else None
+    subscriber = attrs.evolve(subscriber, last=response.last, ends_within=ends_within)
+    return StreamPage([decode_part(message) for message in messages if message != END], final_state, subscriber)

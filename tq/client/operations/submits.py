@@ -21,11 +21,13 @@ from tq.protocol import messages as m
 from tq.protocol.addresses import Address
 from tq.system import Clock, Random
 
-BATCHES_IN_FLIGHT_MAX = 4  # of one submit_many, not yet answered
+BATCHES_IN_FLIGHT_MAX = 4  # The pipelining depth of one `submit_many` call.
 REJECTED_OUTCOMES = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done"})
 
 
 class SubmitOperations(BaseOperations):
+    """The client methods that submit tasks."""
+
     destination: tuple[Address, ...] = ()
     """The configured broker addresses, which outbox rows record. Empty if the client uses the built-in default."""
 
@@ -87,13 +89,13 @@ class SubmitOperations(BaseOperations):
         chain = self._chain
         if chain is not None:
             spec = chain.before(spec)
-        key = self.ids.take(1)[0].to_bytes(16, "big") if spec.id is None else to_bytes("id", spec.id)
-        raw = encode(spec, key)
+        task_id = self.ids.take(1)[0].to_bytes(16, "big") if spec.id is None else to_bytes("id", spec.id)
+        raw = encode(spec, task_id)
         if len(raw) > limits.SPEC_BYTES_MAX:
             raise _too_large_error(spec)
         reply = yield SendRequest(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
         item = expect_reply(reply, m.SubmitReply).items[0]
-        result = Submitted(key) if item == 0 else Submitted.of(item, key)
+        result = Submitted(task_id) if item == 0 else Submitted.of(item, task_id)
         if chain is not None:
             chain.after(spec, result)
         if result.error is not None:
@@ -139,108 +141,117 @@ class SubmitOperations(BaseOperations):
             return []
         if self._chain is not None:
             tasks = [self._chain.before(task) for task in tasks]
-        ids, raws, refused = self._encode_all(tasks)
+        ids, encoded_specs, rejections = self._encode_all(tasks)
         if atomic:
-            done = yield from self._submit_atomic(ids, raws, refused, timeout)
-        elif not refused and len(raws) <= limits.BATCH_TASKS_MAX and sum(map(len, raws)) <= limits.BATCH_BYTES_MAX:
-            reply = yield SendRequest(lambda rid: m.SubmitTask(rid, raws), self.deadline_ms(timeout))
-            done = decode_submit_reply(reply, ids)
+            outcomes = yield from self._submit_atomic(ids, encoded_specs, rejections, timeout)
+        elif (
+            not rejections
+            and len(encoded_specs) <= limits.BATCH_TASKS_MAX
+            and sum(map(len, encoded_specs)) <= limits.BATCH_BYTES_MAX
+        ):
+            reply = yield SendRequest(lambda rid: m.SubmitTask(rid, encoded_specs), self.deadline_ms(timeout))
+            outcomes = decode_submit_reply(reply, ids)
         else:
-            done = yield from self._submit_batches(ids, raws, refused, timeout)
+            outcomes = yield from self._submit_batches(ids, encoded_specs, rejections, timeout)
         if self._chain is not None:
-            for task, item in zip(tasks, done, strict=True):
+            for task, item in zip(tasks, outcomes, strict=True):
                 self._chain.after(task, item)
         if atomic:
-            raise_if_rejected(done)
-        return done
+            raise_if_rejected(outcomes)
+        return outcomes
 
     def _encode_all(self, tasks: list[TaskSpec]) -> tuple[list[bytes], list[bytes], dict[int, Submitted]]:
         """Return the IDs, the encoded tasks and the rejections by position. Rejected tasks are encoded as ``b""``."""
-        made = self.ids.take(len(tasks))
+        generated_ids = self.ids.take(len(tasks))
         ids: list[bytes] = []
-        raws: list[bytes] = []
-        refused: dict[int, Submitted] = {}
-        for number, task in zip(made, tasks, strict=True):
-            key = number.to_bytes(16, "big")
+        encoded_specs: list[bytes] = []
+        rejections: dict[int, Submitted] = {}
+        for number, task in zip(generated_ids, tasks, strict=True):
+            task_id = number.to_bytes(16, "big")
             try:
                 if task.id is not None:
-                    key = to_bytes("id", task.id)
-                raw = encode(task, key)
+                    task_id = to_bytes("id", task.id)
+                raw = encode(task, task_id)
                 if len(raw) > limits.SPEC_BYTES_MAX:
                     raise _too_large_error(task)
             except InvalidRequest as error:
                 raw = b""
-                refused[len(ids)] = Submitted(key, "invalid", None, error)
+                rejections[len(ids)] = Submitted(task_id, "invalid", None, error)
             except PayloadTooLarge as error:
                 raw = b""
-                refused[len(ids)] = Submitted(key, "too_large", None, error)
-            ids.append(key)
-            raws.append(raw)
-        return ids, raws, refused
+                rejections[len(ids)] = Submitted(task_id, "too_large", None, error)
+            ids.append(task_id)
+            encoded_specs.append(raw)
+        return ids, encoded_specs, rejections
 
     def _submit_atomic(
-        self, ids: list[bytes], raws: list[bytes], wrong: dict[int, Submitted], timeout: float | None
+        self, ids: list[bytes], encoded_specs: list[bytes], rejections: dict[int, Submitted], timeout: float | None
     ) -> Operation[list[Submitted]]:
+        """Send the tasks in one all-or-nothing request. If any was already rejected locally, send nothing."""
         if len(ids) > limits.BATCH_TASKS_MAX:
             raise InvalidRequest.of(
                 "specs", len(ids), f"an atomic batch can hold at most {limits.BATCH_TASKS_MAX} tasks"
             )
-        size = sum(map(len, raws))
+        size = sum(map(len, encoded_specs))
         if size > limits.BATCH_BYTES_MAX:
             raise PayloadTooLarge(
                 f"the atomic batch is {size:,} bytes, but the limit is {limits.BATCH_BYTES_MAX:,}. Split the batch, "
                 "or submit it without `atomic=True`."
             )
-        if wrong:
-            return [wrong.get(position) or not_done(key) for position, key in enumerate(ids)]
-        reply = yield SendRequest(lambda rid: m.SubmitTask(rid, raws, True), self.deadline_ms(timeout))
+        if rejections:
+            return [rejections.get(position) or not_done(task_id) for position, task_id in enumerate(ids)]
+        reply = yield SendRequest(lambda rid: m.SubmitTask(rid, encoded_specs, True), self.deadline_ms(timeout))
         return decode_submit_reply(reply, ids)
 
     def _submit_batches(
-        self, ids: list[bytes], raws: list[bytes], refused: dict[int, Submitted], timeout: float | None
+        self, ids: list[bytes], encoded_specs: list[bytes], rejections: dict[int, Submitted], timeout: float | None
     ) -> Operation[list[Submitted]]:
         """Send the tasks in several pipelined requests that each fit the broker's limits."""
-        results: dict[int, Submitted] = dict(refused)
-        begun: deque[tuple[Call, list[int]]] = deque()
-        for positions in _split_batches(raws):
-            batch = [raws[position] for position in positions]
+        results: dict[int, Submitted] = dict(rejections)
+        in_flight: deque[tuple[Call, list[int]]] = deque()
+        for positions in _split_batches(encoded_specs):
+            batch = [encoded_specs[position] for position in positions]
             call = yield StartRequest(bind_request(batch, m.SubmitTask), self.deadline_ms(timeout))
-            begun.append((call, positions))
-            if len(begun) == BATCHES_IN_FLIGHT_MAX:
-                yield from self._collect_batch(*begun.popleft(), ids, results)
-        for call, positions in begun:
+            in_flight.append((call, positions))
+            if len(in_flight) == BATCHES_IN_FLIGHT_MAX:
+                yield from self._collect_batch(*in_flight.popleft(), ids, results)
+        for call, positions in in_flight:
             yield from self._collect_batch(call, positions, ids, results)
         return [results[position] for position in range(len(ids))]
 
     def _collect_batch(
         self, call: Call, positions: list[int], ids: list[bytes], results: dict[int, Submitted]
     ) -> Operation[None]:
-        named = [ids[position] for position in positions]
+        """Wait for one batch's reply, and store each task's outcome in ``results`` under its position."""
+        batch_ids = [ids[position] for position in positions]
         try:
-            items = decode_submit_reply((yield AwaitReply(call)), named)
+            items = decode_submit_reply((yield AwaitReply(call)), batch_ids)
         except TqError as error:
-            # Other batches were taken, so each item tells its own fate: the caller needs the ids.
+            # Other batches may have been accepted, so report the error per task instead of raising. The caller needs
+            # the IDs.
             outcome = "unknown" if isinstance(error, BrokerUnavailable) else "not_done"
-            items = [Submitted(key, outcome, None, error) for key in named]
+            items = [Submitted(task_id, outcome, None, error) for task_id in batch_ids]
         results.update(zip(positions, items, strict=True))
 
 
 def decode_submit_reply(reply: Any, ids: list[bytes]) -> list[Submitted]:
+    """Return the outcome of each submitted task from the broker's reply."""
     items = expect_reply(reply, m.SubmitReply).items
     if len(items) != len(ids):
         raise ProtocolError(f"the broker's response has {len(items)} outcomes for {len(ids)} submitted tasks")
-    if not any(items):  # all are new and pending: the common case
-        return [Submitted(key) for key in ids]
-    return [Submitted.of(item, key) for item, key in zip(items, ids, strict=True)]
+    if not any(items):  # In the common case, all tasks are new and pending.
+        return [Submitted(task_id) for task_id in ids]
+    return [Submitted.of(item, task_id) for item, task_id in zip(items, ids, strict=True)]
 
 
 def raise_if_rejected(items: list[Submitted]) -> None:
+    """Raise ``BatchRefused`` if any item of an atomic batch was rejected."""
     if any(item.outcome in REJECTED_OUTCOMES for item in items):
-        first = items[find_rejection_cause(items)]
-        why = "" if first.error is None else f": {first.error.message}"
+        cause = items[find_rejection_cause(items)]
+        reason_suffix = "" if cause.error is None else f": {cause.error.message}"
         raise BatchRefused(
-            f"the batch was rejected, so none of its tasks was submitted. Item {first.id} has the outcome "
-            f"{first.outcome!r}{why}",
+            f"the batch was rejected, so none of its tasks was submitted. Item {cause.id} has the outcome "
+            f"{cause.outcome!r}{reason_suffix}",
             items=items,
         )
 
@@ -250,10 +261,10 @@ def find_rejection_cause(items: Sequence[Submitted]) -> int:
 
     The other items are ``not_done``, except that older brokers also reject the items that depend on the cause.
     """
-    refused = [place for place, item in enumerate(items) if item.error is not None]
-    own = [place for place in refused if items[place].outcome != "not_done"]
-    first = [place for place in own if not str(items[place].error).endswith("was refused")]
-    return [*first, *own, *refused][0]
+    failed = [position for position, item in enumerate(items) if item.error is not None]
+    rejected = [position for position in failed if items[position].outcome != "not_done"]
+    causes = [position for position in rejected if not str(items[position].error).endswith("was refused")]
+    return [*causes, *rejected, *failed][0]
 
 
 def check_spec(field: str, spec: object) -> None:
@@ -266,16 +277,17 @@ def _too_large_error(spec: TaskSpec) -> PayloadTooLarge:
 
 
 def not_done(id: bytes) -> Submitted:
+    """Return the outcome of a valid task that was not submitted because another item of its batch was rejected."""
     return Submitted(
         id, "not_done", None, NotDone("this item was not submitted because another item in the batch was rejected")
     )
 
 
-def _split_batches(raws: list[bytes]) -> Generator[list[int], None, None]:
+def _split_batches(encoded_specs: list[bytes]) -> Generator[list[int], None, None]:
     """Split the positions into batches that fit the count and size limits, skipping empty items."""
     batch: list[int] = []
     size = 0
-    for position, raw in enumerate(raws):
+    for position, raw in enumerate(encoded_specs):
         if len(batch) == limits.BATCH_TASKS_MAX or size + len(raw) > limits.BATCH_BYTES_MAX:
             yield batch
             batch, size = [], 0

@@ -1,8 +1,8 @@
 """Client methods for inspecting and changing tasks, workers and the cluster.
 
-Each method is a generator (a "verb", see ``client/effects.py``) that builds requests and interprets the responses.
-``client/sync_client.py`` and ``client/async_client.py`` expose it with the same name, arguments and docstring.
-``ListOf`` is an alias for the built-in ``list``, which the ``list`` method shadows inside the class.
+Each method is a generator (an *operation*, see ``client/effects.py``) that builds requests and interprets the
+responses. ``Client`` and ``AsyncClient`` expose it with the same name, arguments and docstring. ``ListOf`` is an alias
+for the built-in ``list``, which the ``list`` method shadows inside the class.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ from tq.model.task_spec import JSON
 from tq.protocol import messages as m
 
 PARTS_ALL = 7
-PARTS_OUTCOME = 6  # result and history
+PARTS_OUTCOME = 6  # The result and the history.
 PARTS_RESULT = 2
 TRANSFER_POLL_MS = 50
-TRANSFER_TIMEOUT_MS = 5_000  # some elections
-LIST_RESERVE_MS = 5_000  # of the time for a page, left for its last request
+TRANSFER_TIMEOUT_MS = 5_000  # Long enough for several elections.
+LIST_RESERVE_MS = 5_000  # The part of a page's timeout that is reserved for its last request.
 ListOf = list
 
 
@@ -73,10 +73,12 @@ class Operations(
     ApiKeyOperations,
     KeyValueOperations,
 ):
-    would_block_loop: Callable[[], bool] = staticmethod(lambda: False)
-    """Whether an event loop stands still while the caller waits."""
+    """All methods of ``Client`` and ``AsyncClient``, as generators."""
 
-    # ---- one task ----------------------------------------------------------------------------------
+    would_block_loop: Callable[[], bool] = staticmethod(lambda: False)
+    """Returns whether a wait by the current caller would block an event loop."""
+
+    # ---- Tasks by ID ---------------------------------------------------------------------------------
 
     def get(
         self,
@@ -114,10 +116,13 @@ class Operations(
         """Substitute Celery's stored result for the tq result, which is always empty for a Celery task."""
         assert info.celery is not None
         try:
-            _index, (note,) = yield from self.notes([celery_tasks.RESULT_KEY + info.celery.id], timeout=timeout)
-        except (InvalidRequest, PermissionDenied, Unsupported):  # of an odd id, a key of some queues, an old broker
-            note = None
-        celery, result = celery_tasks.with_state(info.celery, note)
+            _index, (stored_result,) = yield from self.notes(
+                [celery_tasks.RESULT_KEY + info.celery.id], timeout=timeout
+            )
+        # The Celery ID is invalid, the API key is restricted to some queues, or the broker is old.
+        except (InvalidRequest, PermissionDenied, Unsupported):
+            stored_result = None
+        celery, result = celery_tasks.with_state(info.celery, stored_result)
         return attrs.evolve(info, celery=celery, result=result, result_content_type=None if result is None else JSON)
 
     def states(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Operation[ListOf[str | None]]:
@@ -130,18 +135,18 @@ class Operations(
         Returns:
             One state per ID, in order. The entry is None if the ID does not exist.
         """
-        found: ListOf[str | None] = []
-        for part in _split_ids(_raw_ids(ids)):
-            make = bind_request(part, lambda rid, part: m.GetStates(rid, part, self.read_index()))
+        states: ListOf[str | None] = []
+        for batch in _split_ids(_raw_ids(ids)):
+            make = bind_request(batch, lambda rid, batch: m.GetStates(rid, batch, self.read_index()))
             try:
-                found += (yield from self.request(make, m.StatesReply, timeout)).states
-            except Unsupported:  # the broker knows only the question for one
-                for id in part:
+                states += (yield from self.request(make, m.StatesReply, timeout)).states
+            except Unsupported:  # An old broker can only be asked for one task at a time.
+                for id in batch:
                     try:
-                        found.append((yield from self.get(id, parts=0, timeout=timeout)).state)
+                        states.append((yield from self.get(id, parts=0, timeout=timeout)).state)
                     except NotFound:
-                        found.append(None)
-        return found
+                        states.append(None)
+        return states
 
     def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> Operation[TaskInfo]:
         """Wait for a task to reach a final state, and return it.
@@ -170,10 +175,11 @@ class Operations(
         """
         raw = to_bytes("id", id)
         end_ms = None if timeout is None else self.deadline_ms(timeout)
-        looks = timeout != 0 and self.would_block_loop()  # first, whether there is anything to wait for
+        # On an event loop, first check whether the call would block at all.
+        should_probe = timeout != 0 and self.would_block_loop()
         while True:
             left_ms = limits.WAIT_MS_MAX if end_ms is None else max(0, end_ms - self.clock.monotonic_ms())
-            wait_ms = 0 if looks else min(left_ms, limits.WAIT_MS_MAX)
+            wait_ms = 0 if should_probe else min(left_ms, limits.WAIT_MS_MAX)
             deadline_ms = self.clock.monotonic_ms() + wait_ms + self.timeout_ms
             if end_ms is not None and timeout:
                 deadline_ms = min(deadline_ms, end_ms)
@@ -190,14 +196,14 @@ class Operations(
                     ) from error
                 raise
             info = decode.task_info(reply.task, reply.index)
-            if info.replaced_by is not None:  # who waits for a task waits for the one that took its place
+            if info.replaced_by is not None:  # A debounced task replaced this one, so wait for the replacement.
                 raw = to_bytes("id", info.replaced_by)
                 continue
             if reply.ended or info.ended:
                 return info
-            if looks:
+            if should_probe:
                 report_blocking_wait(WAIT_ALTERNATIVES)
-                looks = False
+                should_probe = False
             if end_ms is not None and self.clock.monotonic_ms() >= end_ms:
                 raise WaitTimeout(
                     f"timed out after {timeout:.10g} s waiting for task {info.id}, which is still {info.state}. The "
@@ -256,16 +262,16 @@ class Operations(
             One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
         """
         grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
-        found: ListOf[Changed] = []
-        for part in _split_ids(_raw_ids(ids)):
+        changes: ListOf[Changed] = []
+        for batch in _split_ids(_raw_ids(ids)):
             reply = yield from self.request(
-                bind_request(part, lambda rid, ids: m.CancelTask(rid, ids, grace_ms)), m.CancelReply, timeout
+                bind_request(batch, lambda rid, ids: m.CancelTask(rid, ids, grace_ms)), m.CancelReply, timeout
             )
-            for key, item in zip(part, reply.items, strict=True):
-                changed = Changed.of(key, item)
-                # Still running after a cancel: the handler was told, the cancel is not over.
-                found.append(attrs.evolve(changed, state="cancelling") if changed.state == "running" else changed)
-        return found
+            for task_id, item in zip(batch, reply.items, strict=True):
+                changed = Changed.of(task_id, item)
+                # The handler was asked to stop, but the cancellation is not complete yet.
+                changes.append(attrs.evolve(changed, state="cancelling") if changed.state == "running" else changed)
+        return changes
 
     def retry(
         self, id: TaskId, *, delay: float = 0, alone: bool = False, timeout: float | None = None
@@ -305,7 +311,7 @@ class Operations(
         return (
             yield from self._change_by_id(
                 ids,
-                lambda rid, operation, part: m.RetryTasks(rid, operation, part, None, None, delay_ms, alone),
+                lambda rid, operation, batch: m.RetryTasks(rid, operation, batch, None, None, delay_ms, alone),
                 timeout,
             )
         )
@@ -336,24 +342,30 @@ class Operations(
         Returns:
             One ``Changed`` record per ID, in order, with the last state or an error, which is not raised.
         """
-        return (yield from self._change_by_id(ids, lambda rid, op, part: m.PurgeTasks(rid, op, part), timeout))
+        return (yield from self._change_by_id(ids, lambda rid, op, batch: m.PurgeTasks(rid, op, batch), timeout))
 
     def _change_by_id(
-        self, ids: Sequence[TaskId], request: Callable[[int, bytes, ListOf[bytes]], m.Message], timeout: float | None
+        self,
+        ids: Sequence[TaskId],
+        make_request: Callable[[int, bytes, ListOf[bytes]], m.Message],
+        timeout: float | None,
     ) -> Operation[ListOf[Changed]]:
-        found: ListOf[Changed] = []
-        for part in _split_ids(_raw_ids(ids)):
+        """Send a retry or purge for the given IDs in batches, each with its own operation ID, and return
+        the outcomes.
+        """
+        changes: ListOf[Changed] = []
+        for batch in _split_ids(_raw_ids(ids)):
             operation = self.new_id()
             reply = yield SendRequest(
-                bind_request((operation, part), lambda rid, args: request(rid, *args)), self.deadline_ms(timeout)
+                bind_request((operation, batch), lambda rid, args: make_request(rid, *args)), self.deadline_ms(timeout)
             )
             items = expect_bulk(reply).items
             if items is None:
                 raise ProtocolError(
                     "the broker's response to a retry or purge by ID is missing the outcome of each task"
                 )
-            found.extend(Changed.of(key, item) for key, item in zip(part, items, strict=True))
-        return found
+            changes.extend(Changed.of(task_id, item) for task_id, item in zip(batch, items, strict=True))
+        return changes
 
     def streamed(
         self, id: TaskId, after: StreamPage | None = None, *, timeout: float | None = None
@@ -402,7 +414,7 @@ class Operations(
         reply = yield from self.request(lambda rid: m.ExplainTask(rid, raw, self.read_index()), m.ExplainReply, timeout)
         return decode.explanation(reply.why, reply.facts)
 
-    # ---- many tasks --------------------------------------------------------------------------------
+    # ---- Listing tasks -------------------------------------------------------------------------------
 
     def list(
         self,
@@ -445,14 +457,14 @@ class Operations(
                 print(info.id, info.error)
             ```
         """
-        asked = encode_filters(self.clock, filter)
+        wire_filter = encode_filters(self.clock, filter)
         limit = check_integer("limit", limit, 1, limits.LIST_TASKS_MAX)
         end_ms = self.deadline_ms(timeout)
         tasks: list[TaskInfo] = []
         payload_bytes = limits.LIST_PAYLOAD_BYTES_MAX if check_bool("arguments", arguments) else 0
-        while True:  # a broker looks at a bounded number of tasks for one reply
+        while True:  # A broker scans a limited number of tasks per reply, so a page can take several.
             page = limit - len(tasks), cursor, self.read_index(min_index), linearizable, oldest_first, payload_bytes
-            make = bind_request(page, lambda rid, page: m.ListTasks(rid, asked, *page))
+            make = bind_request(page, lambda rid, page: m.ListTasks(rid, wire_filter, *page))
             try:
                 reply = expect_reply((yield SendRequest(make, end_ms)), m.ListReply)
             except Unsupported:
@@ -466,9 +478,10 @@ class Operations(
             if cursor is None or len(tasks) >= limit or is_late:
                 return Page(tasks, cursor, reply.index)
 
-    # ---- looking -----------------------------------------------------------------------------------
+    # ---- Queues, workers and the cluster -------------------------------------------------------------
 
     def listen(self, subscription: Subscription) -> Operation[None]:
+        """Open an event subscription within the client's default timeout."""
         yield Subscribe(subscription, self.deadline_ms(None))
 
     def queues(self, *, min_index: int = 0, timeout: float | None = None) -> Operation[ListOf[QueueInfo]]:
@@ -531,7 +544,7 @@ class Operations(
         """
         try:
             reply = yield from self.request(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
-        except Unsupported:  # brokers before 0.4.0 do not count compensated tasks
+        except Unsupported:  # Brokers before 0.4.0 do not count compensated tasks.
             reply = yield from self.request(m.Failures, m.FailuresReply, timeout)
         return [decode.failure_group(row) for row in reply.failures]
 
@@ -577,20 +590,20 @@ class Operations(
         """
         if to is not None:
             check_text("to", to)
-        before = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
-        arguments = {"from": before, "to": to}
+        previous_leader = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
+        arguments = {"from": previous_leader, "to": to}
         reply = yield from self.request(
             lambda rid: m.ChangeCluster(rid, "transfer", arguments), m.ChangeClusterReply, timeout
         )
         end_ms = self.clock.monotonic_ms() + TRANSFER_TIMEOUT_MS
         while True:
             leader = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
-            if leader is not None and (leader != before or leader == to):
+            if leader is not None and (leader != previous_leader or leader == to):
                 return str(leader)
             if self.clock.monotonic_ms() >= end_ms:
-                named = reply.answer["to"] or "the other node"
+                target = reply.answer["to"] or "the other node"
                 raise BrokerUnavailable(
-                    f"the leadership transfer failed: {named} did not become the leader within {TRANSFER_TIMEOUT_MS / 1000:g} "
+                    f"the leadership transfer failed: {target} did not become the leader within {TRANSFER_TIMEOUT_MS / 1000:g} "
                     "s. Run `tq cluster-status` to check the nodes."
                 )
             yield Pause(TRANSFER_POLL_MS)
@@ -671,6 +684,7 @@ class Operations(
     def _change_cluster(
         self, change: str, arguments: dict[str, Any], timeout: float | None
     ) -> Operation[dict[str, Any]]:
+        """Send a membership request, and return the broker's response."""
         reply = yield from self.request(
             lambda rid: m.ChangeCluster(rid, change, arguments), m.ChangeClusterReply, timeout
         )
@@ -704,7 +718,7 @@ class Operations(
             reply = yield from self.request(
                 lambda rid: m.Backup(rid, id, offset, index, id is None), m.BackupReply, timeout
             )  # fmt: skip
-        except Unsupported:  # a broker of 0.2.0 does not name them
+        except Unsupported:  # Brokers of 0.2.0 cannot include the member list.
             reply = yield from self.request(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)
         return BackupPart(reply.backup, reply.index, reply.size, reply.digest, reply.data, reply.members or ())
 
@@ -712,8 +726,10 @@ class Operations(
 class TaskPager:
     """The paging state of ``list_all``, which fetches up to ``limit`` matching tasks."""
 
-    def __init__(self, verbs: Operations, limit: int | None, filter: Filters, *, oldest_first: bool = False) -> None:
-        self._operations = verbs
+    def __init__(
+        self, operations: Operations, limit: int | None, filter: Filters, *, oldest_first: bool = False
+    ) -> None:
+        self._operations = operations
         self._is_oldest_first = oldest_first
         self._remaining = _validate_limit(limit, 0)
         self._filter = filter
@@ -751,13 +767,15 @@ def _single_state(changes: list[Changed]) -> str:
     return change.state or "unknown"
 
 
-def _validate_limit(limit: int | None, least: int = 1) -> int | None:
-    return None if limit is None else check_integer("limit", limit, least)
+def _validate_limit(limit: int | None, minimum: int = 1) -> int | None:
+    return None if limit is None else check_integer("limit", limit, minimum)
 
 
 def _raw_ids(ids: Sequence[TaskId]) -> list[bytes]:
-    return [to_bytes("id", key) for key in check_list("ids", ids, "a list of IDs")]
+    """Validate a list of IDs and convert each to bytes."""
+    return [to_bytes("id", task_id) for task_id in check_list("ids", ids, "a list of IDs")]
 
 
-def _split_ids(raws: list[bytes]) -> list[list[bytes]]:
-    return [raws[at : at + limits.BATCH_TASKS_MAX] for at in range(0, len(raws), limits.BATCH_TASKS_MAX)]
+def _split_ids(ids: list[bytes]) -> list[list[bytes]]:
+    """Split IDs into batches that each fit into one request."""
+    return [ids[start : start + limits.BATCH_TASKS_MAX] for start in range(0, len(ids), limits.BATCH_TASKS_MAX)]
