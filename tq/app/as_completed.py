@@ -88,7 +88,7 @@ class Completed(Generic[T]):
             try:
                 self._on_event(next(self._events, None))
             except Backpressure:
-                self._events = None  # they were not read in time: begin again
+                self._events = None  # The events were not read in time, so subscribe again.
         if self._ready:
             return self._ready.popleft()
         if self._events is not None:
@@ -126,7 +126,7 @@ class Completed(Generic[T]):
             try:
                 self._on_event(await anext(self._events, None))
             except Backpressure:
-                self._events = None  # they were not read in time: begin again
+                self._events = None  # The events were not read in time, so subscribe again.
         if self._ready:
             return self._ready.popleft()
         if self._events is not None:
@@ -142,12 +142,12 @@ class Completed(Generic[T]):
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
         yield from record_seen_errors(operation)
-        is_known = operation.find_record()
+        is_recorded = operation.find_record()
         if operation.has_outcome:  # An earlier run timed out here.
             yield from replay_outcome(operation)
         step_log = operation.step_log
         self._waits, self._now_ms, self._poll_s = step_log.waits, lambda: step_log.log_ms, SUSPEND_POLL_MS / 1000
-        if is_known:
+        if is_recorded:
             self._deadline_ms = operation.ends_ms
             if not operation.is_open:
                 return self._pop_replayed(to_text(operation.ids[0]))

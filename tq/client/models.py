@@ -352,7 +352,8 @@ class CancelRequest:
 
     @classmethod
     def of(cls, row: Sequence[Any]) -> CancelRequest:
-        return cls(to_text(row[0]), row[1], row[2] / 1000)
+        task_id, fence, grace_ms, *_ = row
+        return cls(to_text(task_id), fence, grace_ms / 1000)
 
 
 @attrs.frozen

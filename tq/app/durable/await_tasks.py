@@ -90,13 +90,13 @@ def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[
     hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
     operation = DurableOperation(context, workflow.name, digest(b"result\0", *task_keys(workflow)), hint)
     yield from record_seen_errors(operation)
-    is_known = operation.find_record()
-    record_undos(operation, workflow, is_known=is_known)
+    is_recorded = operation.find_record()
+    record_undos(operation, workflow, is_recorded=is_recorded)
     if operation.has_outcome:
         return (yield from replay_outcome(operation))
     child_ids = owned_ids(operation, workflow)
     with operation, operation.step_log.waits.owning(*child_ids):
-        if is_known:
+        if is_recorded:
             handle = restore_handle(operation, workflow)
         else:
             handle = yield from submit_and_record(
@@ -133,11 +133,11 @@ def _wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float |
     name, *hint = _name_and_result_hint(handle)
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
     yield from record_seen_errors(operation)
-    is_known = operation.find_record()
+    is_recorded = operation.find_record()
     if operation.has_outcome:
         return (yield from replay_outcome(operation))
     with operation:
-        if not is_known:
+        if not is_recorded:
             ids = [to_bytes("id", handle.id)]
             operation.step_log.append(
                 step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True)

@@ -74,10 +74,10 @@ def _sleep_durably(operation: DurableOperation, for_ms: int | None, until_ms: in
     """Record the sleep on the first run, then wait for its wake-up time. The task may be suspended meanwhile."""
     step_log = operation.step_log
     yield from record_seen_errors(operation)
-    is_known = operation.find_record()
+    is_recorded = operation.find_record()
     if operation.has_outcome:  # A sleep has an outcome only if a timeout interrupted it.
         yield from replay_outcome(operation)
-    if is_known:
+    if is_recorded:
         wake_ms = operation.ends_ms or 0
     else:
         step_log.append(step_record.encode_sleep(operation.key, for_ms, until_ms))

@@ -74,17 +74,19 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
         return handle
     operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
     yield from record_seen_errors(operation)
-    is_known = operation.find_record(is_step=False)
-    record_undos(operation, workflow, is_known=is_known)
+    is_recorded = operation.find_record(is_step=False)
+    record_undos(operation, workflow, is_recorded=is_recorded)
     if current_outbox() is not None:
         yield flush_step_log(operation.step_log)
         operation.step_log.check_open()
         return (
             yield _send_workflow(
-                workflow, _stored_ids(operation, workflow) if is_known else _derive_ids(operation, workflow), by
+                workflow, _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow), by
             )
         )
-    return restore_handle(operation, workflow) if is_known else (yield from submit_and_record(operation, workflow, by))
+    return (
+        restore_handle(operation, workflow) if is_recorded else (yield from submit_and_record(operation, workflow, by))
+    )
 
 
 def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
@@ -153,7 +155,7 @@ def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
     return True
 
 
-def record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_known: bool) -> None:
+def record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_recorded: bool) -> None:
     """Record the compensations of a workflow's tasks before the tasks are submitted. Raises ``InvalidRequest``."""
     for index, node in enumerate(workflow.nodes):
         undo = _get_undo(node)
@@ -165,7 +167,7 @@ def record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_kno
                 "arguments must be known at submission. Await the earlier task, and pass its result as an argument."
             )
         key = digest(operation.key, index.to_bytes(4), b"undo")
-        if operation.step_log.look_up(key) is None and not is_known:
+        if operation.step_log.look_up(key) is None and not is_recorded:
             task_id = _derive_ids(operation, workflow)[index]
             spec = undo.spec(*node.args, **node.kwargs)
             operation.record_start(
@@ -296,11 +298,11 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
         return outcomes
     operation = DurableOperation(context, specs[0].type, _key_for_batch(specs))
     yield from record_seen_errors(operation)
-    is_known, has_outbox = operation.find_record(is_step=False), current_outbox() is not None
-    if is_known and not has_outbox:
+    is_recorded, has_outbox = operation.find_record(is_step=False), current_outbox() is not None
+    if is_recorded and not has_outbox:
         return [Submitted(id, "", None) for id in operation.ids]
     explicit_ids = {spec.id for spec in specs}
-    ids = map(to_text, operation.ids) if is_known else (_derive_id(operation, index) for index in range(len(specs)))
+    ids = map(to_text, operation.ids) if is_recorded else (_derive_id(operation, index) for index in range(len(specs)))
     specs = [spec if spec.id else attrs.evolve(spec, id=id) for spec, id in zip(specs, ids, strict=True)]
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()

@@ -22,7 +22,8 @@ def is_undo(context: Context) -> bool:
 def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]:
     """Return a list with the step that the running task compensates, or an empty list if that step has no result."""
     assert context.inputs is not None
-    parent_id, cursor, step_key = context.inputs.rows[0][1], None, None
+    _parameter, parent_id, *_ = context.inputs.rows[0]
+    cursor, step_key = None, None
     undo_ids = yield from _find_undo_ids(app, context)
     while True:
         page = yield client_call(app, "steps", parent_id, cursor=cursor)

@@ -45,7 +45,7 @@ def resolve_hints(function: Callable[..., Any], injected: Collection[str] = ()) 
 
 def _make_optional(hint: Any) -> Any:
     try:
-        return typing.Optional[hint]  # noqa: UP045 - of any object
+        return typing.Optional[hint]  # noqa: UP045 - the hint can be any object
     except TypeError:  # The annotation is not a type. That is reported when a value is passed.
         return hint
 
