@@ -65,15 +65,15 @@ _STATES: Final = {
 }  # fmt: skip
 
 PRIORITY_STEP: Final = {"rabbitmq": 10, "redis": -10}
-"""Between two of Celery's priorities, by the broker whose direction they have."""
+"""The tq priority difference between two consecutive Celery priorities. RabbitMQ and Redis order them oppositely."""
 PRIORITY_BASE: Final = 150
-"""Ours where none is given; theirs is 0 then, with both brokers."""
+"""The tq priority for Celery's priority 0, which is the default with both brokers."""
 
 _FIXED_OPTIONS: Final = {
     "acks_late": True, "acks_on_failure_or_timeout": True, "reject_on_worker_lost": True, "track_started": True,
     "serializer": "json", "store_errors_even_if_ignored": True,
 }  # fmt: skip
-"""What is so whatever one says: the same value is taken, another one refused."""
+"""Celery options whose value is fixed in tq. The same value is accepted, and any other is rejected."""
 _UNSUPPORTED_EXPORTS: Final = frozenset({
     "Task", "bugreport", "current_app", "current_task", "maybe_signature", "shared_task", "signature", "subtask", "xmap", "xstarmap",
 })  # fmt: skip
@@ -118,7 +118,7 @@ if TYPE_CHECKING:
     __all__ = ["AsyncResult", "Celery", "MaxRetriesExceededError", "Signature", "chain", "chord", "chunks", "group"]
 
 
-if not TYPE_CHECKING:  # who checks types is told by them
+if not TYPE_CHECKING:  # Type checkers use the imports above instead.
 
     def __getattr__(name: str) -> Any:
         if name in _CANVAS_EXPORTS:
@@ -196,7 +196,7 @@ class Celery(CeleryEmulation, CopiedByReference):
         self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
-    # ---- what tq asks of an app ----------------------------------------------------------------------
+    # ---- the interface of a tq app -------------------------------------------------------------------
 
     @property
     def handlers(self) -> Handlers:
@@ -232,7 +232,7 @@ class Celery(CeleryEmulation, CopiedByReference):
         """See ``App.use``."""
         return self.tq.use(client)
 
-    # ---- what Celery has -----------------------------------------------------------------------------
+    # ---- Celery's interface --------------------------------------------------------------------------
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
         """Register a function as a task. Use it as ``@app.task`` or ``@app.task(bind=True, max_retries=5)``.
@@ -294,7 +294,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
         self._is_bound = bool(options.get("bind"))
         self._function = function
         self.max_retries = options.get("max_retries", RETRIES_DEFAULT)
-        self._direct_calls = threading.local()  # ``depth`` of calls that are no task
+        self._direct_calls = threading.local()  # ``depth`` counts the direct calls in progress in this thread.
         settings = _translate_task_options(options, app.priority_step)
         self.default_retry_delay = float(options.get("default_retry_delay", RETRY_DELAY_DEFAULT))
         self.tq: Task[..., Any] = app.tq.task(
@@ -325,7 +325,7 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
             return self._function(self, *args, **kwargs)
 
         update_wrapper(bound, self._function)
-        del bound.__dict__["__wrapped__"]  # it has one parameter more
+        del bound.__dict__["__wrapped__"]  # The wrapped function has an extra ``self`` parameter.
         parameters = list(signature.parameters.values())[1:]
         bound.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
         return bound
@@ -457,9 +457,9 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
         wait_s = self.default_retry_delay if countdown is None else countdown
         if eta is not None:
             wait_s = _compute_countdown(eta)
-        bound = self.max_retries if max_retries is None else max_retries
+        limit = self.max_retries if max_retries is None else max_retries
         request = self.request
-        if not request.called_directly and (bound is None or request.retries < bound):
+        if not request.called_directly and (limit is None or request.retries < limit):
             raise RetryAfter(wait_s, f"retry {request.retries + 1} in {wait_s:g} s: {exc!r}") from exc
         if exc is not None:
             raise exc
@@ -606,16 +606,16 @@ class AsyncResult(CeleryEmulation):
             wait: Wait for the cancellation to finish. This has no effect if a task is left running.
             timeout: The maximum number of seconds to wait. Defaults to 30.
         """
-        begun, others = ([], []) if terminate else self._list_unfinished()
-        if not begun:
+        running, queued = ([], []) if terminate else self._list_unfinished()
+        if not running:
             self.tq.cancel(wait=(timeout or 30.0) if wait else None)
-        elif others:
-            self._app.client.cancel_many(others)
+        elif queued:
+            self._app.client.cancel_many(queued)
 
     def _list_unfinished(self) -> tuple[list[str], list[str]]:
         """Return the IDs of the running tasks and the IDs of the queued tasks."""
         steps = [step.id for step in reversed(getattr(self.tq, "steps", [])) if step.id != self.id]
-        ids = [self.id, *steps]  # the last ones first: none begins because another one is cancelled
+        ids = [self.id, *steps]  # Later tasks come first, so that none starts because another was cancelled.
         states = self._app.client.states(ids)
         return (
             [id for id, state in zip(ids, states, strict=True) if state == "running"],
@@ -632,88 +632,96 @@ class AsyncResult(CeleryEmulation):
 
 def _translate_task_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
     """Translate Celery's task decorator options to tq's. Raises ``Unsupported`` for an option that tq lacks."""
-    left = dict(options)
-    for known in ("name", "bind", "autoretry_for", "dont_autoretry_for", "retry_kwargs"):
-        left.pop(known, None)
-    settings = _pop_shared_options(left, priority_step)
-    settings["retry"] = _pop_retry_policy(left, options.get("retry_kwargs") or {})
-    settings["queue"] = left.pop("queue")
-    expires = left.pop("expires", None)
+    remaining = dict(options)
+    for handled in ("name", "bind", "autoretry_for", "dont_autoretry_for", "retry_kwargs"):
+        remaining.pop(handled, None)
+    settings = _pop_shared_options(remaining, priority_step)
+    settings["retry"] = _pop_retry_policy(remaining, options.get("retry_kwargs") or {})
+    settings["queue"] = remaining.pop("queue")
+    expires = remaining.pop("expires", None)
     if expires is not None:
         settings["expires_in"] = _validate_expires(expires)
-    _reject_unsupported(left)
+    _reject_unsupported(remaining)
     return settings
 
 
 def translate_submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
     """Translate options of ``apply_async`` to those of tq. Raises Unsupported for an option that tq lacks."""
-    left = {name: value for name, value in options.items() if value is not None}
-    settings = _pop_shared_options(left, priority_step)
-    for theirs, ours in (
+    remaining = {name: value for name, value in options.items() if value is not None}
+    settings = _pop_shared_options(remaining, priority_step)
+    for celery_name, tq_name in (
         ("countdown", "delay"),
         ("eta", "not_before"),
         ("task_id", "id"),
         ("queue", "queue"),
         ("headers", "headers"),
     ):
-        if theirs in left:
-            settings[ours] = left.pop(theirs)
-    if "expires" in left:
-        settings["expires_in"] = _validate_expires(left.pop("expires"))
-    _reject_unsupported(left)
+        if celery_name in remaining:
+            settings[tq_name] = remaining.pop(celery_name)
+    if "expires" in remaining:
+        settings["expires_in"] = _validate_expires(remaining.pop("expires"))
+    _reject_unsupported(remaining)
     return settings
 
 
-def _pop_shared_options(left: dict[str, Any], priority_step: int) -> dict[str, Any]:
-    """Takes out of ``left`` what a declaration and a submit both have."""
+def _pop_shared_options(remaining: dict[str, Any], priority_step: int) -> dict[str, Any]:
+    """Remove the options that both task definitions and submissions accept from ``remaining``, and translate them."""
     settings: dict[str, Any] = {}
-    limits_s = [left.pop(name) for name in ("time_limit", "soft_time_limit") if left.get(name) is not None]
+    limits_s = [remaining.pop(name) for name in ("time_limit", "soft_time_limit") if remaining.get(name) is not None]
     if limits_s:
         settings["timeout"] = float(min(limits_s))
-    if "priority" in left:
-        settings["priority"] = _translate_priority(left.pop("priority"), priority_step)
-    if left.pop("ignore_result", False):
+    if "priority" in remaining:
+        settings["priority"] = _translate_priority(remaining.pop("priority"), priority_step)
+    if remaining.pop("ignore_result", False):
         settings["result_ttl"] = 0
     for name, value in _FIXED_OPTIONS.items():
-        if name in left and left[name] == value:
-            del left[name]
+        if name in remaining and remaining[name] == value:
+            del remaining[name]
     return settings
 
 
-def _translate_priority(theirs: Any, step: int) -> Any:
-    """0 to 9 are Celery's; what is above is ours already."""
-    return PRIORITY_BASE + step * theirs if isinstance(theirs, int) and 0 <= theirs <= 9 else theirs
+def _translate_priority(priority: Any, step: int) -> Any:
+    """Translate a Celery priority (0 to 9). Higher values are tq priorities already."""
+    return PRIORITY_BASE + step * priority if isinstance(priority, int) and 0 <= priority <= 9 else priority
 
 
-def _pop_retry_policy(left: dict[str, Any], more: Mapping[str, Any]) -> Retry:
-    retries = more.get("max_retries", left.pop("max_retries", RETRIES_DEFAULT))
-    left.pop("max_retries", None)
+def _pop_retry_policy(remaining: dict[str, Any], retry_kwargs: Mapping[str, Any]) -> Retry:
+    """Remove Celery's retry options from ``remaining``, and return the equivalent tq policy."""
+    retries = retry_kwargs.get("max_retries", remaining.pop("max_retries", RETRIES_DEFAULT))
+    remaining.pop("max_retries", None)
     if retries is None:
         raise Unsupported("max_retries=None (unlimited retries) is not supported. Use a number such as 1000")
-    delay_s = float(more.get("countdown", left.pop("default_retry_delay", RETRY_DELAY_DEFAULT)))
-    left.pop("default_retry_delay", None)
-    backoff, cap_s = left.pop("retry_backoff", False), float(left.pop("retry_backoff_max", BACKOFF_MAX_DEFAULT))
-    jitter = JITTER_FRACTION if left.pop("retry_jitter", True) and backoff else 0.0
+    delay_s = float(retry_kwargs.get("countdown", remaining.pop("default_retry_delay", RETRY_DELAY_DEFAULT)))
+    remaining.pop("default_retry_delay", None)
+    backoff, cap_s = (
+        remaining.pop("retry_backoff", False),
+        float(remaining.pop("retry_backoff_max", BACKOFF_MAX_DEFAULT)),
+    )
+    jitter = JITTER_FRACTION if remaining.pop("retry_jitter", True) and backoff else 0.0
     if backoff:
         return Retry(int(retries) + 1, backoff_base=float(backoff), factor=2, cap=cap_s, jitter=jitter)
     return Retry(int(retries) + 1, backoff_base=delay_s, factor=1, cap=max(delay_s, 1.0), jitter=jitter)
 
 
 def _build_give_up_check(options: Mapping[str, Any]) -> Callable[[BaseException], Any]:
-    """A failure is final, as in Celery, unless it stands in ``autoretry_for``. Answers why."""
+    """Return a function that gives the reason why an error is not retried, or an empty string if it is.
+
+    As in Celery, only the errors in ``autoretry_for`` are retried.
+    """
     retried = tuple(options.get("autoretry_for") or ())
     excluded = tuple(options.get("dont_autoretry_for") or ())
 
-    def why(error: BaseException) -> str:
+    def get_reason(error: BaseException) -> str:
         if isinstance(error, excluded):
             return f"{type(error).__name__} is in dont_autoretry_for"
         return "" if isinstance(error, retried) else f"{type(error).__name__} is not in autoretry_for"
 
-    return why
+    return get_reason
 
 
-def _reject_unsupported(left: Mapping[str, Any]) -> None:
-    for name, value in left.items():
+def _reject_unsupported(remaining: Mapping[str, Any]) -> None:
+    """Raise Unsupported for the first option that was not translated, if any."""
+    for name, value in remaining.items():
         if name in _FIXED_OPTIONS:
             raise Unsupported(
                 f"{name}={value!r} is not supported: tq always uses {name}={_FIXED_OPTIONS[name]!r}. Remove the option"

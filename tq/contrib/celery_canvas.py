@@ -121,8 +121,8 @@ class Signature(Canvas):
         self.options: dict[str, Any] = {}
 
     def __repr__(self) -> str:
-        given = [*map(repr, self.args), *[f"{name}={value!r}" for name, value in self.kwargs.items()]]
-        return f"{self.task.name}({', '.join(given)})"
+        arguments = [*map(repr, self.args), *[f"{name}={value!r}" for name, value in self.kwargs.items()]]
+        return f"{self.task.name}({', '.join(arguments)})"
 
     def set(self, *, immutable: bool | None = None, **options: Any) -> Signature:
         """Set ``apply_async`` options or the ``immutable`` flag on this signature, and return it."""
@@ -141,8 +141,8 @@ class Signature(Canvas):
         self, args: Iterable[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> Any:
         """Submit the call and return its ``AsyncResult``. An immutable signature ignores ``args`` and ``kwargs``."""
-        whole = self.clone(() if self.immutable else args or (), None if self.immutable else kwargs, **options)
-        handle = whole.flow().submit()
+        merged = self.clone(() if self.immutable else args or (), None if self.immutable else kwargs, **options)
+        handle = merged.flow().submit()
         return AsyncResult(handle.app, handle)
 
     def bound(self) -> BoundTask[..., Any]:
@@ -154,11 +154,11 @@ class Signature(Canvas):
             return task.task(*self.args, **self.kwargs)
         if self.immutable:
             return before.then(task.task(*self.args, **self.kwargs))
-        behind: Workflow[Any] = before.then(task, *self.args, **self.kwargs)
-        return behind
+        workflow: Workflow[Any] = before.then(task, *self.args, **self.kwargs)
+        return workflow
 
 
-class chain(Canvas):  # as Celery has it
+class chain(Canvas):  # The lower-case names match Celery's.
     """A sequence of tasks, each of which receives the previous result. In a group, every member receives it."""
 
     def __init__(self, *steps: Any) -> None:
@@ -201,9 +201,9 @@ class chord(Canvas):
         return self.body.flow(self.header.flow(before))
 
     def __call__(self, body: Canvas | None = None) -> Any:
-        whole = chord(self.header, body or self.body)
-        whole.errbacks = self.errbacks
-        return whole.apply_async()
+        with_body = chord(self.header, body or self.body)
+        with_body.errbacks = self.errbacks
+        return with_body.apply_async()
 
 
 def build_starmap(task: CeleryTask, items: Iterable[Any]) -> group:
@@ -263,12 +263,12 @@ class GroupResult(AsyncResult):
         return not self.ready()
 
     def _list_unfinished(self) -> tuple[list[str], list[str]]:
-        begun: list[str] = []
-        others: list[str] = []
+        running: list[str] = []
+        queued: list[str] = []
         for info in _iter_nested_members(self._app.client, self.id):
             if not info.ended:
-                (begun if info.state == "running" else others).append(info.id)
-        return begun, others
+                (running if info.state == "running" else queued).append(info.id)
+        return running, queued
 
     def completed_count(self) -> int:
         """Return the number of members that have completed successfully."""
@@ -313,13 +313,13 @@ def _convert_errors(value: Any) -> Any:
     return list(map(_convert_errors, value)) if isinstance(value, list) else value
 
 
-def _normalize_members(given: tuple[Any, ...]) -> list[Canvas]:
+def _normalize_members(arguments: tuple[Any, ...]) -> list[Canvas]:
     """Normalize the arguments of ``group(a, b)`` and ``group([a, b])`` to a list of canvases."""
-    first: Any = given[0] if len(given) == 1 else None
-    found = list(first) if first is not None and not isinstance(first, Canvas) else list(given)
-    for one in found:
-        if not isinstance(one, Canvas):
-            raise InvalidRequest.of("a chain or group member", one, "must be a signature, such as `task.s(...)`")
-    if not found:
+    first: Any = arguments[0] if len(arguments) == 1 else None
+    members = list(first) if first is not None and not isinstance(first, Canvas) else list(arguments)
+    for member in members:
+        if not isinstance(member, Canvas):
+            raise InvalidRequest.of("a chain or group member", member, "must be a signature, such as `task.s(...)`")
+    if not members:
         raise InvalidRequest("a chain or group cannot be empty. Pass at least one signature")
-    return found
+    return members

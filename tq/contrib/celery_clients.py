@@ -1,4 +1,4 @@
-"""From a URL of Celery's configuration to a client, one for all connections of a process."""
+"""Creates tq clients from Celery's broker and result URLs. All connections of a process share a client."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from tq.errors import ConfigError
 from tq.util.redact import mask_secrets
 
 CLIENT_OPTIONS: Final = ("api_key", "ca_file", "insecure", "timeout")
-"""Of ``broker_transport_options`` and ``result_backend_transport_options``: arguments of ``Client``."""
+"""The keys of ``broker_transport_options`` and ``result_backend_transport_options`` that are passed to ``Client``."""
 FAIL_FAST_OPTIONS: Final = {"timeout": 10.0, "reach": 0}
-"""Of a client for a web request, which must not wait long: where no broker can be reached, that is an error at once."""
+"""Client options for web requests, which must fail immediately if no broker is reachable."""
 
 _CLIENTS: Final[dict[tuple[Any, ...], Client]] = {}
 PINS: Final[dict[Any, Any]] = {}
@@ -23,66 +23,68 @@ PINS: Final[dict[Any, Any]] = {}
 
 
 def get_client(url: str, options: Mapping[str, Any], ssl: object = None, *, fail_fast: bool = False) -> Client:
-    """The client of this process; a child of a fork gets its own.
+    """Return this process's client for a URL. A forked child gets its own.
 
     Args:
-        ssl: ``broker_use_ssl``, of which the ``ca_certs`` count.
-        is_hasty: see ``HASTY``. Who sets a ``timeout`` has the patience for it.
+        ssl: The ``broker_use_ssl`` setting, of which only ``ca_certs`` is used.
+        fail_fast: Apply ``FAIL_FAST_OPTIONS``, unless the options set a ``timeout``.
     """
-    brokers, given = _build_client_arguments(url, options, ssl)
-    if fail_fast and "timeout" not in given:
-        given.update(FAIL_FAST_OPTIONS)
-    known = (os.getpid(), brokers, *sorted(given.items()))
-    client = _CLIENTS.get(known)
+    brokers, arguments = _build_client_arguments(url, options, ssl)
+    if fail_fast and "timeout" not in arguments:
+        arguments.update(FAIL_FAST_OPTIONS)
+    cache_key = (os.getpid(), brokers, *sorted(arguments.items()))
+    client = _CLIENTS.get(cache_key)
     if client is None:
         celery_gevent.adapt_client()
-        client = _CLIENTS.setdefault(known, Client(brokers or None, name="celery", pins=PINS, **given))
+        client = _CLIENTS.setdefault(cache_key, Client(brokers or None, name="celery", pins=PINS, **arguments))
     return client
 
 
 def create_client(url: str, options: Mapping[str, Any], ssl: object = None) -> Client:
-    """One that nobody else has."""
-    brokers, given = _build_client_arguments(url, options, ssl)
-    return Client(brokers or None, name="celery", pins=PINS, **given)
+    """Return a client that is not shared."""
+    brokers, arguments = _build_client_arguments(url, options, ssl)
+    return Client(brokers or None, name="celery", pins=PINS, **arguments)
 
 
 def _build_client_arguments(url: str, options: Mapping[str, Any], ssl: object) -> tuple[str, dict[str, Any]]:
     brokers, key = parse_url(url)
-    given = {name: options[name] for name in CLIENT_OPTIONS if name in options}
+    arguments = {name: options[name] for name in CLIENT_OPTIONS if name in options}
     if key is not None:
-        given["api_key"] = key
+        arguments["api_key"] = key
     if isinstance(ssl, Mapping) and ssl.get("ca_certs"):
-        given.setdefault("ca_file", ssl["ca_certs"])
-    return brokers, given
+        arguments.setdefault("ca_file", ssl["ca_certs"])
+    return brokers, arguments
 
 
 def parse_url(url: str) -> tuple[str, str | None]:
-    """``tqs://:KEY@host:7379,host:7379`` as the addresses, with their scheme, and the key.
-    Also several of them, with semicolons."""
-    schemes, places, key = set(), [], None
-    for one in url.split(";"):
-        scheme, mark, rest = one.partition("://")
-        if not mark or scheme not in ("tq", "tqs"):
+    """Split ``tqs://:KEY@host:7379,host:7379`` into the addresses with their scheme, and the API key.
+
+    Several URLs may be separated by semicolons.
+    """
+    schemes, locations, key = set(), [], None
+    for single_url in url.split(";"):
+        scheme, separator, rest = single_url.partition("://")
+        if not separator or scheme not in ("tq", "tqs"):
             raise ConfigError(f"{redact_url(url)!r} is not a tq URL. Use tq://host:7379, or tqs://host:7379 for TLS")
-        who, _, where = rest.rpartition("@")
-        where, slash, database = where.rstrip("/").partition("/")
+        credentials, _, location = rest.rpartition("@")
+        location, slash, database = location.rstrip("/").partition("/")
         if slash:
             raise ConfigError(
                 f"tq URLs do not support database numbers or virtual hosts. Remove /{database} from the URL. To keep "
                 "apps apart, give each app its own task_default_queue"
             )
         schemes.add(scheme)
-        places.append(where)
-        key = key or unquote(who.rpartition(":")[2]) or None
-    where = ",".join(filter(None, places))
-    return f"{max(schemes)}://{where}" if where else "", key
+        locations.append(location)
+        key = key or unquote(credentials.rpartition(":")[2]) or None
+    location = ",".join(filter(None, locations))
+    return f"{max(schemes)}://{location}" if location else "", key
 
 
 def redact_url(url: str, mask: str = "**") -> str:
-    """Without the key, wherever it stands."""
-    shown = []
-    for one in url.split(";"):
-        scheme, _, rest = one.partition("://")
-        who, at, where = rest.rpartition("@")
-        shown.append(f"{scheme}://{':' + mask + at if who else ''}{mask_secrets(where)}")
-    return ";".join(shown)
+    """Return the URL with its API key masked, wherever the key appears."""
+    redacted = []
+    for single_url in url.split(";"):
+        scheme, _, rest = single_url.partition("://")
+        credentials, at, location = rest.rpartition("@")
+        redacted.append(f"{scheme}://{':' + mask + at if credentials else ''}{mask_secrets(location)}")
+    return ";".join(redacted)

@@ -1,7 +1,7 @@
-"""What a task raised, for who waits for it by Celery's calls: ``except ValueError:`` round ``get()`` takes it.
+"""Converts tq's errors so that ``except ValueError:`` around Celery's ``get()`` catches a task's ``ValueError``.
 
-The class is found by its name, among the modules that are loaded; none is imported for it. The error is of that class
-and of tq's own at once, since programs name the one or the other.
+The task's exception class is looked up by name among the modules that are already imported. The converted error is an
+instance of both that class and tq's own, because programs may catch either.
 """
 
 from __future__ import annotations
@@ -21,52 +21,53 @@ CELERY_EQUIVALENTS: Final[dict[type, tuple[str, ...]]] = {
     TaskCancelled: ("celery.exceptions.TaskRevokedError",),
     TaskExpired: ("celery.exceptions.TaskRevokedError",),
 }
-"""What Celery raises: programs have its classes as long as it is installed."""
+"""The exceptions that Celery raises in the same situations. Programs can catch them while Celery is installed."""
 
 
 def convert_error(error: E) -> E:
-    """The same, also of the class that the task raised; as it is if there is no such class here."""
+    """Return a copy of the error that is also an instance of the task's exception class, if that class is loaded."""
     names = CELERY_EQUIVALENTS.get(type(error))
     if names is None:
         remote = error if isinstance(error, RemoteError) else getattr(error, "remote", None)
         names = () if remote is None else (remote.type,)
-    kinds: list[Any] = [kind for kind in map(_find_exception_class, names) if kind is not None]
-    both = _combine_classes(type(error), *kinds) if kinds else None  # type: ignore[arg-type]  # classes can be hashed
-    if both is None:
+    classes: list[Any] = [error_class for error_class in map(_find_exception_class, names) if error_class is not None]
+    combined = _combine_classes(type(error), *classes) if classes else None  # type: ignore[arg-type]  # Classes are hashable.
+    if combined is None:
         return error
-    raised = _create_uninitialized(both)
-    raised.__dict__.update(error.__dict__, said=error)
-    raised.args = (getattr(error, "remote", error).message,)
-    return raised  # type: ignore[no-any-return]
+    converted = _create_uninitialized(combined)
+    converted.__dict__.update(error.__dict__, said=error)
+    converted.args = (getattr(error, "remote", error).message,)
+    return converted  # type: ignore[no-any-return]
 
 
 def _find_exception_class(name: str) -> type[Exception] | None:
-    """``ValueError``, ``shop.errors.CardRefused`` or ``shop.Client.Refused``."""
+    """Find an exception class such as ``ValueError`` or ``shop.Client.Refused`` without importing anything."""
     parts = name.split(".")
-    for cut in range(len(parts) - 1, -1, -1):
-        found: Any = sys.modules.get(".".join(parts[:cut])) if cut else builtins
-        if found is not None:
-            for part in parts[cut:]:
-                found = getattr(found, part, None)
-            return found if isinstance(found, type) and issubclass(found, Exception) else None
+    for module_depth in range(len(parts) - 1, -1, -1):
+        target: Any = sys.modules.get(".".join(parts[:module_depth])) if module_depth else builtins
+        if target is not None:
+            for part in parts[module_depth:]:
+                target = getattr(target, part, None)
+            return target if isinstance(target, type) and issubclass(target, Exception) else None
     return None
 
 
 @cache
-def _combine_classes(ours: Any, *theirs: Any) -> type[Exception] | None:
-    if any(issubclass(kind, ours) or issubclass(ours, kind) for kind in theirs):
+def _combine_classes(tq_class: Any, *other_classes: Any) -> type[Exception] | None:
+    """Create a subclass of all the classes, or return None if that is unnecessary or impossible."""
+    if any(issubclass(error_class, tq_class) or issubclass(tq_class, error_class) for error_class in other_classes):
         return None
-    names = {"__module__": theirs[0].__module__, "__str__": _format_message, "__reduce__": _reduce}
+    namespace = {"__module__": other_classes[0].__module__, "__str__": _format_message, "__reduce__": _reduce}
     try:
-        return type(theirs[0].__name__, (ours, *theirs), names)
-    except TypeError:  # a class that has no heirs, or another way to make them
+        return type(other_classes[0].__name__, (tq_class, *other_classes), namespace)
+    except TypeError:  # The class is final, or has an incompatible metaclass or layout.
         return None
 
 
-def _create_uninitialized(kind: type[Exception]) -> Any:
-    """Without a call of ``__init__``, whose arguments nobody knows."""
-    native: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
-    return native.__new__(kind)
+def _create_uninitialized(error_class: type[Exception]) -> Any:
+    """Create an exception without calling ``__init__``, whose arguments are unknown."""
+    native: Any = next(base for base in error_class.__mro__ if base.__module__ == "builtins")
+    return native.__new__(error_class)
 
 
 def _format_message(error: Any) -> str:

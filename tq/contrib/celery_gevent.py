@@ -1,7 +1,7 @@
-"""For Celery's pools of gevent and eventlet. Python's threads are green there: they take turns in a real one.
+"""Adapts the client to Celery's gevent and eventlet pools, in which all Python threads share one native thread.
 
-eventlet takes ``select.poll`` away from all modules: the client waits by ``select.select`` instead, which lets others
-run. (gevent has a ``poll`` of its own kind.)
+eventlet removes ``select.poll``. The client then waits with ``select.select``, which yields to other green threads.
+gevent provides its own cooperative ``poll``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tq.net import connect
 
 
 class SelectPoll:
-    """As of ``select.poll``, as far as the client uses it."""
+    """The subset of ``select.poll`` that the client uses, implemented with ``select.select``."""
 
     def __init__(self) -> None:
         self._events: dict[int, int] = {}
@@ -30,13 +30,13 @@ class SelectPoll:
         del self._events[_get_descriptor(file)]
 
     def poll(self, wait_ms: float | None = None) -> list[tuple[int, int]]:
-        reads = [number for number, events in self._events.items() if events & select.POLLIN]
-        writes = [number for number, events in self._events.items() if events & select.POLLOUT]
+        reads = [descriptor for descriptor, events in self._events.items() if events & select.POLLIN]
+        writes = [descriptor for descriptor, events in self._events.items() if events & select.POLLOUT]
         readable, writable, _ = select.select(reads, writes, [], None if wait_ms is None else wait_ms / 1000)
-        found = dict.fromkeys(readable, select.POLLIN)
-        for number in writable:
-            found[number] = found.get(number, 0) | select.POLLOUT
-        return list(found.items())
+        ready = dict.fromkeys(readable, select.POLLIN)
+        for descriptor in writable:
+            ready[descriptor] = ready.get(descriptor, 0) | select.POLLOUT
+        return list(ready.items())
 
 
 def _get_descriptor(file: object) -> int:
@@ -44,7 +44,7 @@ def _get_descriptor(file: object) -> int:
 
 
 def get_native_thread_starter() -> Callable[[Callable[[], object], tuple[()]], object] | None:
-    """What starts a real one; None: those of ``threading`` are real."""
+    """Return a function that starts a native thread, or None if ``threading`` is not monkey-patched."""
     gevent: Any = sys.modules.get("gevent.monkey")
     eventlet: Any = sys.modules.get("eventlet.patcher")
     start: Callable[..., object] | None = None
@@ -56,8 +56,11 @@ def get_native_thread_starter() -> Callable[[Callable[[], object], tuple[()]], o
 
 
 def adapt_client() -> None:
-    """Where it is needed. Green threads save nothing by a connection that is lent, and eventlet lets a single one wait
-    for a socket."""
+    """Adapt the client if gevent or eventlet has patched this process.
+
+    The fast path is disabled, because it saves nothing with green threads and eventlet lets only one of them wait for a
+    socket.
+    """
     if get_native_thread_starter() is not None:
         sync_driver.SyncDriver.is_fast_path_enabled = False
     if not hasattr(select, "poll"):

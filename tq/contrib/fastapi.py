@@ -32,9 +32,9 @@ STATUS: Final = {
     "QUEUE_FULL": 429, "RATE_LIMITED": 429, "BACKPRESSURE": 503, "DISK_FULL": 503, "NOT_LEADER": 503,
     "UNAVAILABLE": 503, "WAIT_TIMEOUT": 504, "UNAUTHENTICATED": 401, "PERMISSION_DENIED": 403,
 }  # fmt: skip
-"""By code of the error; every other one is a 500."""
+"""The HTTP status for each error code. Any other code gives 500."""
 RETRY_AFTER_S: Final = 1
-"""Where an error does not say when."""
+"""The ``Retry-After`` value for errors that specify no delay."""
 
 Lifespan = Callable[[Any], AbstractAsyncContextManager[None]]
 
@@ -80,8 +80,8 @@ def add_error_handlers(api: Starlette) -> None:
 async def _handle_error(_request: Request, error: Exception) -> JSONResponse:
     assert isinstance(error, TqError)
     status = STATUS.get(error.code, 500)
-    after = RETRY_AFTER_S if error.retry_after is None and status in (429, 503) else error.retry_after
-    headers = {} if after is None else {"Retry-After": str(max(1, math.ceil(after)))}
+    retry_after_s = RETRY_AFTER_S if error.retry_after is None and status in (429, 503) else error.retry_after
+    headers = {} if retry_after_s is None else {"Retry-After": str(max(1, math.ceil(retry_after_s)))}
     problem = {
         "type": "about:blank", "title": type(error).__name__, "status": status, "detail": error.message, "code": error.code,
         "retryable": error.retryable,

@@ -60,7 +60,7 @@ def _get_tracer(provider: trace.TracerProvider | None) -> trace.Tracer:
 
 
 _OPEN_SPANS: ContextVar[list[Span] | None] = ContextVar("tq_sending", default=None)
-"""Of the request under way, in the order of its tasks."""
+"""The spans of the request in progress, in the order of its tasks."""
 
 
 class TracingClient(ClientMiddleware):
@@ -81,35 +81,35 @@ class TracingClient(ClientMiddleware):
 
     def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
         """End the request's remaining spans, and record the error on them if the request fails."""
-        sending: list[Span] = []
-        before = _OPEN_SPANS.get()
-        _OPEN_SPANS.set(sending)
+        spans: list[Span] = []
+        outer_spans = _OPEN_SPANS.get()
+        _OPEN_SPANS.set(spans)
         try:
             return (yield from steps)
         except BaseException as error:
-            for span in sending:
+            for span in spans:
                 _mark_failed(span, error)
             raise
         finally:
-            _OPEN_SPANS.set(before)
-            for span in sending:
+            _OPEN_SPANS.set(outer_spans)
+            for span in spans:
                 span.end()
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
         """Start a span. If the headers already contain a trace context, keep it and link the span to it."""
-        given = trace.get_current_span(propagate.extract(spec.headers or {}, Carried())).get_span_context()
+        existing = trace.get_current_span(propagate.extract(spec.headers or {}, Carried())).get_span_context()
         span = self._tracer.start_span(
             f"send {spec.queue}",
             kind=SpanKind.PRODUCER,
             attributes=_build_attributes(spec.type, spec.queue, "send"),
-            links=[Link(given)] if given.is_valid else [],
+            links=[Link(existing)] if existing.is_valid else [],
         )
-        sending = _OPEN_SPANS.get()
-        if sending is None:
+        spans = _OPEN_SPANS.get()
+        if spans is None:
             span.end()
         else:
-            sending.append(span)
-        if given.is_valid:
+            spans.append(span)
+        if existing.is_valid:
             return spec
         context: dict[str, str] = {}
         propagate.inject(context, trace.set_span_in_context(span))
@@ -201,17 +201,18 @@ class TracingWorker(Observer):
 
     @contextmanager
     def _start_span(self, ctx: Context, start_ns: int | None = None) -> Iterator[Span]:
-        carried = propagate.extract(ctx.headers, Carried())
+        """Start an attempt's span in the submitter's context, as a child of the submission or with a link to it."""
+        parent_context = propagate.extract(ctx.headers, Carried())
         links = []
         if not self._is_child:
-            sent = trace.get_current_span(carried).get_span_context()
-            links = [Link(sent)] if sent.is_valid else []
-            carried = trace.set_span_in_context(trace.INVALID_SPAN, carried)
+            submission = trace.get_current_span(parent_context).get_span_context()
+            links = [Link(submission)] if submission.is_valid else []
+            parent_context = trace.set_span_in_context(trace.INVALID_SPAN, parent_context)
         attributes = _build_attributes(
             ctx.type, ctx.queue, "process",
             **{"messaging.message.id": ctx.id, "tq.task.attempt": ctx.attempt, "tq.task.fence": str(ctx.fence)},
         )  # fmt: skip
-        token = attach(carried)
+        token = attach(parent_context)
         try:
             with self._tracer.start_as_current_span(
                 f"process {ctx.queue}", kind=SpanKind.CONSUMER, attributes=attributes, links=links, start_time=start_ns,

@@ -34,12 +34,12 @@ from tq.errors import NotInHandler
 from tq.worker.context import current
 
 VOLATILE_FIELDS: Final = frozenset({"timestamp", "run_id", "conversation_id"})
-"""What each run of the function has anew in the same messages."""
+"""The message fields that differ on each replay, and therefore must not be part of a step's key."""
 NAMES_MAX: Final = 1_000
 AsyncFunction = Callable[..., Coroutine[Any, Any, Any]]
 _RESULT_ADAPTERS: Final[dict[str, Any]] = {"value": TypeAdapter(ToolReturnContent), "return": TypeAdapter(ToolReturn)}
 _TOOL_ERRORS: Final[dict[str, Any]] = {"retry": ModelRetry, "failed": ToolFailed}
-"""Errors of a tool that the model is told. They are results: the agent goes on with them."""
+"""Tool errors that are reported to the model. They are stored as results, because the agent continues after them."""
 
 
 class Steps(AbstractCapability[Any]):
@@ -87,8 +87,8 @@ class _DurableModel(WrapperModel):
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
         """Store the whole response as a step, then replay it to the agent. The task's subscribers get it live."""
-        ask = _create_step(self.model_id, request_stream, _get_request_key)
-        data = await ask(self.wrapped, messages, model_settings, model_request_parameters, run_context)
+        durable_request = _create_step(self.model_id, request_stream, _get_request_key)
+        data = await durable_request(self.wrapped, messages, model_settings, model_request_parameters, run_context)
         yield CompletedStreamedResponse(
             _decode_response(data), model_request_parameters=model_request_parameters, replay_events=True
         )
@@ -114,7 +114,7 @@ class _DurableToolset(WrapperToolset[Any]):
 
 @lru_cache(NAMES_MAX)
 def _create_step(name: str, function: AsyncFunction, key: Callable[..., Any]) -> AsyncFunction:
-    """As a step of this name, by which it is also known."""
+    """Wrap a function as a step with this name. The name is part of the step's identity."""
 
     @wraps(function)
     async def call(*args: Any) -> Any:
@@ -155,14 +155,15 @@ async def call_tool(tools: Any, name: str, arguments: Any, ctx: Any, tool: Any) 
 
 
 def _stream_text(text: str) -> None:
+    """Send text to the task's subscribers as a partial result."""
     try:
         current().stream(text)
-    except NotInHandler:  # no task
+    except NotInHandler:  # The agent is running outside a task.
         pass
 
 
 def _extract_text(event: Any) -> str:
-    """What the model has said more."""
+    """Return the text that a stream event adds to the model's response."""
     match event.event_kind:
         case "part_start" if event.part.part_kind == "text":
             return str(event.part.content)

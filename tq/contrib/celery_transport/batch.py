@@ -1,4 +1,4 @@
-"""Many messages in few requests: what is published in ``with producer.batch():``, as kombu asks a channel for it."""
+"""Implements kombu's ``with producer.batch():``, which publishes many messages in few requests."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tq.errors import Conflict
 
 
 class Batch:
-    """Of the messages that become tasks; words in passing do not wait for its end."""
+    """Collects the messages that become tasks. Transient messages are sent immediately instead."""
 
     def __init__(self, channel: Any, put: Callable[[str, dict[str, Any]], None], size_max: int) -> None:
-        """put: sends one alone, into this queue."""
+        """``put`` publishes a single message to a queue. It is used for messages whose task ID is taken."""
         self.channel = channel
         self._put = put
         self._size_max = size_max
-        self._tasks: list[tuple[TaskSpec, str, dict[str, Any]]] = []  # and queue and message of each
+        self._tasks: list[tuple[TaskSpec, str, dict[str, Any]]] = []  # Each task with its queue and message.
 
     def publish(self, message: dict[str, Any], **kwargs: Any) -> None:
         self.channel.basic_publish(message, batch=self, **kwargs)
@@ -28,16 +28,16 @@ class Batch:
             self.flush()
 
     def flush(self) -> None:
-        """Those that are not refused are sent."""
+        """Submit the collected tasks. If some are rejected, the others are still submitted."""
         tasks, self._tasks = self._tasks, []
-        done = self.channel.connection.tq.submit_many([task for task, _, _ in tasks])
-        for item, (_, queue, message) in zip(done, tasks, strict=True):
+        results = self.channel.connection.tq.submit_many([task for task, _, _ in tasks])
+        for item, (_, queue, message) in zip(results, tasks, strict=True):
             if isinstance(item.error, Conflict):
                 self._put(queue, message)
-        for item in done:
+        for item in results:
             if item.error is not None and not isinstance(item.error, Conflict):
-                # Not the error itself: kombu would try again, with the last message alone.
-                from kombu.exceptions import BatchPublishError  # kombu 5.7 has both, it and batches
+                # Raising the original error would make kombu retry with only the last message.
+                from kombu.exceptions import BatchPublishError  # Added in kombu 5.7, together with batches.
 
                 raise BatchPublishError(
                     f"tq rejected some messages of the batch. The first error was: {item.error}"
@@ -47,4 +47,4 @@ class Batch:
         self._tasks.clear()
 
     def close(self) -> None:
-        """It holds nothing that must be given back."""
+        """Do nothing, because a batch holds no resources."""

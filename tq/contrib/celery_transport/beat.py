@@ -1,12 +1,13 @@
-"""``beat_scheduler = "tq"``: Celery's schedule, run by the cluster.
+"""The scheduler for ``beat_scheduler = "tq"``, which moves Celery's schedule entries to the cluster.
 
-`celery beat` hands its entries to tq, whose leader submits their tasks from then on, each time once, whether a beat
-runs or none or two. What tq cannot say stays with beat: the sun, arguments that are computed at each run, days of the
-month and of the week in one entry (both must fit for Celery, one of them for cron), what all workers shall hear. So
-does an entry with a mistake, and beat says at each run what that is.
+``celery beat`` registers its entries as tq schedules. The leader then submits each run once, whether zero, one or
+several beat processes are running.
 
-The message of an entry is made by Celery, once, by a channel that keeps it. Its id
-is that of the task that each run has.
+Beat keeps the entries that tq cannot express: solar events, arguments that are computed for each run, broadcasts, and
+entries with both a day of the month and a day of the week (Celery requires both to match, and cron either). It also
+keeps invalid entries, and reports their error at each run.
+
+Celery builds each entry's message once, on a channel that captures it. Each run uses its tq task ID as its Celery ID.
 """
 
 from __future__ import annotations
@@ -30,20 +31,20 @@ from tq.errors import InvalidRequest, TqError
 from tq.model.cron import get_timetable
 
 PER_RUN_OPTIONS: Final = {"eta", "countdown"}
-"""Options whose values are reckoned from the moment of sending, and which tq cannot reckon."""
+"""Options that are relative to the time of sending, which tq cannot compute for each run."""
 ORIGIN: Final = "beat@tq"
-"""Who has sent the runs: the cluster, whichever beat has handed them over."""
+"""The ``origin`` header of all runs. The cluster sends them, whichever beat process registered the entry."""
 STATIC_SCHEDULERS: Final = frozenset({"tq", "celery.beat:PersistentScheduler"})
-"""Schedulers that know what stands in the settings, and no more."""
+"""The schedulers that read only the entries in the settings."""
 EXTERNAL_SCHEDULERS: Final = {
     "django_celery_beat": "django_celery_beat.schedulers:DatabaseScheduler",
     "redbeat": "redbeat.RedBeatScheduler",
     "sqlalchemy_celery_beat": "sqlalchemy_celery_beat.schedulers:DatabaseScheduler",
 }
-"""Those that keep schedules of their own, by the package that an app of theirs has loaded."""
+"""Schedulers that store their own entries, by the package whose import shows that an app uses them."""
 
 INVALID_ENTRY_ERRORS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
-"""What an entry with a mistake leads to, where Celery does not say ``SchedulingError``."""
+"""The exceptions other than ``SchedulingError`` that Celery raises for an invalid entry."""
 
 T = TypeVar("T")
 
@@ -51,12 +52,11 @@ log = logging.getLogger("tq.contrib.under_celery.beat")  # logging configuration
 
 
 class CapturingChannel(Channel):
-    """Keeps what is published to a queue; what all workers shall hear goes nowhere."""
+    """A channel that captures the messages for queues instead of publishing them, and discards broadcasts."""
 
-    def __init__(self, connection: Transport, to_all: Collection[str]) -> None:
-        """to_all: names of exchanges."""
+    def __init__(self, connection: Transport, fanout_exchanges: Collection[str]) -> None:
         super().__init__(connection)
-        self._fanout_exchanges = to_all
+        self._fanout_exchanges = fanout_exchanges
         self.captured: list[tuple[str, dict[str, Any]]] = []
 
     def basic_publish(
@@ -71,58 +71,60 @@ class CapturingChannel(Channel):
 
 class Scheduler(beat.Scheduler):
     def setup_schedule(self) -> None:
+        """Register the entries with the cluster, and remove this app's schedules that are no longer configured."""
         super().setup_schedule()
         transport = self.connection.transport
         if not isinstance(transport, Transport):
             raise InvalidRequest('beat_scheduler = "tq" requires tq as the broker. Set broker_url to tq://host:7379')
         self._ensure_connected()
         by = f"celery beat of {self.app.main}, queue {self.app.conf.task_default_queue}"
-        known = {cron.name: cron for cron in self._call_with_retry(transport.tq.crons)}
-        handed = set()
+        existing = {cron.name: cron for cron in self._call_with_retry(transport.tq.crons)}
+        registered = set()
         for name, entry in list(self.schedule.items()):
             try:
                 spec = self._build_cron_spec(entry, transport)
                 if spec is not None:
-                    taken = known.get(name)
-                    if taken is not None and taken.by != by and taken.type != spec.task.type:
+                    previous = existing.get(name)
+                    if previous is not None and previous.by != by and previous.type != spec.task.type:
                         raise InvalidRequest(
-                            f"the cluster already has a schedule with this name, for {taken.type}. Rename the entry"
+                            f"the cluster already has a schedule with this name, for {previous.type}. Rename the entry"
                         )
                     self._call_with_retry(partial(transport.tq.set_cron_spec, spec, by=by))
-            except (TqError, beat.SchedulingError, *INVALID_ENTRY_ERRORS) as error:  # the others run
+            # One invalid entry must not stop the others.
+            except (TqError, beat.SchedulingError, *INVALID_ENTRY_ERRORS) as error:
                 log.warning(
                     "beat: cannot move entry %s to the tq cluster, so this beat process will run it: %s", name, error
                 )
                 continue
             if spec is not None:
-                handed.add(name)
+                registered.add(name)
                 del self.schedule[name]
-        for cron in known.values():
-            if cron.by == by and cron.name not in handed:
+        for cron in existing.values():
+            if cron.by == by and cron.name not in registered:
                 self._call_with_retry(partial(transport.tq.remove_cron, cron.name, by=by))
         self._warn_about_unsupported()
         log.info(
             "beat: the tq cluster runs %d schedule entries, and this beat process runs %d",
-            len(handed),
+            len(registered),
             len(self.schedule),
         )
 
     def merge_inplace(self, entries: Mapping[str, Any]) -> None:
-        good = {}
+        valid = {}
         for name, entry in entries.items():
             try:
                 self.Entry(**{**entry, "name": name, "app": self.app})
-            except INVALID_ENTRY_ERRORS as error:  # Celery's own scheduler ends there
+            except INVALID_ENTRY_ERRORS as error:  # Celery's own scheduler would crash here.
                 log.error("beat: ignoring the invalid schedule entry %s: %s", name, error)
             else:
-                good[name] = entry
-        super().merge_inplace(good)
+                valid[name] = entry
+        super().merge_inplace(valid)
 
-    def _call_with_retry(self, ask: Callable[[], T]) -> T:
-        """Until a broker answers, as Celery waits for its broker."""
+    def _call_with_retry(self, request: Callable[[], T]) -> T:
+        """Retry a request until a broker responds, as Celery does with its broker."""
         while True:
             try:
-                return ask()
+                return request()
             except TqError as error:
                 if not error.retryable:
                     raise
@@ -130,7 +132,7 @@ class Scheduler(beat.Scheduler):
                 self._ensure_connected()
 
     def _warn_about_unsupported(self) -> None:
-        """Of what an app may have had before, and has no more."""
+        """Warn about features that the app may rely on and that do not work with this scheduler."""
         if signals.before_task_publish.receivers or signals.after_task_publish.receivers:
             log.warning(
                 "beat: receivers of before_task_publish and after_task_publish are called only once, at startup, for "
@@ -145,27 +147,27 @@ class Scheduler(beat.Scheduler):
             )
 
     def _build_cron_spec(self, entry: beat.ScheduleEntry, transport: Transport) -> CronSpec | None:
-        """None: beat has to run it."""
+        """Return the tq schedule for an entry, or None if beat must run the entry itself."""
         expression = to_cron_expression(entry.schedule)
         is_lazy = any(isinstance(value, beat.BeatLazyFunc) for value in (*(entry.args or ()), *entry.kwargs.values()))
         if expression is None or is_lazy or PER_RUN_OPTIONS & entry.options.keys():
             return None
         expires = entry.options.get("expires", getattr(self.app.tasks.get(entry.task), "expires", None))
-        if expires is not None and not isinstance(expires, int | float):  # a date
+        if expires is not None and not isinstance(expires, int | float):  # An absolute date.
             return None
         task = self._capture_task(entry, transport)
         return None if task is None else CronSpec(entry.name, expression, task, str(self.app.timezone), overlap="allow")
 
     def _capture_task(self, entry: beat.ScheduleEntry, transport: Transport) -> TaskSpec | None:
-        """None: it does not go to one queue."""
+        """Return the task that an entry publishes, or None if it is not routed to exactly one queue."""
         exchanges = [queue.exchange for queue in self.app.amqp.queues.values()]
-        keeper = CapturingChannel(transport, {exchange.name for exchange in exchanges if exchange.type == "fanout"})
+        channel = CapturingChannel(transport, {exchange.name for exchange in exchanges if exchange.type == "fanout"})
         own_headers = set(entry.options.get("headers") or ())
         with scheduled_runs.untraced():
-            self.apply_async(entry, producer=self.app.amqp.Producer(keeper, auto_declare=False), advance=False)
-        if len(keeper.captured) != 1:
+            self.apply_async(entry, producer=self.app.amqp.Producer(channel, auto_declare=False), advance=False)
+        if len(channel.captured) != 1:
             return None
-        ((queue, message),) = keeper.captured
+        ((queue, message),) = channel.captured
         message["headers"].update(id=None, root_id=None, origin=ORIGIN, expires=None)
         scheduled_runs.prepare_headers(message["headers"], entry, own_headers)
         message["properties"].update(delivery_tag=NO_TAG, correlation_id=None, reply_to=None)
@@ -173,15 +175,15 @@ class Scheduler(beat.Scheduler):
 
 
 def to_cron_expression(schedule: Any) -> str | None:
-    """As tq has it."""
+    """Return the tq expression for a Celery schedule, or None if there is no equivalent."""
     if type(schedule) is schedules.crontab:
         minute, hour, weekday, day, month = map(str, schedule.__reduce__()[1])
         if weekday != "*" and day != "*":
             return None
-        as_written = [minute, hour, day, month, weekday]
+        fields = [minute, hour, day, month, weekday]
         try:
-            get_timetable(" ".join(as_written), "UTC")
-        except InvalidRequest:  # Celery has more forms: "sunday", hours from 22 to 2, sets of numbers
+            get_timetable(" ".join(fields), "UTC")
+        except InvalidRequest:  # Celery also accepts "sunday", ranges such as 22-2, and sets.
             numbers = (
                 schedule.minute,
                 schedule.hour,
@@ -189,10 +191,10 @@ def to_cron_expression(schedule: Any) -> str | None:
                 schedule.month_of_year,
                 schedule.day_of_week,
             )
-            for place, (text, meant) in enumerate(zip(as_written, numbers, strict=True)):
+            for index, (text, values) in enumerate(zip(fields, numbers, strict=True)):
                 if not text.startswith("*"):
-                    as_written[place] = ",".join(map(str, sorted(meant)))
-        return " ".join(as_written)
+                    fields[index] = ",".join(map(str, sorted(values)))
+        return " ".join(fields)
     if type(schedule) is schedules.schedule and not schedule.relative:
         return f"@every {int(schedule.run_every.total_seconds() * 1000)}ms"
     return None

@@ -1,9 +1,8 @@
-"""Which queues are bound to which exchange, for all processes: who publishes to an
-exchange may not be who has declared the queues.
+"""Stores the bindings between queues and exchanges in the cluster, because publishers may not declare the queues.
 
-They are notes of tq: the bindings of an exchange are counted, and each one stands under its number. Celery needs them
-only where routes name an exchange instead of a queue. For a ``Broadcast`` its senders do not even declare the exchange:
-so one that sends to all who listen is known, too.
+The bindings are entries in tq's key-value store. Each exchange has a counter, and each binding is stored under its
+number. Celery needs them only for routes that name an exchange instead of a queue. Senders of a ``Broadcast`` do not
+even declare the exchange, so fanout exchanges are recorded as well.
 """
 
 from __future__ import annotations
@@ -24,17 +23,17 @@ from tq.errors import BrokerUnavailable, PermissionDenied
 
 MAX_TTL_S: Final = limits.DURATION_MS_MAX / 1000
 CACHE_TTL_S: Final = 10.0
-"""So long others may not know of a new binding, in seconds."""
+"""How long bindings are cached. Other processes may miss a new binding for this long."""
 
 Binding = tuple[str, str | None, str]
-"""Routing key, its pattern, queue; as kombu's exchanges have them."""
+"""A routing key, its pattern and a queue, as in kombu's exchange tables."""
 ANY_KEY: Final = ".*"
 FANOUT: Final = b"fanout"
 
 
 @attrs.frozen
 class ExchangeSnapshot:
-    """As it was when it was read. rows: with the number of each."""
+    """An exchange as it was at the monotonic time ``read_s``. ``bindings`` maps each binding to its number."""
 
     read_s: float
     bindings: dict[Binding, int] = attrs.field(factory=dict)
@@ -75,9 +74,9 @@ class Bindings:
             del self._cache[exchange]
 
     def add_fanout(self, exchange: str) -> None:
-        """It sends to all who listen."""
+        """Record that an exchange delivers to all listeners."""
         if not self._read(exchange).is_fanout:
-            with suppress(PermissionDenied):  # then its senders have to declare it
+            with suppress(PermissionDenied):  # Senders must then declare the exchange themselves.
                 self._client.change_notes([("set", _build_key(exchange, "kind"), FANOUT, MAX_TTL_S)])
             del self._cache[exchange]
 
@@ -98,33 +97,33 @@ class Bindings:
         except BrokerUnavailable:
             last = self._cache.get(exchange, ExchangeSnapshot(0))
             declared = {binding: 0 for name, binding in self._unsaved if name == exchange}
-            found = _match_queues(attrs.evolve(last, bindings=last.bindings | declared), exchange, routing_key)
-            if current_outbox() is None or not found:
+            queues = _match_queues(attrs.evolve(last, bindings=last.bindings | declared), exchange, routing_key)
+            if current_outbox() is None or not queues:
                 raise
-            return found
+            return queues
 
     def _read(self, exchange: str) -> ExchangeSnapshot:
         now_s = self._clock.monotonic_s()
-        known = self._cache.get(exchange)
-        if known is None or now_s - known.read_s >= CACHE_TTL_S:
+        snapshot = self._cache.get(exchange)
+        if snapshot is None or now_s - snapshot.read_s >= CACHE_TTL_S:
             try:
                 count, kind = self._client.notes([_build_key(exchange), _build_key(exchange, "kind")])[1]
-            except PermissionDenied:  # a key that is bound to queues sees none
+            except PermissionDenied:  # An API key that is restricted to queues cannot read bindings.
                 count = kind = None
             keys = [_build_key(exchange, number) for number in range(1, int(count or 0) + 1)]
             rows = self._client.notes(keys[-limits.BATCH_TASKS_MAX :])[1] if keys else []
             numbers = {_decode_binding(row): number for number, row in enumerate(rows, 1) if row is not None}
-            known = self._cache[exchange] = ExchangeSnapshot(now_s, numbers, kind == FANOUT)
-        return known
+            snapshot = self._cache[exchange] = ExchangeSnapshot(now_s, numbers, kind == FANOUT)
+        return snapshot
 
 
-def _match_queues(known: ExchangeSnapshot, exchange: str, routing_key: str) -> list[str]:
-    found = [
+def _match_queues(snapshot: ExchangeSnapshot, exchange: str, routing_key: str) -> list[str]:
+    queues = [
         queue
-        for key, pattern, queue in known.bindings
+        for key, pattern, queue in snapshot.bindings
         if (key == routing_key if pattern is None else re.match(pattern, routing_key))
     ]
-    return found or ([exchange] if exchange == routing_key and not known.is_fanout else [])
+    return queues or ([exchange] if exchange == routing_key and not snapshot.is_fanout else [])
 
 
 def _build_key(exchange: str, number: int | str | None = None) -> str:

@@ -1,4 +1,4 @@
-"""kombu's channel over tq: what Celery declares, publishes and consumes. ``transport.py`` has the theory."""
+"""The kombu channel on which Celery declares, publishes and consumes. See ``transport.py`` for the design."""
 
 from __future__ import annotations
 
@@ -32,21 +32,18 @@ if TYPE_CHECKING:
 TRANSIENT: Final = 1
 CANCEL_PAGE: Final = 1_000
 CONTROL_EXCHANGE_SUFFIX: Final = ".pidbox"
-"""Exchanges of remote control end so."""
+"""The suffix of the exchanges for Celery's remote control."""
 PART_PAYLOAD: Final = 1
-"""Part of a task."""
+"""The ``parts`` flag that selects a task's payload."""
 PROPERTIES: Final = {
     "app_id", "body_encoding", "cluster_id", "content_encoding", "content_type", "correlation_id", "delivery_info", "delivery_mode",
     "delivery_tag", "expiration", "message_id", "priority", "reply_to", "timestamp", "type", "user_id",
 }  # fmt: skip
-"""Those of AMQP and kombu's own; others travel nowhere."""
+"""The message properties of AMQP and kombu. All others are dropped."""
 
 
 class ReceivedMessage(virtual.Message):
-    """
-    Attributes:
-        delivery: of one that is a task.
-    """
+    """A received message. ``delivery`` is set if the message is a tq task."""
 
     delivery: Delivery | None = None
 
@@ -97,12 +94,12 @@ class Channel(virtual.Channel):
             if size is None and not any(self.state.queue_bindings(queue)):
                 raise NoQueue(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", 404)
         else:
-            said = DECLARED_QUEUES.get(queue)
-            if said is None:
-                said = DECLARED_QUEUES[queue] = parse_declaration(
+            declaration = DECLARED_QUEUES.get(queue)
+            if declaration is None:
+                declaration = DECLARED_QUEUES[queue] = parse_declaration(
                     queue, durable, exclusive, auto_delete, arguments or {}
                 )
-            if said.is_transient:
+            if declaration.is_transient:
                 self.connection.get_subscriber(queue).open()
             size = self._size(queue)
         return queue_declare_ok_t(queue, size or 0, 0)
@@ -113,7 +110,8 @@ class Channel(virtual.Channel):
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
         kind, bindings = self.typeof(exchange), self.connection.bindings
         is_fanout = kind.type == "fanout"
-        if is_fanout and not exchange.endswith(CONTROL_EXCHANGE_SUFFIX):  # whose senders declare it
+        # Senders declare the control exchanges themselves.
+        if is_fanout and not exchange.endswith(CONTROL_EXCHANGE_SUFFIX):
             bindings.add_fanout(exchange)
         if queue not in self.connection.subscribers and not (
             is_fanout and DECLARED_QUEUES.get(queue, TRANSIENT_QUEUE).has_one_consumer
@@ -143,16 +141,17 @@ class Channel(virtual.Channel):
                 self.queue_unbind(queue, exchange, routing_key, arguments)
 
     def _size(self, queue: str) -> int | None:
-        """How many messages wait there; None: nothing was ever sent there, and nobody has decided anything for it."""
-        if queue in self.connection.subscribers or current_outbox() is not None:  # which needs no broker
+        """Return the number of queued messages, or None if the queue has no tasks and no settings."""
+        # An outbox must work without a broker.
+        if queue in self.connection.subscribers or current_outbox() is not None:
             return 0
         try:
             return next((info.length for info in self.connection.tq.queues() if info.name == queue), None)
-        except PermissionDenied:  # who may only send declares queues as well
+        except PermissionDenied:  # Producers also declare queues, but may not list them.
             return 0
 
     def _purge(self, queue: str) -> int:
-        """Cancelled, and kept as other ended tasks are: `tq retry` brings them back."""
+        """Cancel the queued tasks and return their number. They are retained, so ``tq retry`` can restore them."""
         tq, purged = self.connection.tq, 0
         while ids := [task.id for task in tq.list(queue=queue, state="queued", limit=CANCEL_PAGE).tasks]:
             purged += sum(changed.state == "cancelled" for changed in tq.cancel_many(ids))
@@ -163,11 +162,14 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, batch: Batch | None = None, **kwargs: Any
     ) -> None:
+        """Publish a message as a tq task in each bound queue, or by publish/subscribe if it is transient or a
+        broadcast.
+        """
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self._get_exchange_type(exchange)
         is_task = "task" in message["headers"]
-        is_passing = message["properties"].get("delivery_mode") == TRANSIENT and not is_task
-        if is_passing and kind != "fanout":
+        is_transient = message["properties"].get("delivery_mode") == TRANSIENT and not is_task
+        if is_transient and kind != "fanout":
             self.connection.publisher.publish((exchange, routing_key, dumps(message).encode()))
             return
         queues = self.connection.bindings.queues(exchange, routing_key) if exchange else [routing_key]
@@ -206,8 +208,10 @@ class Channel(virtual.Channel):
         return str(self.typeof(exchange).type)
 
     def _inplace_augment_message(self, message: dict[str, Any], exchange: str, routing_key: str) -> None:
-        """Text stays text, so that people can read it. The tag, which names the message,
-        is kept when kombu publishes it again."""
+        """Add the delivery information to a message. A text body is not encoded, so that it stays readable.
+
+        The delivery tag identifies the message, so it is kept when kombu publishes the message again.
+        """
         properties = message["properties"]
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         properties.setdefault("delivery_tag", create_delivery_tag(message["headers"]))
@@ -216,20 +220,20 @@ class Channel(virtual.Channel):
             message["body"], properties["body_encoding"] = self.encode_body(message["body"], self.body_encoding)
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-        """Sent again it is the same task, so it runs once. Another message with its id is a task of its own."""
+        """Submit a message as a task. Resending creates no duplicate, but another message with its ID does run."""
         task = self.connection.build_task_spec(queue, message)
         try:
             self.connection.submit(task)
         except Conflict:
             if not self._is_duplicate(task.id, message):
-                with suppress(Conflict):  # then this one is
+                with suppress(Conflict):  # This message was already sent under the other ID.
                     self.connection.submit(self.connection.build_task_spec(queue, message, is_id_taken=True))
 
     def _is_duplicate(self, id: Any, message: dict[str, Any]) -> bool:
-        """Whether the task with this id is this message, though it may say something else."""
+        """Return whether the task with this ID came from this message, even if their contents differ."""
         try:
             payload = self.connection.tq.get(id, parts=PART_PAYLOAD).payload
-        except NotFound:  # it was purged
+        except NotFound:  # The task was purged.
             return False
         return payload is not None and message["properties"]["delivery_tag"].encode() in payload
 
@@ -263,7 +267,10 @@ class Channel(virtual.Channel):
         self._task_consumer.set_queues(list(dict.fromkeys(queues)))
 
     def _has_tasks(self, queue: str) -> bool:
-        """Those that are sent to a worker's queue by its name last, also if the queue vanishes with the worker."""
+        """Return whether to claim tasks from a queue.
+
+        Tasks that are sent directly to a worker's own queue are stored, even though that queue is transient.
+        """
         subscriber = self.connection.subscribers.get(queue)
         return subscriber is None or (self._worker is not None and not subscriber.is_fanout)
 
@@ -271,7 +278,7 @@ class Channel(virtual.Channel):
         self.connection.inbox.put((self, (queue, data)))
 
     def deliver(self, item: list[Delivery] | tuple[str, bytes]) -> None:
-        """To the consumers, in the thread that drains the connection."""
+        """Pass tasks or a transient message to their consumers. This runs in the thread that drains the connection."""
         if isinstance(item, tuple):
             queue, data = item
             consumer = self._find_subscription(queue)
@@ -334,7 +341,8 @@ class Channel(virtual.Channel):
             self.basic_reject(tag, requeue=True)
 
     def _pop_deliveries(self, tag: str, multiple: bool = False) -> list[Delivery]:
-        tags = [known for known in self._deliveries if int(known) <= int(tag)] if multiple else [tag]
+        """Remove and return the delivery with this tag, and with ``multiple`` also all earlier ones."""
+        tags = [open_tag for open_tag in self._deliveries if int(open_tag) <= int(tag)] if multiple else [tag]
         return [self._deliveries.pop(tag) for tag in tags if tag in self._deliveries]
 
     def close(self) -> None:
@@ -346,6 +354,6 @@ class Channel(virtual.Channel):
             self.connection.close_channel(self)
 
 
-def _matches_pattern(kind: Any, exchange: str, pattern: str | None, key: str) -> bool:
-    """Whether a queue that is bound with this pattern gets what has this key."""
-    return bool(kind.lookup([("", pattern, "queue")], exchange, key, None))
+def _matches_pattern(exchange_type: Any, exchange: str, pattern: str | None, key: str) -> bool:
+    """Return whether a routing key matches a binding's pattern."""
+    return bool(exchange_type.lookup([("", pattern, "queue")], exchange, key, None))

@@ -1,13 +1,14 @@
-"""Takes tasks for a channel of kombu, keeps their leases, and reports what became of them.
+"""Claims tasks for a kombu channel, renews their leases, and reports their outcomes.
 
-Three threads, because each of them waits: for tasks, for answers to what was reported, and for the next heartbeat. None
-of them runs users' code, so a lease lasts as long as the process: a task of ten hours is granted once. Under gevent and
-eventlet they share a real thread with the tasks. There another one renews the leases as long as a task holds that.
+There are three threads, because each of them blocks: one claims, one reports and one sends heartbeats. None of them
+runs user code, so a lease lasts as long as the process, and a ten-hour task is delivered only once. Under gevent and
+eventlet, these threads share one native thread with the tasks. An extra native thread then renews the leases while a
+task blocks the shared one.
 
-What Celery acknowledges *early*, when a child has begun it, is not over for us. It is marked as begun, and holds its
-lease until Celery is done with it. So it is seen as running, and when its worker dies it is not lost: whoever is
-granted it next finds the mark, and reports it as failed instead of running it a second time, which its acknowledgement
-forbids.
+By default, Celery acknowledges a task *early*, when a child process starts it. tq does not finish the task then. It
+stores a marker as the task's checkpoint and keeps the lease until Celery is done. The task therefore appears as
+running, and is not lost if its worker dies. The next worker to receive it finds the marker and reports it as failed,
+because the early acknowledgement forbids running it again.
 """
 
 from __future__ import annotations
@@ -35,27 +36,31 @@ from tq.protocol.outcomes import OutcomeItem
 
 CLAIM_WAIT_S: Final = 30.0
 RETRY_S: Final = 1.0
-"""After an error, before the next try."""
+"""The delay after an error."""
 CLOSE_TIMEOUT_S: Final = 10.0
-"""For all that is said last."""
+"""How long closing waits for the remaining reports."""
 IDLE_CLOSE_TIMEOUT_S: Final = 1.0
-"""For a good-bye of who holds nothing."""
+"""How long closing waits for a session that holds no tasks."""
 EMPTY_QUEUE: Final = "-"
-"""A queue without tasks."""
+"""The name of a queue that has no tasks."""
 STARTED_MARKER: Final = b"begun"
-"""Checkpoint of what was acknowledged before it had ended."""
+"""The checkpoint of a task that was acknowledged before it finished."""
 REQUEUED_MARKER: Final = b"again"
-"""Checkpoint of what a consumer has given back."""
+"""The checkpoint of a task that a consumer has requeued."""
 WORKER_LOST_ERROR: Final = (
     "WorkerLostError", "its worker died while it ran, after it had acknowledged the task: set task_acks_late and task_reject_on_worker_lost "
     "if it may run again by itself, or run it again with `tq retry`", "",
 )  # fmt: skip
+"""The error stored for a task whose worker died after an early acknowledgement.
+
+Result backends of all releases compare this text, so it must not change.
+"""
 
 log = logging.getLogger("tq.contrib.under_celery.intake")  # logging configurations use this name
 
 
 def _is_transient(error: TqError) -> bool:
-    """Also that a broker does not know our key any more: who is about to change its keys may have made a mistake."""
+    """Return whether to retry after an error. A rejected API key counts, because it may be a mistake in a rotation."""
     return error.retryable or isinstance(error, Unauthenticated)
 
 
@@ -64,9 +69,9 @@ class Delivery:
     """A task that this worker holds.
 
     Attributes:
-        is_early: Celery acknowledges it before it has ended.
-        error: (type, message, traceback) of a run that failed.
-        has_ended: Celery is done with it.
+        acks_early: Celery acknowledges the task before it has finished.
+        has_finished: Celery is done with the task.
+        error: The type, message and traceback of a failed run.
     """
 
     session: Session
@@ -74,23 +79,24 @@ class Delivery:
     acks_early: bool = False
     has_finished: bool = False
     error: tuple[str, str, str] | None = None
-    marker: bytes | None = None  # checkpoint for whoever gets it next
-    on_finished: Callable[[], None] | None = None  # it was acknowledged, and this reports its end
+    marker: bytes | None = None  # The checkpoint for the next worker that receives the task.
+    on_finished: Callable[[], None] | None = None  # Reports the outcome of a task that was acknowledged early.
 
     def finish(self) -> None:
-        """Celery says both in any order: that it acknowledges, and that it is done."""
+        """Record that Celery is done with the task. Celery may acknowledge it before or after this call."""
         self.has_finished = True
-        then, self.on_finished = self.on_finished, None
-        if then is not None:
-            then()
+        callback, self.on_finished = self.on_finished, None
+        if callback is not None:
+            callback()
 
 
 class TaskConsumer:
-    """
+    """Consumes tasks from tq for one channel.
+
     Args:
-        types: of the tasks that can be run here; asked before each claim.
-        put: takes what was granted, or the error that ended all of this. Called in a thread of ours.
-        cancel: takes what is to be stopped; likewise.
+        types: Returns the task types that this process can run. It is called before each claim.
+        put: Receives claimed tasks, or the error that stopped the consumer. It is called in a background thread.
+        cancel: Receives requests to stop running tasks, also in a background thread.
     """
 
     def __init__(
@@ -109,29 +115,29 @@ class TaskConsumer:
         self._changed = threading.Condition()
         self._queues: list[str] = []
         self._prefetch_limit = limits.SESSION_TASKS_MAX
-        self._unacked_count = 0  # deliveries that were neither acknowledged nor given back
-        self._session: Session | None = None  # that claims
-        self._session_scope: tuple[list[str], list[str]] | None = None  # queues and types that it was opened for
-        self._claim_seq = 1  # of its next claim
-        self._is_claiming = False  # for an answer to it
-        self._retired_sessions: list[Session] = []  # as long as they hold something
+        self._unacked_count = 0  # Deliveries that are neither acknowledged nor requeued.
+        self._session: Session | None = None  # The session that makes claims.
+        self._session_scope: tuple[list[str], list[str]] | None = None  # That session's queues and types.
+        self._claim_seq = 1
+        self._is_claiming = False  # A claim is waiting for its response.
+        self._retired_sessions: list[Session] = []  # Earlier sessions that still hold tasks.
         self._reports: queue.SimpleQueue[tuple[Session, OutcomeItem | None, Delivery] | threading.Event] = (
             queue.SimpleQueue()
         )
         self._closed = threading.Event()
-        self._close_deadline_s = 0.0  # of what is said last, once it is over
-        self._recheck = threading.Event()  # whether the claim that waits is for what is wanted now
+        self._close_deadline_s = 0.0  # The deadline for reports after closing.
+        self._recheck = threading.Event()  # Set when the waiting claim may be for the wrong queues.
         self._clock = SteadyClock()
         self._has_claim_thread = False
-        self._has_green_threads = False  # the threads
-        self._last_heartbeat_s = 0.0  # when the leases were renewed
+        self._has_green_threads = False
+        self._last_heartbeat_s = 0.0
         self._threads: list[threading.Thread] = []
-        self._polling_sessions: dict[str, Session] = {}  # by queue
+        self._polling_sessions: dict[str, Session] = {}  # The sessions of ``get``, by queue.
 
     # ---- called by the channel ---------------------------------------------------------------------
 
     def set_queues(self, queues: Sequence[str]) -> None:
-        """From now on. What was granted before is not touched."""
+        """Claim from these queues from now on. Tasks that were already claimed are not affected."""
         with self._changed:
             self._queues = list(queues)
             self._changed.notify_all()
@@ -141,7 +147,7 @@ class TaskConsumer:
             self._start_threads(self._run_claims)
 
     def get(self, name: str) -> Delivery | None:
-        """A task of this queue, if there is one now. What was given back before is there."""
+        """Claim one task without waiting. Pending reports are sent first, so requeued tasks are available."""
         session = self._polling_sessions.get(name)
         if session is None:
             session = self._polling_sessions[name] = self._client.register_worker(
@@ -157,31 +163,32 @@ class TaskConsumer:
         return Delivery(session, grants[0])
 
     def set_prefetch(self, count: int) -> None:
-        """So many deliveries may be open; 0: any number."""
+        """Limit the number of unacknowledged deliveries. Zero means no limit."""
         with self._changed:
             self._prefetch_limit = count or limits.SESSION_TASKS_MAX
             self._changed.notify_all()
 
     def acknowledge(self, delivery: Delivery) -> None:
+        """Report the task's outcome, or only mark it as started if Celery acknowledges it early."""
         if delivery.acks_early and not delivery.has_finished:
             delivery.marker = STARTED_MARKER
             delivery.on_finished = lambda: self.report_outcome(delivery)
             self._reports.put((delivery.session, None, delivery))
-            if self._has_green_threads:  # it begins behind this, and may let nothing else run
+            if self._has_green_threads:  # The task starts next, and may block all green threads.
                 self._flush()
         else:
             self.report_outcome(delivery)
         self._release_slot()
 
     def report_outcome(self, delivery: Delivery) -> None:
-        """It has run."""
+        """Report a task that has run as completed, or as permanently failed if it has an error."""
         if delivery.error is None:
             self._enqueue_report(delivery, completed(delivery.grant, b"", "text/plain"))
         else:
             self._enqueue_failure(delivery, delivery.error, permanent=True)
 
     def requeue(self, delivery: Delivery) -> None:
-        """To be granted again at once. Where it failed here, that counts as an attempt."""
+        """Return a task to its queue immediately. This counts as an attempt only if the task has failed here."""
         if delivery.error is None:
             delivery.marker = REQUEUED_MARKER
             self._enqueue_report(delivery, released(delivery.grant))
@@ -190,7 +197,7 @@ class TaskConsumer:
         self._release_slot()
 
     def reject(self, delivery: Delivery) -> None:
-        """It is rejected for good."""
+        """Fail a task permanently."""
         self._enqueue_failure(
             delivery,
             delivery.error or ("Rejected", "the Celery worker rejected the task without requeuing it", ""),
@@ -199,7 +206,7 @@ class TaskConsumer:
         self._release_slot()
 
     def close(self) -> None:
-        """Report what was said, and give back the rest."""
+        """Send the pending reports, and release the remaining tasks."""
         if self._closed.is_set():
             return
         with self._changed:
@@ -210,9 +217,9 @@ class TaskConsumer:
         if self._threads:
             self._flush()
         for session in self._list_sessions():
-            left_s = max(self._close_deadline_s - self._clock.monotonic_s(), IDLE_CLOSE_TIMEOUT_S)
+            remaining_s = max(self._close_deadline_s - self._clock.monotonic_s(), IDLE_CLOSE_TIMEOUT_S)
             try:
-                session.close(timeout=left_s if session.held else IDLE_CLOSE_TIMEOUT_S)
+                session.close(timeout=remaining_s if session.held else IDLE_CLOSE_TIMEOUT_S)
             except TqError as error:
                 if session.held:
                     log.warning(
@@ -220,14 +227,15 @@ class TaskConsumer:
                         error,
                     )
 
-    def _start_threads(self, work: Callable[[], None] | None) -> None:
-        works = [work] if self._threads else [self._run_reports, self._run_heartbeats, work]
-        start_really = None if self._threads else celery_gevent.get_native_thread_starter()
-        if start_really is not None:
+    def _start_threads(self, target: Callable[[], None] | None) -> None:
+        """Start a thread for ``target``, if given. The first call also starts the report and heartbeat threads."""
+        targets = [target] if self._threads else [self._run_reports, self._run_heartbeats, target]
+        start_native_thread = None if self._threads else celery_gevent.get_native_thread_starter()
+        if start_native_thread is not None:
             self._has_green_threads = True
-            start_really(self._run_native_heartbeats, ())
-        for work in filter(None, works):
-            thread = threading.Thread(target=work, daemon=True)
+            start_native_thread(self._run_native_heartbeats, ())
+        for target in filter(None, targets):
+            thread = threading.Thread(target=target, daemon=True)
             self._threads.append(thread)
             thread.start()
 
@@ -236,7 +244,7 @@ class TaskConsumer:
         return [*self._retired_sessions, *self._polling_sessions.values(), *([] if session is None else [session])]
 
     def _flush(self) -> None:
-        """Until what was said before is reported."""
+        """Wait until all earlier reports have been sent."""
         reported = threading.Event()
         self._reports.put(reported)
         reported.wait(CLOSE_TIMEOUT_S)
@@ -245,8 +253,8 @@ class TaskConsumer:
         self._reports.put((delivery.session, item, delivery))
 
     def _enqueue_failure(self, delivery: Delivery, error: tuple[str, str, str], *, permanent: bool) -> None:
-        said = outcomes.build_failure(*error, permanent=permanent, retry_after_ms=None if permanent else 0)
-        self._enqueue_report(delivery, [*id_and_fence(delivery.grant), *said])
+        failure = outcomes.build_failure(*error, permanent=permanent, retry_after_ms=None if permanent else 0)
+        self._enqueue_report(delivery, [*id_and_fence(delivery.grant), *failure])
 
     def _release_slot(self) -> None:
         with self._changed:
@@ -256,19 +264,20 @@ class TaskConsumer:
     # ---- threads -----------------------------------------------------------------------------------
 
     def _run_claims(self) -> None:
-        turn, outage = 0, RetryLog(log, "claiming tasks")
-        while (wanted := self._wait_for_capacity()) is not None:
-            room, queues = wanted
+        """Claim tasks and deliver them, until the consumer is closed or an error is permanent."""
+        turn, retry_log = 0, RetryLog(log, "claiming tasks")
+        while (demand := self._wait_for_capacity()) is not None:
+            capacity, queues = demand
             try:
                 session = self._get_session(queues)
                 if self._is_session_outdated():
                     continue
-                turn += 1  # tq takes from the first queue first; Celery prefers none
+                turn += 1  # tq prefers the first queue and Celery prefers none, so rotate them.
                 first = turn % len(queues)
                 self._is_claiming = True
                 try:
                     grants = session.claim(
-                        room, CLAIM_WAIT_S, queues=[*queues[first:], *queues[:first]], seq=self._claim_seq
+                        capacity, CLAIM_WAIT_S, queues=[*queues[first:], *queues[:first]], seq=self._claim_seq
                     )
                 finally:
                     self._is_claiming = False
@@ -283,43 +292,49 @@ class TaskConsumer:
                 if not _is_transient(error):
                     self._deliver(error)
                     return
-                outage.record_failure(error)
+                retry_log.record_failure(error)
                 self._closed.wait(RETRY_S)
             else:
-                outage.record_success()
+                retry_log.record_success()
                 self._claim_seq += 1
-                taken = [delivery for grant in grants if self._admit(delivery := Delivery(session, grant))]
-                if taken:
-                    self._deliver(taken)
+                admitted = [delivery for grant in grants if self._admit(delivery := Delivery(session, grant))]
+                if admitted:
+                    self._deliver(admitted)
 
     def _wait_for_capacity(self) -> tuple[int, list[str]] | None:
-        """How many tasks may be taken, and from where; None: it is over."""
+        """Wait until tasks may be claimed, and return their number and the queues. Returns None after closing."""
         with self._changed:
             while not self._closed.is_set():
-                room = min(self._prefetch_limit - self._unacked_count, limits.SESSION_TASKS_MAX)
-                if self._queues and room > 0:
-                    return room, self._queues
+                capacity = min(self._prefetch_limit - self._unacked_count, limits.SESSION_TASKS_MAX)
+                if self._queues and capacity > 0:
+                    return capacity, self._queues
                 self._changed.wait()
         return None
 
     def _get_session(self, queues: list[str]) -> Session:
-        """The one that takes from there what can be run now. A change is a new one: its queues and types are fixed."""
-        asked = queues, list(self._get_types())
-        if self._session is None or asked != self._session_scope:
-            session = self._client.register_worker(asked[1], queues, on_cancel=self._cancel)
+        """Return a session for these queues and the current task types. A session cannot change, so a change opens
+        another.
+        """
+        scope = queues, list(self._get_types())
+        if self._session is None or scope != self._session_scope:
+            session = self._client.register_worker(scope[1], queues, on_cancel=self._cancel)
             if self._session is not None:
                 self._retired_sessions.append(self._session)
-            self._session, self._session_scope, self._claim_seq = session, asked, 1
+            self._session, self._session_scope, self._claim_seq = session, scope, 1
         return self._session
 
     def _is_session_outdated(self) -> bool:
-        """Other queues or types are wanted than those of the session that claims: kombu names one
-        queue after the other, and a worker may reload its modules."""
+        """Return whether the queues or task types have changed since the session was opened.
+
+        kombu adds queues one at a time, and a worker may reload its modules.
+        """
         return self._session_scope is not None and self._session_scope != (self._queues, list(self._get_types()))
 
     def _interrupt_claim(self) -> None:
-        """One that waits is answered at once: of two claims of a session the later one counts.
-        What it brings is that one's as well."""
+        """Make the waiting claim return now, by sending another claim with the same sequence number.
+
+        The later claim replaces the earlier one, and both receive the same response.
+        """
         session = self._session
         if session is not None:
             try:
@@ -331,7 +346,7 @@ class TaskConsumer:
                 )
 
     def _admit(self, delivery: Delivery) -> bool:
-        """If it is not, it has been dealt with."""
+        """Return whether to deliver a claimed task. Otherwise, this method has already rejected or requeued it."""
         with self._changed:
             self._unacked_count += 1
             is_wanted = delivery.grant.spec.queue in self._queues and not self._closed.is_set()
@@ -345,52 +360,52 @@ class TaskConsumer:
         return False
 
     def _run_reports(self) -> None:
-        """What was said, in order, as much at a time as has come meanwhile."""
+        """Send the queued reports in order, batching all that have accumulated."""
         while not self._closed.is_set() or not self._reports.empty():
-            said = [self._reports.get()]
-            while not self._reports.empty() and len(said) < limits.BATCH_TASKS_MAX:
-                said.append(self._reports.get())
+            batch = [self._reports.get()]
+            while not self._reports.empty() and len(batch) < limits.BATCH_TASKS_MAX:
+                batch.append(self._reports.get())
             by_session: dict[Session, tuple[dict[bytes, Delivery], list[OutcomeItem]]] = {}
-            for session, item, delivery in [one for one in said if not isinstance(one, threading.Event)]:
+            for session, item, delivery in [entry for entry in batch if not isinstance(entry, threading.Event)]:
                 marked, items = by_session.setdefault(session, ({}, []))
                 if delivery.marker is not None:
                     marked[delivery.grant.raw_id] = delivery
                 if item is not None:
                     items.append(item)
-                    if item[2] == COMPLETE:  # nobody gets it any more
+                    if item[2] == COMPLETE:  # A completed task needs no marker.
                         marked.pop(delivery.grant.raw_id, None)
             for session, (marked, items) in by_session.items():
                 self._send_reports(session, [(delivery.grant, delivery.marker) for delivery in marked.values()], items)
-            for one in said:
-                if isinstance(one, threading.Event):
-                    one.set()
+            for entry in batch:
+                if isinstance(entry, threading.Event):
+                    entry.set()
 
     def _send_reports(
-        self, session: Session, marks: list[tuple[Grant, bytes | None]], items: list[OutcomeItem]
+        self, session: Session, markers: list[tuple[Grant, bytes | None]], items: list[OutcomeItem]
     ) -> None:
-        """Until it is heard, or it is over. To say it twice does no harm."""
-        outage, pause = RetryLog(log, "reporting task outcomes"), threading.Event()
+        """Store markers and report outcomes, retrying until success or closing. Both are idempotent."""
+        retry_log, pause = RetryLog(log, "reporting task outcomes"), threading.Event()
         while True:
             try:
-                told = session.checkpoint_many(marks) + session.report_many(items)
+                results = session.checkpoint_many(markers) + session.report_many(items)
             except TqError as error:
                 if not _is_transient(error) or (
                     self._closed.is_set() and self._clock.monotonic_s() >= self._close_deadline_s
                 ):
                     log.error("tq: cannot report the outcome of %d tasks, so they may run again: %s", len(items), error)
                     return
-                outage.record_failure(error)
+                retry_log.record_failure(error)
                 pause.wait(RETRY_S)
             else:
-                outage.record_success()
-                for refused in told:
-                    if isinstance(refused, StaleFence):
-                        log.warning("tq: the broker discarded a task's outcome: %s", refused)
+                retry_log.record_success()
+                for result in results:
+                    if isinstance(result, StaleFence):
+                        log.warning("tq: the broker discarded a task's outcome: %s", result)
                 return
 
     def _run_heartbeats(self) -> None:
-        """Renew all leases, and let no claim wait for what is not wanted any more."""
-        outage = RetryLog(log, "renewing leases")
+        """Renew all leases periodically, and interrupt a claim that waits for outdated queues or task types."""
+        retry_log = RetryLog(log, "renewing leases")
         self._last_heartbeat_s = self._clock.monotonic_s()
         while not self._closed.is_set():
             self._recheck.wait(RETRY_S)
@@ -401,11 +416,13 @@ class TaskConsumer:
             if any(now_s - self._last_heartbeat_s + RETRY_S > session.heartbeat_every for session in sessions):
                 self._last_heartbeat_s = now_s
                 for session in sessions:
-                    self._renew(session, outage)
+                    self._renew(session, retry_log)
 
     def _run_native_heartbeats(self) -> None:
-        """In a real thread, with a client of its own: what ``_beat`` would do if a task let it. What is
-        to be cancelled, and what was lost, it will hear itself."""
+        """Renew leases from a native thread, with its own client, while a task blocks the green threads.
+
+        The responses are ignored. ``_run_heartbeats`` learns about cancellations and lost leases when it runs again.
+        """
         pause, client = threading.Event(), self._create_client()
         while not self._closed.is_set():
             pause.wait(RETRY_S)
@@ -417,10 +434,10 @@ class TaskConsumer:
                         client.session(session.id).heartbeat(session.held.items())
         client.close()
 
-    def _renew(self, session: Session, outage: RetryLog) -> None:
+    def _renew(self, session: Session, retry_log: RetryLog) -> None:
         try:
             beat = session.heartbeat()
-            outage.record_success()
+            retry_log.record_success()
             if beat.cancel:
                 self._cancel(list(beat.cancel))
             if session in self._retired_sessions and not session.held:
@@ -430,4 +447,4 @@ class TaskConsumer:
             if session in self._retired_sessions:
                 self._retired_sessions.remove(session)
         except TqError as error:
-            outage.record_failure(error)
+            retry_log.record_failure(error)

@@ -1,4 +1,4 @@
-"""What has come for the consumers of a connection, from the threads that fetch it to the one that handles it."""
+"""A queue that passes deliveries from the threads that fetch them to the thread that drains the connection."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ class Inbox(Generic[T]):
         self._items: deque[T] = deque()
         self._changed = threading.Condition()
         self._wakeup_sockets: tuple[socket.socket, socket.socket] | None = (
-            None  # to read, to write; while an event loop watches
+            None  # The read and write ends, while an event loop watches.
         )
 
     @property
     def descriptor(self) -> int:
-        """For an event loop. It can be read as long as there is something."""
+        """A file descriptor for an event loop, which is readable while the queue is not empty."""
         with self._changed:
             if self._wakeup_sockets is None:
                 self._wakeup_sockets = socket.socketpair()
@@ -36,7 +36,7 @@ class Inbox(Generic[T]):
             self._changed.notify()
 
     def take(self, timeout: float | None) -> T:
-        """Raises TimeoutError."""
+        """Remove and return the oldest item. Raises TimeoutError if none arrives in time."""
         with self._changed:
             if not self._changed.wait_for(lambda: self._items, timeout):
                 raise TimeoutError("no message arrived before the timeout")
@@ -46,7 +46,7 @@ class Inbox(Generic[T]):
             return item
 
     def close(self) -> None:
-        """No event loop watches any more."""
+        """Close the descriptor, once no event loop watches it."""
         with self._changed:
             for end in self._wakeup_sockets or ():
                 end.close()

@@ -1,12 +1,11 @@
-"""Celery's main process, for ``tq worker --celery``: it has the app, sends the signals of a worker's life in Celery's
-order, and forks the processes that run tasks.
+"""Celery's main process for ``tq worker --celery``. It sends Celery's worker signals and forks the task processes.
 
-Theory. Celery imports an app once and forks then. So what receivers of ``worker_init`` make is there in each process, a
-new one is ready at once, and all share the memory of what was imported. tq's worker has threads, and cannot fork. It
-does so once, before it has any: that copy is this process. It has a socket to the worker, on which it is asked for a
-process, and one for each process, on which it tells how that ended.
+Celery imports an app once and then forks. Objects that ``worker_init`` receivers create therefore exist in every
+process, a new process is ready immediately, and all processes share the imported code's memory. tq's worker has
+threads, so it cannot fork safely. It forks once before it starts any thread, and that child is the main process.
 
-It dies with the worker, and those that it has forked die with it.
+The worker requests processes over a control socket. Each process has another socket, on which the main process reports
+its exit code. The main process dies with the worker, and its children die with it.
 """
 
 from __future__ import annotations
@@ -52,11 +51,11 @@ closes the socket when it exits."""
 REPORTERS_MAX: Final = 16
 """Limit on processes that report lost tasks concurrently."""
 FORK_TIMEOUT_S: Final = 30.0
-"""For a process: a receiver of ``worker_ready`` may take its time."""
+"""How long the worker waits for a new process. A ``worker_ready`` receiver may delay the main process."""
 
 
 class WorkerLifecycle(worker.Worker):
-    """What receivers of Celery's signals get as the worker: all but its pool and its consumer, which are tq's."""
+    """The worker object that Celery's signal receivers get. It has no pool or consumer, because tq provides those."""
 
     class Blueprint(bootsteps.Blueprint):
         name = "tq"
@@ -70,13 +69,17 @@ class WorkerLifecycle(worker.Worker):
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=kwargs)
 
     def setup_logging(self, colorize: bool | None = None) -> Any:
-        """As Celery does; but whatever logs while a task runs says which, not only loggers of Celery's own making."""
-        found = super().setup_logging(colorize)
-        of_task = [handler.formatter for handler in logging.getLogger("celery.task").handlers if handler.formatter]
-        for handler in logging.getLogger().handlers if of_task else ():
+        """Set up logging as Celery does, but name the current task in the records of all loggers, not only task
+        loggers.
+        """
+        result = super().setup_logging(colorize)
+        task_formatters = [
+            handler.formatter for handler in logging.getLogger("celery.task").handlers if handler.formatter
+        ]
+        for handler in logging.getLogger().handlers if task_formatters else ():
             if isinstance(handler.formatter, ColorFormatter):
-                handler.setFormatter(TaskAwareFormatter(handler.formatter, of_task[0]))
-        return found
+                handler.setFormatter(TaskAwareFormatter(handler.formatter, task_formatters[0]))
+        return result
 
     def signal_setup(self) -> None:
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
@@ -93,25 +96,22 @@ class WorkerLifecycle(worker.Worker):
 
 
 class TaskAwareFormatter(logging.Formatter):
-    def __init__(self, plain: logging.Formatter, of_task: logging.Formatter) -> None:
+    def __init__(self, default_formatter: logging.Formatter, task_formatter: logging.Formatter) -> None:
         super().__init__()
-        self._default_formatter = plain
-        self._task_formatter = of_task
+        self._default_formatter = default_formatter
+        self._task_formatter = task_formatter
 
     def format(self, record: logging.LogRecord) -> str:
-        is_told = record.name.startswith("celery.") or not current_task  # Celery names it in the text
-        return (self._default_formatter if is_told else self._task_formatter).format(record)
+        # Celery's own messages already name the task.
+        uses_default = record.name.startswith("celery.") or not current_task
+        return (self._default_formatter if uses_default else self._task_formatter).format(record)
 
 
 class MainProcess:
-    """What the worker has of it."""
+    """The worker's handle on the main process."""
 
-    def __init__(self, make: Callable[[], WorkerLifecycle]) -> None:
-        """Forks. make: called there.
-
-        Raises:
-            ConfigError: it could not be set up.
-        """
+    def __init__(self, create_lifecycle: Callable[[], WorkerLifecycle]) -> None:
+        """Fork the main process, which calls ``create_lifecycle``. Raises ConfigError if it fails to start."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
         for stream in (sys.stdout, sys.stderr):
@@ -119,7 +119,7 @@ class MainProcess:
         self.pid = os.fork()
         if self.pid == 0:
             ours.close()
-            _run_main_process(theirs, parent, make)
+            _run_main_process(theirs, parent, create_lifecycle)
         theirs.close()
         self._socket = ours
         self._pings: PingResponder | None = None
@@ -133,11 +133,11 @@ class MainProcess:
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._socket, [json.dumps([START, *arguments]).encode()], [theirs.fileno(), *descriptors])
-            said = self._socket.recv(EXIT_CODE.size)
-        if not said:
+            response = self._socket.recv(EXIT_CODE.size)
+        if not response:
             ours.close()
             raise BrokenPipeError(errno.EPIPE, "cannot start a task process: Celery's main process has exited")
-        return ForkedProcess(EXIT_CODE.unpack(said)[0], ours)
+        return ForkedProcess(EXIT_CODE.unpack(response)[0], ours)
 
     def respond_to_pings(self, app: Any, node_name: str) -> None:
         """Respond from ``ready`` until ``close``, as long as the main process can start processes for tasks."""
@@ -158,12 +158,12 @@ class MainProcess:
     def on_drain(self) -> None:
         self._send(DRAINING)
 
-    def _send(self, word: str, *arguments: object) -> None:
-        with suppress(OSError):  # it has ended
-            self._socket.send(json.dumps([word, *arguments]).encode())
+    def _send(self, command: str, *arguments: object) -> None:
+        with suppress(OSError):  # The main process has exited.
+            self._socket.send(json.dumps([command, *arguments]).encode())
 
     def close(self) -> None:
-        """When its processes have ended."""
+        """Stop the main process and wait for it. Call this after the task processes have exited."""
         if self._pings is not None:
             self._pings.stop()
         with self._socket:
@@ -173,27 +173,27 @@ class MainProcess:
         os.waitpid(self.pid, 0)
 
 
-# ---- in that process -----------------------------------------------------------------------------------
+# ---- code that runs in the main process ----------------------------------------------------------------
 
 
-def _run_main_process(control: socket.socket, parent: int, make: Callable[[], WorkerLifecycle]) -> NoReturn:
+def _run_main_process(control: socket.socket, parent: int, create_lifecycle: Callable[[], WorkerLifecycle]) -> NoReturn:
     code = 1
     try:
         die_with_parent(parent)
         for number in SHUTDOWN_SIGNALS:
-            signal.signal(number, _ignore_signal)  # the worker says when it is over
-        life = make()
-        life.signal_setup()
+            signal.signal(number, _ignore_signal)  # The worker decides when this process exits.
+        lifecycle = create_lifecycle()
+        lifecycle.signal_setup()
         control.send(b"\0")
-        ForkLoop(control, life).run()
-        life.signal_shutdown()
+        ForkLoop(control, lifecycle).run()
+        lifecycle.signal_shutdown()
         code = 0
     finally:
         _exit_process(code)
 
 
 def _exit_process(code: int) -> NoReturn:
-    """From a ``finally``: nobody above is to hear of what users' code raised."""
+    """Flush the output and exit. Call this in a ``finally``, so that no exception unwinds the worker's stack."""
     if code:
         traceback.print_exc()
     try:
@@ -219,15 +219,18 @@ def _ignore_signal(_number: int, _frame: object) -> None: ...
 
 
 class ForkLoop:
-    def __init__(self, control: socket.socket, life: WorkerLifecycle) -> None:
+    """The main process's event loop, which forks task processes on request and reports their exit codes."""
+
+    def __init__(self, control: socket.socket, lifecycle: WorkerLifecycle) -> None:
         self._control = control
-        self._lifecycle = life
+        self._lifecycle = lifecycle
         self._fork_count = 0
         self._reporters: list[int] = []
-        self._running: dict[int, list[int]] = {}  # by process: where to tell of its end, and what it may need till then
+        # By pid: the socket for its exit code, and descriptors to keep open until then.
+        self._running: dict[int, list[int]] = {}
 
     def run(self) -> None:
-        """Until the worker has closed its end."""
+        """Handle commands until the worker closes the control socket."""
         ended, wake = socket.socketpair()
         for end in (ended, wake):
             end.setblocking(False)
@@ -247,11 +250,12 @@ class ForkLoop:
             os.waitpid(pid, 0)
 
     def _handle_command(self) -> bool:
+        """Handle one command from the worker. Returns False if the worker has closed the socket."""
         data, descriptors, _flags, _address = socket.recv_fds(self._control, limits.FRAME_BYTES_MAX, 3)
         if not data:
             return False
-        word, *arguments = json.loads(data)
-        if word == START:
+        command, *arguments = json.loads(data)
+        if command == START:
             end, pipe, *spare = descriptors
             self._fork_count += 1
             main, pid = os.getpid(), os.fork()
@@ -260,9 +264,9 @@ class ForkLoop:
             os.close(pipe)
             self._running[pid] = [end, *spare]
             self._control.send(EXIT_CODE.pack(pid))
-        elif word == READY:
+        elif command == READY:
             self._lifecycle.signal_ready()
-        elif word == LOST:
+        elif command == LOST:
             self._report_lost(*arguments)
         else:
             self._lifecycle.signal_draining()
@@ -301,7 +305,7 @@ class ForkLoop:
                     os.close(descriptor)
 
     def _run_child(self, name: str, main: int, arguments: list[str], pipe: int, spare: int = -1) -> NoReturn:
-        """In a new process."""
+        """Run tasks in a newly forked process, and then exit."""
         code = 1
         try:
             signal.set_wakeup_fd(-1)
@@ -311,7 +315,7 @@ class ForkLoop:
                 for descriptor in descriptors:
                     os.close(descriptor)
             for module in (billiard, sys.modules["multiprocessing"]):
-                module.current_process().name = name  # it stands in the log
+                module.current_process().name = name  # The name appears in log records.
             process_initializer(self._lifecycle.app, self._lifecycle.hostname)
             _set_task_join_will_block(False)  # tq's worker lets tasks wait for others
             target, *logs = arguments

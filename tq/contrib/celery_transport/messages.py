@@ -1,8 +1,8 @@
-"""A message of kombu as a task of tq, and back.
+"""Converts between kombu messages and tq tasks.
 
-The payload is the message in JSON, as kombu's transports write it; Celery's arguments stand in its ``body``. What tq
-acts upon is taken from the headers: Celery's name of the task is the type and Celery's id the id, so that ``tq list``,
-``explain`` and limits speak the user's names; an ETA is waited for in the broker.
+The payload is the whole message as JSON, as in kombu's other transports, with Celery's arguments in its ``body``.
+Celery's task name becomes the task type and Celery's ID the task ID, so that ``tq list``, ``tq explain`` and limits use
+the names that users know. The broker holds a task with an ETA until it is due.
 """
 
 from __future__ import annotations
@@ -21,25 +21,28 @@ from tq.client.specs import TaskSpec
 from tq.model.task_spec import JSON
 
 PLAIN_MESSAGE_TYPE: Final = "message"
-"""Type of what is no task of Celery's."""
+"""The task type of messages that are not Celery tasks."""
 PRIORITY_BASE: Final = 150
 PRIORITY_STEP: Final = {"rabbitmq": 10, "redis": -10}
-"""Between two of Celery's priorities, by the broker whose direction they have."""
+"""The tq priority difference between two consecutive Celery priorities. RabbitMQ and Redis order them oppositely."""
 
 
 RUN_BITS: Final = 16
-"""Of an id, at its end: which run of a task of Celery's it is."""
+"""The number of low bits of a task ID that distinguish the runs of one Celery task."""
 CURRENT_CHORD: Final[ContextVar[str | None]] = ContextVar("tq-chord", default=None)
-"""While the body of a chord is sent: the id of its group. The tags of these messages come from that."""
+"""The group ID of the chord whose body is being sent, from which the body's delivery tags are derived."""
 
 
 def build_task_spec(
     queue: str, message: dict[str, Any], priorities: str = "rabbitmq", *, is_id_taken: bool = False
 ) -> TaskSpec:
-    """is_other: the id is taken by another message. Raises ValueError: an ETA is none."""
+    """Build the tq task for a message. Raises ValueError if its ETA is invalid.
+
+    With ``is_id_taken``, another message already has Celery's ID, so the task ID is derived from the delivery tag.
+    """
     headers, properties = message["headers"], message["properties"]
     name, id = headers.get("task"), headers.get("id")
-    own_id = (
+    task_id = (
         None
         if is_id_taken
         else derive_task_id(id, int(headers.get("retries") or 0) + int(headers.get("replaced_task_nesting") or 0))
@@ -47,26 +50,31 @@ def build_task_spec(
     expiration = properties.get("expiration")
     return TaskSpec(
         type=name[: limits.NAME_CHARS_MAX] if name else PLAIN_MESSAGE_TYPE,
-        payload=dumps({"headers": headers, **message}).encode(),  # first, as lists show the beginning
+        # Headers come first, because task lists show the beginning.
+        payload=dumps({"headers": headers, **message}).encode(),
         queue=queue,
         priority=PRIORITY_BASE + PRIORITY_STEP[priorities] * min(max(int(properties.get("priority") or 0), 0), 9),
         not_before=_parse_eta(headers.get("eta")),
-        expires_in=None if expiration is None else max(int(expiration), 1) / 1000,  # 0: it has expired
+        # Zero means that it has already expired.
+        expires_in=None if expiration is None else max(int(expiration), 1) / 1000,
         content_type=JSON,
-        id=own_id or uuid.uuid5(uuid.UUID(properties["delivery_tag"]), queue),
-        tags=() if not id or own_id else (id[: limits.TAG_CHARS_MAX],),
+        id=task_id or uuid.uuid5(uuid.UUID(properties["delivery_tag"]), queue),
+        tags=() if not id or task_id else (id[: limits.TAG_CHARS_MAX],),
     )  # fmt: skip
 
 
 def create_delivery_tag(headers: dict[str, Any]) -> str:
-    """What names a message. Of the body of a chord it is the same one each time that it is sent."""
+    """Return the tag that identifies a new message. A chord's body gets the same tag each time it is sent."""
     chord = CURRENT_CHORD.get()
     return str(uuid.uuid4() if chord is None else uuid.uuid5(uuid.NAMESPACE_OID, f"{chord}/{headers.get('id')}"))
 
 
 def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
-    """Celery sends a retry as a new message with the old id, while the task still runs. Ours differ in their last
-    digits, so all runs are found by those before them. None: it is no UUID."""
+    """Return the tq task ID for one run of a Celery task, or None if Celery's ID is not a UUID.
+
+    Celery sends a retry as a new message with the same ID while the task is still running. The tq IDs of the runs
+    differ only in their last digits, so a prefix search finds all of them.
+    """
     try:
         return uuid.UUID(int=uuid.UUID(id).int ^ (run % (1 << RUN_BITS)))
     except (AttributeError, TypeError, ValueError):
@@ -74,7 +82,7 @@ def derive_task_id(id: str | None, run: int = 0) -> uuid.UUID | None:
 
 
 def decode_message(payload: bytes, id: str | None = None) -> dict[str, Any]:
-    """id: of the task that it is."""
+    """Decode a task's payload. ``id`` is the tq task ID, which becomes the Celery ID of a scheduled run."""
     message: dict[str, Any] = loads(payload.decode())
     properties = message["properties"]
     if properties["delivery_tag"] == NO_TAG:
@@ -88,17 +96,17 @@ def decode_message(payload: bytes, id: str | None = None) -> dict[str, Any]:
 
 
 def _get_submit_time(id: str | None) -> datetime.datetime:
-    """When a schedule has submitted this task: the brokers give it a UUIDv7."""
+    """Return when a schedule submitted a task, from the timestamp in the UUIDv7 that the brokers gave it."""
     return datetime.datetime.fromtimestamp((uuid.UUID(id).int >> 80) / 1000, datetime.UTC)
 
 
 def decode_body(body: str, encoding: str | None = None) -> str | bytes:
-    """A body as its serializer has made it."""
+    """Return a message body as its serializer produced it."""
     return virtual.Base64().decode(body) if encoding == "base64" else body
 
 
 def _parse_eta(eta: str | None) -> datetime.datetime | None:
-    """Celery writes UTC where it names no zone."""
+    """Parse an ETA. Celery uses UTC if the value has no time zone."""
     if not eta:
         return None
     moment = datetime.datetime.fromisoformat(eta)

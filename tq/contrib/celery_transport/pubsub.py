@@ -1,7 +1,7 @@
-"""Messages for whoever listens now: remote control of Celery's workers, the replies, and events.
+"""Transient messages for current listeners: Celery's remote control commands, their replies, and events.
 
-The queues for them vanish with their consumer. So the leader alone has them, in memory
-(``tq/broker/replica/pubsub.py``); its end loses what was on the way, as a restart of RabbitMQ or Redis does.
+Their queues disappear with their consumers, so only the leader holds them, in memory. A leader change loses the
+messages in transit, as a restart of RabbitMQ or Redis does.
 """
 
 from __future__ import annotations
@@ -23,30 +23,32 @@ from tq.errors import PermissionDenied, TqError
 POLL_WAIT_S: Final = 30.0
 RETRY_S: Final = 1.0
 CLOSE_TIMEOUT_S: Final = 1.0
-"""For a good-bye; who says none is forgotten a little later."""
+"""How long closing waits. The broker removes a subscription that was not closed a little later anyway."""
 
 TransientMessage = tuple[str, str, bytes]
-"""Exchange, routing key, message."""
+"""An exchange, a routing key and the encoded message."""
 
 log = logging.getLogger("tq.contrib.under_celery.pubsub")  # logging configurations use this name
 
 
 class Publisher:
-    """Tells what nobody waits for here: events, which come by thousands, and replies. A worker goes on, and can be
-    stopped, while there is no broker to take them."""
+    """Sends events and replies from a background thread, in batches.
 
-    def __init__(self, client: Client, spread: Callable[[TransientMessage], None]) -> None:
-        """spread: also puts a word into the queues that last and are bound to its exchange."""
+    Callers never wait, so a worker keeps running and can be stopped while no broker is reachable.
+    """
+
+    def __init__(self, client: Client, copy_to_durable_queues: Callable[[TransientMessage], None]) -> None:
+        """``copy_to_durable_queues`` also submits a message to the durable queues that are bound to its exchange."""
         self._client = client
-        self._copy_to_durable_queues = spread
+        self._copy_to_durable_queues = copy_to_durable_queues
         self._pending: queue.SimpleQueue[TransientMessage | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
-    def publish(self, word: TransientMessage) -> None:
+    def publish(self, message: TransientMessage) -> None:
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, daemon=True)
             self._thread.start()
-        self._pending.put(word)
+        self._pending.put(message)
 
     def close(self) -> None:
         if self._thread is not None:
@@ -55,32 +57,32 @@ class Publisher:
             self._thread = None
 
     def _run(self) -> None:
-        outage = RetryLog(log, "sending events")
-        while (word := self._pending.get()) is not None:
-            words = [word]
-            while len(words) < limits.PUBSUB_MESSAGES_MAX and not self._pending.empty():
-                word = self._pending.get()
-                if word is None:
+        retry_log = RetryLog(log, "sending events")
+        while (message := self._pending.get()) is not None:
+            batch = [message]
+            while len(batch) < limits.PUBSUB_MESSAGES_MAX and not self._pending.empty():
+                message = self._pending.get()
+                if message is None:
                     self._pending.put(None)
                     break
-                words.append(word)
+                batch.append(message)
             try:
-                self._client.tell(words)
-                for word in words:
-                    self._copy_to_durable_queues(word)
+                self._client.tell(batch)
+                for message in batch:
+                    self._copy_to_durable_queues(message)
             except TqError as error:
-                outage.record_failure(error)
+                retry_log.record_failure(error)
             else:
-                outage.record_success()
+                retry_log.record_success()
 
 
 @attrs.define(eq=False)
 class Subscriber:
-    """One such queue.
+    """The subscription behind one transient queue.
 
     Attributes:
-        topics: what it is bound to: exchange, and routing key or None for all.
-        fits: of the exchanges that have patterns: whether a routing key fits one of this queue's.
+        topics: The queue's bindings, each an exchange and a routing key. A key of None matches all messages.
+        matchers: For each topic exchange, functions that check a routing key against the queue's patterns.
     """
 
     client: Client
@@ -93,42 +95,42 @@ class Subscriber:
 
     @property
     def is_fanout(self) -> bool:
-        """What is sent to an exchange that asks for no key."""
+        """Whether the queue is bound to an exchange that ignores routing keys."""
         return any(key is None and exchange not in self.matchers for exchange, key in self.topics)
 
     def open(self) -> None:
-        """From now on what comes is kept for it, for a while."""
+        """Subscribe, so that the broker starts to buffer messages for this queue."""
         try:
             self.client.hear(self.id, list(self.topics), self.last_seq)
         except PermissionDenied:
-            # A key that is bound to queues: this one's name is made up. What it is bound to has a known one.
+            # An API key that is restricted to queues cannot use this queue's generated name, but may use its exchanges.
             self.topics.pop(("", self.name), None)
             if self.topics:
                 self.client.hear(self.id, list(self.topics), self.last_seq)
 
     def listen(self, put: Callable[[bytes], None]) -> None:
-        """Hand on what comes until it is closed, in a thread of its own."""
+        """Pass incoming messages to ``put`` from a background thread, until the subscription is closed."""
         threading.Thread(target=self._run, args=(put,), daemon=True).start()
 
     def _run(self, put: Callable[[bytes], None]) -> None:
-        pause, outage = threading.Event(), RetryLog(log, f"listening to queue {self.name}")
+        pause, retry_log = threading.Event(), RetryLog(log, f"listening to queue {self.name}")
         while not self.is_closed:
             try:
-                heard = self.client.hear(self.id, list(self.topics), self.last_seq, POLL_WAIT_S)
+                received = self.client.hear(self.id, list(self.topics), self.last_seq, POLL_WAIT_S)
             except TqError as error:
                 if not self.is_closed:
-                    outage.record_failure(error)
+                    retry_log.record_failure(error)
                     pause.wait(RETRY_S)
                 continue
-            outage.record_success()
-            self.last_seq = heard.last
-            for exchange, key, data in heard.words:
-                fits = self.matchers.get(exchange)
-                if not self.is_closed and (fits is None or any(fit(key) for fit in fits)):
+            retry_log.record_success()
+            self.last_seq = received.last
+            for exchange, key, data in received.words:
+                matchers = self.matchers.get(exchange)
+                if not self.is_closed and (matchers is None or any(matches(key) for matches in matchers)):
                     put(data)
 
     def close(self) -> None:
-        """This also ends the question that waits."""
+        """Unsubscribe, which also ends the poll that is waiting."""
         if not self.is_closed:
             self.is_closed = True
             try:

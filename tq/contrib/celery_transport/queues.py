@@ -1,4 +1,4 @@
-"""What Celery says of a queue when it declares it, as far as it means something here."""
+"""Interprets the options with which Celery declares a queue."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ import attrs
 from tq.client.specs import TaskSpec
 
 TRANSIENT_EXPIRY_MS_MAX: Final = 60_000
-"""A queue that nobody consumes for so long is gone, if it says so: it is for who listens now, as those of monitors and
-of remote control are where they are to be durable."""
+"""A queue whose ``x-expires`` is at most this is transient. Monitors and remote control declare durable queues so."""
 UNSUPPORTED_ARGUMENTS: Final = {
     "x-max-length": "Use `tq queues set QUEUE --max-length N`, which rejects new tasks when the queue is full",
     "x-max-length-bytes": "Use `tq queues set QUEUE --max-length N` to limit the number of queued tasks",
     "x-expires": "A queue exists for as long as it has tasks",
     "x-dead-letter-exchange": "tq keeps dead tasks in its dead-letter queue. List them with `tq list --state dead`",
 }
-"""What is not obeyed, and what there is instead."""
+"""The queue arguments that tq ignores, each with its alternative."""
 
 log = logging.getLogger("tq.contrib.under_celery.queues")  # logging configurations use this name
 
 
 @attrs.frozen
 class QueueDeclaration:
-    """
+    """The declared options that affect tq.
+
     Attributes:
-        is_passing: it vanishes with its consumer, or soon after.
-        has_one_consumer: likewise if it is bound to an exchange that sends to all: each consumer has one of its own.
-        ttl: seconds that a message may wait there.
+        is_transient: The queue disappears with its consumer, or soon afterwards.
+        has_one_consumer: Each consumer has its own queue, which is transient if it is bound to a fanout exchange.
+        ttl_s: How long a message may wait in the queue.
     """
 
     is_transient: bool = False
@@ -38,7 +38,9 @@ class QueueDeclaration:
     ttl_s: float | None = None
 
     def apply_ttl(self, task: TaskSpec) -> TaskSpec:
-        """One with an ETA does not wait in its queue, as Celery has it, but in a worker."""
+        """Limit a task's expiry to the queue's TTL. A task with an ETA is exempt, because in Celery it waits in a
+        worker.
+        """
         if self.ttl_s is None or task.not_before is not None:
             return task
         return attrs.evolve(task, expires_in=min(self.ttl_s, task.expires_in or self.ttl_s))
@@ -47,15 +49,15 @@ class QueueDeclaration:
 def parse_declaration(
     name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Mapping[str, Any]
 ) -> QueueDeclaration:
-    is_gone_soon = arguments.get("x-expires", TRANSIENT_EXPIRY_MS_MAX + 1) <= TRANSIENT_EXPIRY_MS_MAX
-    is_passing = is_gone_soon or ((exclusive or auto_delete) and not durable)
-    for argument in UNSUPPORTED_ARGUMENTS.keys() & arguments.keys() if not is_passing else ():
+    expires_soon = arguments.get("x-expires", TRANSIENT_EXPIRY_MS_MAX + 1) <= TRANSIENT_EXPIRY_MS_MAX
+    is_transient = expires_soon or ((exclusive or auto_delete) and not durable)
+    for argument in UNSUPPORTED_ARGUMENTS.keys() & arguments.keys() if not is_transient else ():
         log.warning("tq ignores the argument %s of queue %s. %s", argument, name, UNSUPPORTED_ARGUMENTS[argument])
     ttl_ms = arguments.get("x-message-ttl")
-    return QueueDeclaration(is_passing, exclusive or auto_delete, None if ttl_ms is None else max(ttl_ms, 1) / 1000)
+    return QueueDeclaration(is_transient, exclusive or auto_delete, None if ttl_ms is None else max(ttl_ms, 1) / 1000)
 
 
 DURABLE_QUEUE: Final = QueueDeclaration()
 TRANSIENT_QUEUE: Final = QueueDeclaration(is_transient=True, has_one_consumer=True)
 DECLARED_QUEUES: Final[dict[str, QueueDeclaration]] = {}
-"""By queue: what this process has declared, whatever connection it did so by."""
+"""The queues that this process has declared on any connection, by name."""

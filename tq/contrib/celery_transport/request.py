@@ -1,8 +1,7 @@
-"""Celery's request, the object that its worker has for each task that it runs. Tasks may name a class of their own
-(``Task.Request``), which is mixed with this one.
+"""A subclass of Celery's ``Request``, the object that a Celery worker creates for each task that it runs.
 
-It tells the delivery what the message alone does not know: that it is acknowledged before its
-end, how it failed, and when it is over.
+It records on the delivery what the message cannot show: whether the task is acknowledged early, how it failed, and when
+it has finished. A task's own ``Task.Request`` class is mixed with this one.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from tq.contrib.celery_transport.consumer import Delivery
 from tq.contrib.celery_transport.worker_hooks import ACTIVE_REQUESTS
 
 CONTROL_EXCEPTIONS = (exceptions.Retry, exceptions.Ignore, exceptions.Reject)
-"""What a task raises though it has not failed."""
+"""The exceptions that a task raises without having failed."""
 PROCESS_LOST_ERRORS = (exceptions.WorkerLostError, SystemExit, KeyboardInterrupt)
-"""The process of a task has ended."""
+"""The exceptions that mean that a task's process has exited."""
 NON_FAILURE_EVENTS = ("task-succeeded", "task-retried")
-"""What Celery may say of a task whose process was lost: it had stored its result before, or it is sent again."""
+"""Events that Celery may send after a task's process was lost, if the result was stored or the task is retried."""
 
 
 def unwrap_error(info: ExceptionInfo) -> BaseException:
-    """What was raised, also in another process."""
+    """Return the exception that a task raised, unwrapping it if it came from another process."""
     error: BaseException = info.exception
     if isinstance(error, ExceptionWithTraceback):
         error = error.exc
@@ -39,18 +38,18 @@ class Request(request.Request):
         self._delivery: Delivery | None = getattr(message, "delivery", None)
         if self._delivery is not None:
             ACTIVE_REQUESTS[self._delivery.grant.id] = self
-            # Celery makes a class of this one, with an ``on_success`` of its own that does not call ours.
+            # Celery subclasses this class with an ``on_success`` that does not call the inherited method.
             self.on_success = self._wrap_on_success(super().__getattribute__("on_success"))
 
     def _wrap_on_success(self, on_success: Callable[..., None]) -> Callable[..., None]:
-        def ended(*args: Any, **kwargs: Any) -> None:
-            del self.on_success  # which holds this request
+        def wrapper(*args: Any, **kwargs: Any) -> None:
+            del self.on_success  # Break the reference cycle.
             try:
                 on_success(*args, **kwargs)
             finally:
                 self._finish_delivery()
 
-        return ended
+        return wrapper
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         if self._delivery is not None:
@@ -61,11 +60,11 @@ class Request(request.Request):
         error = unwrap_error(exc_info)
         if self._delivery is not None and not isinstance(error, CONTROL_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
-            # Celery may acknowledge a task whose process was lost, and say after that what became of it.
+            # If the process was lost, Celery may acknowledge the task first and report its outcome afterwards.
             self._delivery.acks_early |= isinstance(error, PROCESS_LOST_ERRORS)
         try:
             super().on_failure(exc_info, send_failed_event, return_ok)
-        finally:  # it may not reach the result backend
+        finally:  # The result backend may be unreachable.
             self._finish_delivery()
 
     def send_event(self, type: str, **fields: Any) -> None:
@@ -92,8 +91,8 @@ class Request(request.Request):
             self._delivery.finish()
 
 
-def create_request_cls(kind: type, *args: Any, **kwargs: Any) -> type:
-    """In place of Celery's function of this name."""
-    ours = Request if issubclass(Request, kind) else type(kind.__name__, (kind, Request), {})
-    made: type = request.create_request_cls(ours, *args, **kwargs)
-    return made
+def create_request_cls(base: type, *args: Any, **kwargs: Any) -> type:
+    """Replace Celery's function of this name, mixing tq's ``Request`` into the task's request class."""
+    mixed = Request if issubclass(Request, base) else type(base.__name__, (base, Request), {})
+    request_class: type = request.create_request_cls(mixed, *args, **kwargs)
+    return request_class

@@ -1,15 +1,13 @@
-"""Celery's result backend on tq: states, results and groups are notes
-(``tq/statemachine/key_values.py``), replicated as tasks are.
+"""Celery's result backend on tq. States, results and groups are stored in the replicated key-value store.
 
-Who waits for a result is told when it is written. A chord is counted by the log: each part has a place, the same one if
-it runs again, and the part with the last place calls the body. So a part that runs twice, or a worker that dies after
-it has counted, neither loses the body nor calls it early. If the last part runs twice, the body's message may be sent
-twice, and is one task (``messages.CHORD``).
-
-Of what several write the end stays: a retry may have succeeded before the run that asked for it says so.
-
-A task may end without a word of Celery's: it was cancelled, or it died with its worker.
-Then its state is that of the task in tq, unless nobody was to know it.
+- **Waiting.** The broker notifies a waiting caller when a result is written.
+- **Chords.** The Raft log gives each member a position, which stays the same if the member runs again. The member with
+  the last position submits the body. A member that runs twice, or a worker that dies after counting, therefore neither
+  loses the body nor starts it early. A body that is sent twice becomes one task (``messages.CURRENT_CHORD``).
+- **Concurrent writes.** A final state is never overwritten by an earlier one, because a retry can succeed before the
+  run that requested it has stored its RETRY state.
+- **Missing results.** A task can finish without Celery storing anything, if it is cancelled or its worker dies. Its
+  state is then inferred from the tq task, unless the task ignores its result.
 """
 
 from __future__ import annotations
@@ -46,25 +44,26 @@ from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, Payl
 MAX_TTL_S: Final = limits.DURATION_MS_MAX / 1000
 FIRST_CHECK_S: Final = 0.5
 CHECK_INTERVAL_S: Final = 5.0
-"""Seconds to the first and between two later looks at a task that may end without a word."""
+"""The interval between checks for tasks that finished without a result. The first comes after ``FIRST_CHECK_S``."""
 CELERY_OUTCOMES: Final = {
     "cancelled": (states.REVOKED, TaskRevokedError),
     "expired": (states.REVOKED, TaskRevokedError),
     "dead": (states.FAILURE, WorkerLostError),
 }
 RANKS: Final = {**dict.fromkeys(states.READY_STATES, 1), states.SUCCESS: 2}
-"""Which states stay when another one comes late, as ranks of notes. A success is for good, as Celery has it."""
+"""The rank of each state. A write never replaces a state of higher rank, so SUCCESS is permanent, as in Celery."""
 SIZE_SUFFIX: Final = ".size"
+"""The suffix of the key that holds a chord's initial number of members."""
 ADDED_SUFFIX: Final = ".more"
-"""Behind the key of a chord: how many parts it has, and how many those have added."""
+"""The suffix of the key that counts the members added with ``add_to_chord``."""
 HIDDEN_SUFFIX: Final = ".kept"
-"""Likewise: how many parts have a result that is for the chord alone, since it is ignored."""
+"""The suffix of the key that counts hidden results, which members that ignore their result store only for the chord."""
 CALLS_SUFFIX: Final = ".calls"
-"""Likewise: how often it was called. One that is frozen has the same ids each time."""
+"""The suffix of the key that counts a chord's calls. A frozen chord has the same IDs in each call."""
 CALL_KEY: Final = "tq_call"
-"""In the body that each part carries: what the second call and later ones add to the id of the group."""
+"""The key in a chord's body that holds the group ID's suffix for the second and later calls."""
 PAYLOAD_AND_HISTORY: Final = 5
-"""Of a task: its payload, and its history with the last error."""
+"""The ``parts`` flags that select a task's payload, and its history with the last error."""
 
 
 class Results(KeyValueStoreBackend):
@@ -86,12 +85,12 @@ class Results(KeyValueStoreBackend):
 
     @property
     def client(self) -> Client:
-        """That of this process. Who asks how things are is told at once if no broker can be reached."""
+        """This process's client. Outside a task, it fails immediately if no broker is reachable."""
         return self._reconnecting_client if is_in_task() else get_client(self.url, self._options, fail_fast=True)
 
     @property
     def _reconnecting_client(self) -> Client:
-        """For brokers that come back, too."""
+        """A client that waits for unreachable brokers to come back."""
         return get_client(self.url, self._options)
 
     def as_uri(self, include_password: bool = False) -> str:
@@ -103,7 +102,7 @@ class Results(KeyValueStoreBackend):
     def exception_safe_to_retry(self, error: Exception) -> bool:
         return isinstance(error, BrokerUnavailable | NotLeader | Backpressure)
 
-    # ---- as a store --------------------------------------------------------------------------------
+    # ---- the key-value store interface -------------------------------------------------------------
 
     def get(self, key: str) -> bytes | None:
         return self.client.notes([key])[1][0]
@@ -115,10 +114,10 @@ class Results(KeyValueStoreBackend):
         self.client.change_notes([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
-        """Called for what tasks have become, and for groups."""
+        """Store a task's state or a group, with the expiry and the rank of that state."""
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
         changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, 0))]
-        if state == states.STARTED and self._decode_if_final(self.get(key)):  # it is run once more
+        if state == states.STARTED and self._decode_if_final(self.get(key)):  # A finished task is running again.
             changes.insert(0, ("remove", key, None, 0))
         self.client.change_notes(changes)
 
@@ -131,20 +130,20 @@ class Results(KeyValueStoreBackend):
             return super()._store_result(task_id, result, state, traceback, request, **kwargs)
         except EncodeError as error:
             if state not in states.EXCEPTION_STATES:
-                raise  # Celery has the task fail with it
+                raise  # Celery then fails the task with this error.
             kind = result.get("exc_type") if isinstance(result, dict) else type(result).__name__
             short = self.prepare_exception(EncodeError(f"{kind}: {error}"))
             return super()._store_result(task_id, short, state, None, request, **kwargs)
 
     def _forget(self, task_id: str) -> None:
-        """An empty note is left: else tq would be asked how it ended."""
+        """Store an empty value instead of deleting the key, so that the state is not inferred from the tq task."""
         self.set(self.get_key_for_task(task_id), b"")
 
     def delete(self, key: str) -> None:
         self.client.change_notes([("remove", key, None, 0)])
 
     def expire(self, key: str, value: float | None) -> None:
-        """Asked for after each part of a chord, of notes that were written a moment ago."""
+        """Extend a key's lifetime. Celery calls this for keys that it just wrote, so shorter times are ignored."""
         if (value or MAX_TTL_S) <= (self.expires or MAX_TTL_S):
             return
         self.client.change_notes([("keep", key, None, value or MAX_TTL_S)])
@@ -152,20 +151,20 @@ class Results(KeyValueStoreBackend):
     def _read_keys(
         self, client: Client, keys: Sequence[str], after: int = 0, wait: float = 0
     ) -> tuple[int, list[bytes | None]]:
-        """Of any number of keys; waits for one of the first thousand."""
+        """Return the log index and the values of any number of keys. Only the first chunk waits for a change."""
         index, values = 0, []
         for start in range(0, len(keys), limits.BATCH_TASKS_MAX):
-            part = keys[start : start + limits.BATCH_TASKS_MAX]
-            seen, found = client.notes(part, after=after, wait=0 if start else wait)
-            index = index or seen
-            values += found
+            chunk = keys[start : start + limits.BATCH_TASKS_MAX]
+            chunk_index, chunk_values = client.notes(chunk, after=after, wait=0 if start else wait)
+            index = index or chunk_index
+            values += chunk_values
         return index, values
 
     # ---- chords ------------------------------------------------------------------------------------
 
     @property
     def _chord_ttl_s(self) -> float:
-        """Celery 5.7 has a setting of its own for chords."""
+        """The lifetime of a chord's state. Celery 5.7 has a separate setting for it."""
         return getattr(self, "chord_expires", self.expires) or MAX_TTL_S
 
     def _apply_chord_incr(self, header_result_args: Sequence[Any], body: Any, **kwargs: Any) -> None:
@@ -186,41 +185,42 @@ class Results(KeyValueStoreBackend):
         super()._apply_chord_incr((group, *rest), body, **kwargs)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
+        """Count a finished member of a chord, and submit the body if it was the last one."""
         if not request.group:
             return
         if (carried := outbox_chords.get_state(request.chord)) is not None:
             self._store_chord(request.group, *carried)
-        part = copy(request)
-        part.group = _get_call_group_id(request)
-        key = self.get_key_for_chord(part.group)
-        member = f"{part.id}:{part.group_index}"
+        member_request = copy(request)
+        member_request.group = _get_call_group_id(request)
+        key = self.get_key_for_chord(member_request.group)
+        member = f"{member_request.id}:{member_request.group_index}"
         (self._local.chord_position,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
-        if self._local.last_stored_id != part.id:
-            self._store_hidden_result(key + HIDDEN_SUFFIX, member, part, state, result)
-        size, more, kept = self.mget(
+        if self._local.last_stored_id != member_request.id:
+            self._store_hidden_result(key + HIDDEN_SUFFIX, member, member_request, state, result)
+        size, added, hidden = self.mget(
             [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + HIDDEN_SUFFIX]
         )
-        total = int(size or 0) + int(more or 0)
+        total = int(size or 0) + int(added or 0)
         if (
             size and self._local.chord_position >= total
-        ):  # else others are not sent, or not done, or the body was called
-            part.chord["chord_size"] = total
-            if more:
-                self._join_added(part.group, key + ADDED_SUFFIX, int(more))
-            self._local.hidden_results = self._load_hidden_results(key + HIDDEN_SUFFIX, int(kept or 0))
-            before = CURRENT_CHORD.set(part.group)
+        ):  # Otherwise members are unsent or unfinished, or the body was sent.
+            member_request.chord["chord_size"] = total
+            if added:
+                self._join_added(member_request.group, key + ADDED_SUFFIX, int(added))
+            self._local.hidden_results = self._load_hidden_results(key + HIDDEN_SUFFIX, int(hidden or 0))
+            token = CURRENT_CHORD.set(member_request.group)
             try:
-                super().on_chord_part_return(part, state, result, **kwargs)
+                super().on_chord_part_return(member_request, state, result, **kwargs)
             finally:
-                CURRENT_CHORD.reset(before)
+                CURRENT_CHORD.reset(token)
                 self._local.hidden_results = {}
-                self._delete_hidden_results(key + HIDDEN_SUFFIX, int(kept or 0))
+                self._delete_hidden_results(key + HIDDEN_SUFFIX, int(hidden or 0))
 
-    def _store_hidden_result(self, key: str, member: str, part: Any, state: str, result: Any) -> None:
-        """What nobody else shall see."""
+    def _store_hidden_result(self, key: str, member: str, request: Any, state: str, result: Any) -> None:
+        """Store the result of a member that ignores its result, under a key that only the chord reads."""
         (number,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
         meta = self._get_result_meta(self.encode_result(result, state), state, None, None)
-        data = _to_bytes(self.encode({**meta, "task_id": part.id}))
+        data = _to_bytes(self.encode({**meta, "task_id": request.id}))
         self.client.change_notes([("set", f"{key}.{number}", data, self._chord_ttl_s)])
 
     def _delete_hidden_results(self, key: str, count: int) -> None:
@@ -254,28 +254,28 @@ class Results(KeyValueStoreBackend):
         self.client.change_notes(changes, timeout=timeout)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        """A part has sent another one. So may others at the same time."""
+        """Record a member that a running member has added. Other members may do the same concurrently."""
         key = self.get_key_for_chord(_get_call_group_id(current_task.request)) + ADDED_SUFFIX
         (number,) = self.client.change_notes([("count", key, result.id, self._chord_ttl_s)])
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
         self.expire(f"{key}.{number}", self._chord_ttl_s)
 
     def _join_added(self, group: str, key: str, count: int) -> None:
-        """Lets the body have the results of what was added."""
-        parts = self.restore_group(group, cache=False)
-        if parts is not None:
-            for told in filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])):
-                added = result_from_tuple(self.decode(told), self.app)
-                if added not in parts.results:
-                    parts.add(added)
-            parts.save(backend=self)
+        """Append the added members to the stored group, so that the body receives their results."""
+        members = self.restore_group(group, cache=False)
+        if members is not None:
+            for encoded in filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])):
+                added = result_from_tuple(self.decode(encoded), self.app)
+                if added not in members.results:
+                    members.add(added)
+            members.save(backend=self)
 
     def incr(self, key: str) -> int:
-        """Called by ``on_chord_part_return``, for the part that it is about."""
+        """Return the current member's position in its chord. Celery calls this from ``on_chord_part_return``."""
         return self._local.chord_position
 
     def is_cached(self, task_id: str) -> bool:
-        """Asked for by what names the part for which a chord has failed."""
+        """Also report the failed member as cached, because Celery uses this to name the culprit of a failed chord."""
         return super().is_cached(task_id) or task_id == self._local.failed_id
 
     # ---- waiting -----------------------------------------------------------------------------------
@@ -295,12 +295,12 @@ class Results(KeyValueStoreBackend):
     def wait_for_pending(
         self, result: Any, *args: Any, on_message: Callable[[dict[str, Any]], object] | None = None, **kwargs: Any
     ) -> Any:
-        """Celery's own has no ear for messages; it calls ``wait_for``."""
-        before, self._local.on_message = self._local.on_message, on_message
+        """Pass ``on_message`` to ``wait_for`` through the thread's state, because Celery's implementation drops it."""
+        previous, self._local.on_message = self._local.on_message, on_message
         try:
             return super().wait_for_pending(result, *args, **kwargs)
         finally:
-            self._local.on_message = before
+            self._local.on_message = previous
 
     def get_many(
         self,
@@ -313,51 +313,54 @@ class Results(KeyValueStoreBackend):
         max_iterations: int | None = None,
         **kwargs: Any,
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Each as soon as it is there; of more than a thousand the later ones are looked at now and then.
+        """Yield each task's ID and result as soon as it has finished.
 
-        on_message: also hears states on the way, the last one if they change quickly.
+        Only the first thousand tasks are watched, and the others are polled. ``on_message`` also receives intermediate
+        states, but only the latest if they change quickly.
         """
-        waited: dict[str, bytes | None] = dict.fromkeys(map(bytes_to_str, task_ids))  # and what was heard of each
-        look_s = self._clock.monotonic_s()
-        end_s = inf if timeout is None else look_s + timeout
-        found: dict[str, dict[str, Any]] = {}
-        after, turns, client = 0, 0, self._reconnecting_client
-        while waited:
+        # The last value seen for each task.
+        pending: dict[str, bytes | None] = dict.fromkeys(map(bytes_to_str, task_ids))
+        next_check_s = self._clock.monotonic_s()
+        deadline_s = inf if timeout is None else next_check_s + timeout
+        finished: dict[str, dict[str, Any]] = {}
+        after, rounds, client = 0, 0, self._reconnecting_client
+        while pending:
             now_s = self._clock.monotonic_s()
-            is_over, is_look = now_s >= end_s, now_s >= min(look_s, end_s)
-            if is_look:
-                look_s = now_s + (CHECK_INTERVAL_S if turns else FIRST_CHECK_S)
-            ids = list(waited)[: None if is_look else limits.BATCH_TASKS_MAX]
-            has_others = bool(found) and len(waited) >= limits.BATCH_TASKS_MAX  # which may have ended before
-            wait = 0.0 if is_look or has_others else min(look_s, end_s) - now_s
+            is_timed_out, is_check_due = now_s >= deadline_s, now_s >= min(next_check_s, deadline_s)
+            if is_check_due:
+                next_check_s = now_s + (CHECK_INTERVAL_S if rounds else FIRST_CHECK_S)
+            ids = list(pending)[: None if is_check_due else limits.BATCH_TASKS_MAX]
+            # Tasks beyond the first chunk may have finished already.
+            has_unread = bool(finished) and len(pending) >= limits.BATCH_TASKS_MAX
+            wait = 0.0 if is_check_due or has_unread else min(next_check_s, deadline_s) - now_s
             after, values = self._read_keys(client, [self.get_key_for_task(id) for id in ids], after, wait)
-            if on_interval is not None and turns:
-                on_interval()  # it may raise the error of a parent, which says more than this one's
-            found = {}
+            if on_interval is not None and rounds:
+                on_interval()  # This may raise a parent's error, which is more informative.
+            finished = {}
             for id, value in zip(ids, values, strict=True):
                 meta = self._local.hidden_results.get(id) or (self.decode_result(value) if value else None)
                 if meta and meta["status"] in states.READY_STATES:
-                    found[id] = meta
-                elif on_message is not None and meta and value != waited[id]:
-                    waited[id] = value
+                    finished[id] = meta
+                elif on_message is not None and meta and value != pending[id]:
+                    pending[id] = value
                     on_message(meta)
-            if is_over or (is_look and turns):
-                found |= self._infer_outcomes(client, [id for id in ids if id not in found])
-            for id, meta in found.items():
-                del waited[id]
+            if is_timed_out or (is_check_due and rounds):
+                finished |= self._infer_outcomes(client, [id for id in ids if id not in finished])
+            for id, meta in finished.items():
+                del pending[id]
                 self._cache[id] = meta
                 if meta["status"] in states.PROPAGATE_STATES:
                     self._local.failed_id = id
                 if on_message is not None:
                     on_message(meta)
                 yield id, meta
-            turns += 1
-            if max_iterations and turns >= max_iterations:
+            rounds += 1
+            if max_iterations and rounds >= max_iterations:
                 return
-            if waited and is_over:
+            if pending and is_timed_out:
                 raise TimeoutError("The operation timed out.")
 
-    # ---- what nobody has written -------------------------------------------------------------------
+    # ---- tasks without a stored result -------------------------------------------------------------
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
         if task_id in self._local.read_ahead:
@@ -393,57 +396,57 @@ class Results(KeyValueStoreBackend):
         return metas | self._infer_outcomes(self.client, unfinished)
 
     def _decode_if_final(self, value: bytes | None) -> dict[str, Any] | None:
-        """What Celery has written of a task, if that is its end."""
+        """Decode a stored state, or return None if it is not a final state."""
         meta: dict[str, Any] | None = self.decode_result(value) if value else None
         return meta if meta and meta["status"] in states.READY_STATES else None
 
     def _infer_outcomes(self, client: Client, task_ids: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Of those that ended without a word of Celery's, how."""
-        found = {}
+        """Return the outcomes of those tasks that finished without Celery storing a result, following their retries."""
+        outcomes = {}
         ids = list(task_ids)
         for run in range(1 << RUN_BITS):
-            asked = [(id, own) for id in ids if (own := derive_task_id(id, run)) is not None]
-            if not asked:
+            runs = [(id, run_id) for id in ids if (run_id := derive_task_id(id, run)) is not None]
+            if not runs:
                 break
             ids = []
-            for (id, own), state in zip(asked, client.states([own for _, own in asked]), strict=True):
-                if state == "completed":  # it may have been sent again
+            for (id, run_id), state in zip(runs, client.states([run_id for _, run_id in runs]), strict=True):
+                if state == "completed":  # Celery may have retried it as a new run.
                     ids.append(id)
-                elif state in CELERY_OUTCOMES and (meta := self._infer_outcome(client, id, own)) is not None:
-                    found[id] = meta
-        return found
+                elif state in CELERY_OUTCOMES and (meta := self._infer_outcome(client, id, run_id)) is not None:
+                    outcomes[id] = meta
+        return outcomes
 
-    def _infer_outcome(self, client: Client, task_id: str, own: uuid.UUID) -> dict[str, Any] | None:
-        """own: its id in tq. None: Celery has said it, or was to be silent."""
+    def _infer_outcome(self, client: Client, task_id: str, run_id: uuid.UUID) -> dict[str, Any] | None:
+        """Infer an outcome from the tq task ``run_id``. Returns None if Celery reported or ignores the failure."""
         try:
-            task = client.get(own, parts=PAYLOAD_AND_HISTORY)
+            task = client.get(run_id, parts=PAYLOAD_AND_HISTORY)
         except NotFound:
             return None
-        written = client.notes([self.get_key_for_task(task_id)])[1][0]
-        if written == b"":
-            return None  # forgotten
-        if written is not None and (ended := self._decode_if_final(written)) is not None:
-            return ended  # meanwhile
-        is_said = (
+        stored = client.notes([self.get_key_for_task(task_id)])[1][0]
+        if stored == b"":
+            return None  # The result was deleted with ``forget``.
+        if stored is not None and (final := self._decode_if_final(stored)) is not None:
+            return final  # Celery has stored the result in the meantime.
+        was_reported = (
             task.state == "dead" and task.reason != "poison" and tuple(task.error or ())[:2] != WORKER_LOST_ERROR[:2]
         )
-        if is_said or task.state not in CELERY_OUTCOMES or _is_ignored(task):
+        if was_reported or task.state not in CELERY_OUTCOMES or _is_ignored(task):
             return None
         status, error = CELERY_OUTCOMES[task.state]
-        said = task.error[1] if task.error else task.state
-        return {"status": status, "result": error(said), "traceback": None, "children": [], "task_id": task_id}
+        message = task.error[1] if task.error else task.state
+        return {"status": status, "result": error(message), "traceback": None, "children": [], "task_id": task_id}
 
 
 class ThreadState(threading.local):
-    """What belongs to this thread, most of it to the part of a chord that ends here.
+    """The backend's per-thread state, mostly about the chord member that is finishing in this thread.
 
     Attributes:
-        stored: id of the last task whose end was written here.
-        place: of the part among those that have ended.
-        kept: ends of parts that are for this chord alone, by id.
-        read_ahead: states by task id, while ``Results.reading_ahead`` is active.
-        failed: id of one that failed, if seen.
-        on_message: hears what becomes of the task that this thread waits for.
+        last_stored_id: The last task whose final state this thread has stored.
+        chord_position: The member's position among the finished members of its chord.
+        hidden_results: The results that members have stored only for this chord, by task ID.
+        read_ahead: The states by task ID, while ``Results.reading_ahead`` is active.
+        failed_id: The last failed task that this thread has seen.
+        on_message: Receives the state changes of the task that this thread is waiting for.
     """
 
     last_stored_id: str | None = None
@@ -458,28 +461,31 @@ class ThreadState(threading.local):
 
 
 def _is_ignored(task: TaskInfo) -> bool:
-    """Whether nobody was to know what becomes of it."""
+    """Return whether the task was sent with ``ignore_result``."""
     try:
         return bool(decode_message(task.payload or b"", task.id)["headers"].get("ignore_result"))
-    except (AttributeError, LookupError, TypeError, ValueError):  # it is none of Celery's
+    except (AttributeError, LookupError, TypeError, ValueError):  # The payload is not a Celery message.
         return False
 
 
 def _to_bytes(value: str | bytes) -> bytes:
-    """Raises EncodeError, which Celery takes for what the task has done."""
+    """Encode a value. Raises EncodeError if it is too large, which Celery records as the task's failure."""
     data = value.encode() if isinstance(value, str) else value
     if len(data) > limits.RESULT_BYTES_MAX:
         raise EncodeError(PayloadTooLarge.of("result", len(data), limits.RESULT_BYTES_MAX).message)
     return data
 
 
-def _get_call_group_id(part: Any) -> str:
-    """The id by which the results of this call of its chord are found."""
-    return f"{part.group}{part.chord.get(CALL_KEY, '')}"
+def _get_call_group_id(request: Any) -> str:
+    """Return the group ID under which this call of a member's chord stores its results."""
+    return f"{request.group}{request.chord.get(CALL_KEY, '')}"
 
 
 def _identify_call(chord_id: str) -> str:
-    """Names this call of a chord. A task that runs again, because its worker died, makes the same calls again."""
+    """Return an identifier for this call of a chord.
+
+    A task that runs again after its worker died makes the same calls, and gets the same identifiers.
+    """
     task = current_task.request if current_task else None
     if task is None or not task.id:
         return str(uuid.uuid4())

@@ -1,4 +1,4 @@
-"""What is tried again every second says once that it fails, and once that it goes on."""
+"""Logs the first failure and the recovery of an activity that is retried every second."""
 
 from __future__ import annotations
 
@@ -11,10 +11,7 @@ from tq.errors import TqError
 
 @attrs.define
 class RetryLog:
-    """
-    Args:
-        what: goes on, as "tasks are claimed".
-    """
+    """Tracks whether an activity, such as "claiming tasks", is failing, and logs each change."""
 
     log: logging.Logger
     activity: str

@@ -1,11 +1,11 @@
-"""``tq worker --celery shop.celery:app``: Celery's tasks, run by tq's own worker, in its processes.
+"""Runs Celery tasks in tq's own worker, for ``tq worker --celery shop.celery:app``.
 
-What Celery does round a task stays Celery's: its request, retries, callbacks, chords and results
-(``celery.app.trace``). What its worker does is tq's: leases, drains, cancels, restarts. So a task runs at least once,
-as with ``task_acks_late``, and ``ping`` is the only remote control command that it supports.
+Celery's tracer (``celery.app.trace``) still handles each task's request, retries, callbacks, chords and results. tq
+handles leases, graceful shutdown, cancellation and restarts. A task therefore runs at least once, as with
+``task_acks_late``, and ``ping`` is the only supported remote control command.
 
-The worker loads this module, and finds the app by the environment. Tasks run in forks of Celery's main process
-(``main_process.py``).
+The worker imports this module, which finds the app through an environment variable. Tasks run in forks of Celery's main
+process (``main_process.py``).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tq.worker.middleware import Observer
 from tq.worker.process_state import telemetry
 
 APP_VARIABLE: Final = "TQ_CELERY_APP"
-"""In the environment: ``MODULE:APP``."""
+"""The environment variable that holds ``MODULE:APP``."""
 WORKER_NAME_VARIABLE: Final = "TQ_CELERY_WORKER_NAME"
 """The environment variable with the value of ``--name``."""
 HARD_LIMIT: Final = "TimeLimitExceeded"
@@ -52,7 +52,7 @@ log = logging.getLogger("tq.contrib.under_celery.runner")  # logging configurati
 
 
 class DecodingChannel:
-    """What kombu's messages ask of their channel."""
+    """The minimal channel that a kombu message needs in order to decode its body."""
 
     no_ack_consumers = None
 
@@ -60,7 +60,7 @@ class DecodingChannel:
 
 
 class CeleryWorkerApp:
-    """The app as tq's worker asks for it: see ``tq.worker.handlers.load``."""
+    """Adapts a Celery app to the interface that ``tq.worker.handlers.load`` expects."""
 
     def __init__(self, app: Any) -> None:
         app.loader.init_worker()
@@ -83,7 +83,7 @@ class CeleryWorkerApp:
         self.fork_server: MainProcess | None = None
 
     def __enter__(self) -> None:
-        """The worker begins, and has no threads yet."""
+        """Fork Celery's main process. The worker calls this at startup, before it has any threads."""
         app, name = self._celery, get_node_name()
         self.fork_server = MainProcess(lambda: WorkerLifecycle(app, hostname=name, loglevel=logging.getLogger().level))
         if self.brokers is not None and app.conf.worker_enable_remote_control:
@@ -126,7 +126,7 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
         log.critical("cannot decode the message of task %s[%s]: %r", name, context.id, invalid, exc_info=True)
         raise
     signals.task_received.send(sender=task, request=request)
-    if request.revoked():  # it has expired
+    if request.revoked():  # The task has expired.
         return
     hard, soft = request.time_limits
     soft = soft or task.soft_time_limit or app.conf.task_soft_time_limit
@@ -136,7 +136,7 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
             has_failed, result, _seconds = fast_trace_task(
                 name, request.id, request.request_dict, request.body, request.content_type, request.content_encoding
             )
-    except Reject as rejected:  # by Celery itself
+    except Reject as rejected:  # Raised by Celery's tracer itself.
         error: BaseException | None = rejected
     except Stopped:
         raise
@@ -147,7 +147,7 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
     else:
         error = unwrap_error(result) if has_failed else None
         if isinstance(error, Reject) and not error.requeue:
-            request.on_failure(result)  # writes that it has failed
+            request.on_failure(result)  # This stores the failure.
     if isinstance(error, Reject) and error.requeue:
         raise Snooze(0) from error
     if error is not None and not isinstance(error, Retry | Ignore):
@@ -155,9 +155,14 @@ def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
 
 
 def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimits) -> None:
-    """This process, whose task takes too long. Celery marks it as failed, and says whether it shall run again."""
-    again: list[bool] = []
-    request = Request(message, app=task.app, task=task, on_reject=lambda _log, _errors, requeue: again.append(requeue))
+    """Report a task that exceeded its hard time limit, and exit this process.
+
+    Celery marks the task as failed, and decides whether it is requeued.
+    """
+    requeue_decisions: list[bool] = []
+    request = Request(
+        message, app=task.app, task=task, on_reject=lambda _log, _errors, requeue: requeue_decisions.append(requeue)
+    )
     try:
         request.on_timeout(soft=False, timeout=seconds)
     except Exception:
@@ -170,10 +175,10 @@ def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, li
     finally:
         with limits.task_paused(telemetry.FLUSH_MS / 1000):
             telemetry.flush()
-        said = HARD_LIMIT, f"the task exceeded its time_limit of {seconds} s", ""
-        retry_after_ms = 0 if any(again) else None
+        error = HARD_LIMIT, f"the task exceeded its time_limit of {seconds} s", ""
+        retry_after_ms = 0 if any(requeue_decisions) else None
         context.channel.exit_with_outcome(
-            context, build_failure(*said, permanent=retry_after_ms is None, retry_after_ms=retry_after_ms)
+            context, build_failure(*error, permanent=retry_after_ms is None, retry_after_ms=retry_after_ms)
         )
 
 
@@ -182,10 +187,10 @@ def _always_give_up(_error: BaseException) -> str:
 
 
 def _load_app() -> Any:
-    named = os.environ.get(APP_VARIABLE)
-    if not named:
+    app_path = os.environ.get(APP_VARIABLE)
+    if not app_path:
         raise ConfigError("no Celery app was specified. Run `tq worker --celery MODULE:APP`")
-    return find_app(named)
+    return find_app(app_path)
 
 
 app: Final = CeleryWorkerApp(_load_app())

@@ -1,5 +1,6 @@
-"""Celery's time limits where its pool is not: an exception in the task at the soft one,
-the end of its process at the hard one."""
+"""Enforces Celery's time limits without its pool: the soft limit raises in the task, and the hard limit ends the
+process.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +16,12 @@ from tq.observability.log_bridge.failure_guard import interrupt
 
 
 class TimeLimits:
-    """``with`` it, round a task in the main thread.
+    """A context manager that limits the run time of a task in the main thread.
 
     Args:
-        soft, hard: seconds; None: no limit.
-        end: ends this process. Called in another thread.
+        soft: The soft limit in seconds, or None.
+        hard: The hard limit in seconds, or None.
+        end: Exits the process at the hard limit. It is called in another thread.
     """
 
     def __init__(self, soft: float | None, hard: float | None, end: Callable[[TimeLimits], None]) -> None:
@@ -27,7 +29,7 @@ class TimeLimits:
         self._hard_s = hard
         self._on_hard_limit = end
         self._finished = threading.Event()
-        self._outcome_lock = threading.Lock()  # either the task has ended, or this process does
+        self._outcome_lock = threading.Lock()  # Taken by whichever comes first: the task's end or the hard limit.
         self._pause_s: float | None = None
         self._resumed = threading.Event()
         self._previous_handler: Any = None

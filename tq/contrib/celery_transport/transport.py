@@ -1,17 +1,17 @@
-"""kombu's transport over tq: the connections and channels that Celery speaks to.
+"""The kombu transport for tq, which provides the connections and channels that Celery uses.
 
-Messages go two ways:
+There are two kinds of messages:
 
-- What shall last is a task of tq in the queue that it is routed to (``messages.py``);
-  who consumes it, claims it (``consumer.py``).
-- What is *transient*, or goes to a fanout exchange, is for who listens now (``pubsub.py``): remote control, its
-  replies, events. A queue is for that if it vanishes with its consumer.
+- A durable message becomes a tq task in the queue that it is routed to (``messages.py``), and consumers claim it
+  (``consumer.py``).
+- A transient message, or one for a fanout exchange, reaches only the current listeners (``pubsub.py``). These are
+  remote control commands, their replies, and events. A queue is transient if it disappears with its consumer.
 
-Celery addresses queues by name; who publishes to an exchange finds them by bindings
-that all processes know (``bindings.py``).
+Celery addresses queues by name. A publisher that names an exchange finds its queues through bindings that all processes
+share (``bindings.py``).
 
-A lost connection is no matter of Celery's: the client under it finds another broker, repeats what was not answered, and
-goes on claiming. Celery hears of an error when that has taken longer than its time-out.
+Celery does not notice a lost connection. The tq client finds another broker, repeats the unanswered requests and
+resumes claiming. Celery gets an error only if that takes longer than the client's timeout.
 """
 
 from __future__ import annotations
@@ -47,26 +47,28 @@ from tq.version import VERSION
 __all__ = ["Channel", "Transport"]
 
 WAKEUP_INTERVAL_S: Final = 1.0
-"""So often an event loop wakes at least: one in a thread, as in tests of users, sees only then that it shall end."""
+"""How often the event loop wakes at least. A loop in a thread, as in users' tests, notices a stop request only then."""
 DELETED_QUEUES_MAX: Final = 100
 PUBLIC_OPTIONS: Final = frozenset(["ca_file", "insecure", "priorities", "timeout"])
-"""Options of the transport that are no secret."""
+"""The transport options that contain no secrets."""
 CLOCK: Final = SteadyClock()
 OUTAGE_WINDOW_S: Final = 5.0
 OUTAGE_CONNECT_TIMEOUT_S: Final = 1.0
-"""So long after brokers did not answer, another try to connect waits no longer than that."""
+"""The connection timeout within ``OUTAGE_WINDOW_S`` after the brokers failed to respond."""
 _LAST_OUTAGE_S: Final[WeakKeyDictionary[Client, float]] = WeakKeyDictionary()
-"""When that was last."""
+"""The monotonic time at which each client last found the brokers unavailable."""
 _STATE: Final = virtual.BrokerState()
-"""Exchanges and bindings that this process has declared, whatever connection it did so by."""
+"""The exchanges and bindings that this process has declared on any connection."""
 
 
 def _do_nothing() -> None: ...
 
 
 def _build_url(connection: Any) -> str:
-    """With several URLs kombu goes from one to the next when it cannot connect, and takes the
-    next one to pieces. Our client wants all."""
+    """Return one URL with all brokers.
+
+    kombu tries several URLs one at a time and splits each into its parts, but tq's client needs all of them.
+    """
     if connection.alt:
         return ";".join(connection.alt)
     if "://" in connection.hostname:
@@ -76,11 +78,12 @@ def _build_url(connection: Any) -> str:
 
 
 class Transport(virtual.Transport):
-    """
+    """A kombu connection to a tq cluster.
+
     Attributes:
-        inbox: what came for which channel; None: an error, for whoever drains.
-        ears: queues that vanish, by name.
-        gone: names of the last ones that did. Kombu deletes them once more.
+        inbox: The deliveries and errors for ``drain_events``, each with its channel.
+        subscribers: The transient queues, by name.
+        deleted_queues: The latest transient queues that were closed. kombu deletes them again.
     """
 
     can_parse_url = True
@@ -104,14 +107,18 @@ class Transport(virtual.Transport):
         self.subscribers: dict[str, Subscriber] = {}
         self.deleted_queues: deque[str] = deque(maxlen=DELETED_QUEUES_MAX)
         self._pid = os.getpid()
-        self._process_state: tuple[int, Client, Publisher, Bindings] | None = None  # of the process with this id
-        self._wakeup_timer: Any = None  # timer of an event loop
+        # Valid only in the process with this pid.
+        self._process_state: tuple[int, Client, Publisher, Bindings] | None = None
+        self._wakeup_timer: Any = None  # The event loop's periodic timer.
         self._get_process_state()
         install_worker_hooks()
         exempt_continuations()
 
     def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
-        """A server may load an app, which sends something, and fork then: Celery keeps its connections."""
+        """Return this process's ID, client, publisher and bindings, creating them again after a fork.
+
+        A server may load an app, publish a message and then fork, and Celery keeps its connections across the fork.
+        """
         pid = os.getpid()
         if self._process_state is None or self._process_state[0] != pid:
             tq = get_client(self._url, self.client.transport_options, self.client.ssl, fail_fast=True)
@@ -124,9 +131,9 @@ class Transport(virtual.Transport):
             )
         return self._process_state
 
-    def _copy_to_durable_queues(self, tq: Client, bindings: Bindings, word: TransientMessage) -> None:
-        """Into the queues that last and are bound to its exchange: of somebody who keeps all events."""
-        exchange, routing_key, data = word
+    def _copy_to_durable_queues(self, tq: Client, bindings: Bindings, message: TransientMessage) -> None:
+        """Submit a transient message to the durable queues that are bound to its exchange, such as an event archive."""
+        exchange, routing_key, data = message
         for queue in bindings.find_queues(exchange, routing_key) if exchange else ():
             tq.submit_spec(self.build_task_spec(queue, decode_message(data)))
 
@@ -145,8 +152,11 @@ class Transport(virtual.Transport):
 
     @property
     def tq(self) -> Client:
-        hasty = self._get_process_state()[1]
-        return get_client(self._url, self.client.transport_options, self.client.ssl) if is_in_task() else hasty
+        """The client for the current thread. Inside a task it waits for the brokers, and elsewhere it fails fast."""
+        fail_fast_client = self._get_process_state()[1]
+        return (
+            get_client(self._url, self.client.transport_options, self.client.ssl) if is_in_task() else fail_fast_client
+        )
 
     def create_client(self) -> Client:
         return create_client(self._url, self.client.transport_options, self.client.ssl)
@@ -160,12 +170,12 @@ class Transport(virtual.Transport):
         return self._get_process_state()[3]
 
     def _get_redacted_info(self) -> dict[str, Any]:
-        """What a connection says of itself, to all who may ask a worker for its statistics: no secret."""
-        told: dict[str, Any] = type(self.client).info(self.client)
+        """Describe the connection without secrets, because anyone who may inspect a worker can read this."""
+        info: dict[str, Any] = type(self.client).info(self.client)
         options = {name: value for name, value in self.client.transport_options.items() if name in PUBLIC_OPTIONS}
-        told.update(hostname=redact_url(self._url), userid=None, password=None, alternates=[], ssl=bool(told["ssl"]))
-        told["transport_options"] = options
-        return told
+        info.update(hostname=redact_url(self._url), userid=None, password=None, alternates=[], ssl=bool(info["ssl"]))
+        info["transport_options"] = options
+        return info
 
     def driver_version(self) -> str:
         return VERSION
@@ -174,15 +184,17 @@ class Transport(virtual.Transport):
         return self._url if include_password else redact_url(self._url, mask)
 
     def establish_connection(self) -> Transport:
-        """Kombu tries several times. What it waits for brokers that do not answer, it waits once; a task has time. What
-        goes into an outbox needs nobody there."""
+        """Check that a broker responds, unless the caller is writing to an outbox.
+
+        kombu makes several attempts, and only the first one waits for the full timeout. Inside a task, all of them do.
+        """
         if current_outbox() is not None:
             return self
         tq, wait_s = self.tq, None if is_in_task() else self.client.connect_timeout or None
         if wait_s is not None and CLOCK.monotonic_s() - _LAST_OUTAGE_S.get(tq, -OUTAGE_WINDOW_S) < OUTAGE_WINDOW_S:
             wait_s = min(wait_s, OUTAGE_CONNECT_TIMEOUT_S)
         try:
-            tq.tell([], timeout=wait_s)  # is anybody there
+            tq.tell([], timeout=wait_s)  # An empty publish serves as a ping.
         except BrokerUnavailable:
             _LAST_OUTAGE_S[tq] = CLOCK.monotonic_s()
             raise
@@ -194,7 +206,7 @@ class Transport(virtual.Transport):
         return channel
 
     def close_connection(self, connection: Transport) -> None:
-        """In the child of a fork nothing is done: all of it is the parent's."""
+        """Close the connection, except in a forked child, where it still belongs to the parent."""
         if self._pid == os.getpid():
             for channel in list(self.channels):
                 channel.close()
@@ -209,7 +221,7 @@ class Transport(virtual.Transport):
         return self.subscribers[name]
 
     def unsubscribe(self, name: str) -> bool:
-        """Whether it was one that vanishes."""
+        """Close a transient queue and remove its bindings. Returns False if there is no such transient queue."""
         subscriber = self.subscribers.pop(name, None)
         if subscriber is None:
             return False
@@ -221,10 +233,10 @@ class Transport(virtual.Transport):
             exchange["table"][:] = [row for row in exchange["table"] if row[2] != name]
         return True
 
-    # ---- what comes --------------------------------------------------------------------------------
+    # ---- receiving ---------------------------------------------------------------------------------
 
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
-        """Handle one thing. Raises TimeoutError, and what ended the intake."""
+        """Deliver the next item. Raises TimeoutError if there is none, or the error that stopped a consumer."""
         channel, item = self.inbox.take(timeout)
         if isinstance(item, TqError):
             raise item
@@ -240,7 +252,7 @@ class Transport(virtual.Transport):
             self._wakeup_timer.cancel()
 
     def on_readable(self, connection: Transport, loop: Any) -> None:
-        """One at a time: the loop comes back as long as there is more."""
+        """Deliver one item. The event loop calls this again while more are waiting."""
         try:
             self.drain_events(connection, timeout=0)
         except TimeoutError:

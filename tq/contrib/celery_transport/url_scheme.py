@@ -1,12 +1,12 @@
-"""Makes ``tq://`` and ``tqs://`` known to kombu, the library that speaks with brokers for Celery.
+"""Registers the ``tq://`` and ``tqs://`` schemes with kombu, Celery's messaging library.
 
-Kombu has a fixed table of transports. It refuses an import path in a URL, because a URL may come from strangers, and
-asks installed packages for serializers only, whenever it is loaded. So ours is entered there as one of those: a
-serializer without functions, with a name that nobody asks for. To load it adds two lines to the table of transports;
-the transport itself is loaded when somebody connects.
+kombu has a fixed table of transports. It rejects import paths in URLs, because a URL may be untrusted, and the only
+entry points that it loads are serializers. This module is therefore registered as a serializer that has no functions
+and an unused name. Importing it adds the two schemes to the table. The transport itself is imported at the first
+connection.
 
-Rejected: an import in the user's code (it is forgotten in one of many processes), a
-``.pth`` file (it runs in every Python program).
+Two alternatives were rejected. An import in the user's code is easily forgotten in one of many processes, and a
+``.pth`` file would run in every Python program.
 """
 
 from __future__ import annotations
@@ -19,4 +19,4 @@ for _scheme in ("tq", "tqs"):
     TRANSPORT_ALIASES[_scheme] = "tq.contrib.celery_transport.transport:Transport"
 
 NO_SERIALIZER: Final = (None, None, "application/x-tq-none")
-"""What kombu registers: how to encode, to decode, and a content type."""
+"""The encoder, decoder and content type that kombu registers."""

@@ -1,4 +1,4 @@
-"""What Celery's worker knows of its tasks besides the messages: which there are, and how to stop one."""
+"""Hooks into Celery's worker, to find out which task types it can run and to stop running tasks."""
 
 from __future__ import annotations
 
@@ -14,29 +14,31 @@ from tq.client.models import CancelRequest
 from tq.contrib.celery_transport.messages import PLAIN_MESSAGE_TYPE
 
 REVOKE_GRACE_S: Final = limits.DAY_MS / 1000
-"""Grace, the longest one, of a task that shall not begin, but may end if it has begun: as Celery's revoke has it."""
+"""The longest grace period. Like Celery's ``revoke``, it keeps a task from starting but lets a running one finish."""
 
 ACTIVE_REQUESTS: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
-"""Requests of Celery's (``request.py``) by the id of their task in tq."""
+"""Celery's requests (``request.py``) in this worker, by tq task ID."""
 
 log = logging.getLogger("tq.contrib.under_celery.worker")  # logging configurations use this name
 
 
 def list_runnable_types(worker: Any) -> Sequence[str]:
-    """What it can run. A task that no worker knows yet, during a deploy, waits for one that
-    does; Celery alone would throw it away."""
+    """Return the task types that a worker can run.
+
+    During a deployment, a task of a new type waits for a worker that has it. With other brokers, Celery discards it.
+    """
     return [PLAIN_MESSAGE_TYPE] if worker is None else [PLAIN_MESSAGE_TYPE, *sorted(worker.app.tasks)]
 
 
 def find_worker(callback: Callable[..., object]) -> Any:
-    """The part of Celery's worker that consumes by this callback of kombu's; None: it is somebody else's."""
+    """Return the Celery worker's consumer that owns a kombu callback, or None if the callback belongs to other code."""
     consumer = getattr(callback, "__self__", None)
     owner = getattr(getattr(consumer, "on_decode_error", None), "__self__", None)
     return owner if hasattr(owner, "app") else None
 
 
 def is_in_task() -> bool:
-    """Whether a task runs in this thread: it can wait for brokers that come back. A web request cannot."""
+    """Return whether this thread is running a task. Unlike a web request, a task can wait for brokers."""
     if "celery" not in sys.modules:
         return False
     from celery import current_task
@@ -45,7 +47,7 @@ def is_in_task() -> bool:
 
 
 def install_worker_hooks() -> None:
-    """Have tasks run by our kind of request; one that a task names is made ours, too."""
+    """In a Celery worker, make all tasks use tq's ``Request`` class, including tasks that have their own."""
     if "celery.worker" in sys.modules:
         from celery.worker import strategy
 
@@ -56,12 +58,14 @@ def install_worker_hooks() -> None:
         scheduled_runs.install()
 
 
-def stop_tasks(asked: list[CancelRequest]) -> None:
-    """`tq cancel` of what runs here: by Celery's own control, from another thread,
-    because that speaks with the broker."""
-    for one in asked:
-        request = ACTIVE_REQUESTS.get(one.id)
-        if request is not None and one.grace < REVOKE_GRACE_S:
+def stop_tasks(cancellations: list[CancelRequest]) -> None:
+    """Terminate the running tasks that ``tq cancel`` has named, using Celery's ``revoke``.
+
+    Each call gets its own thread, because ``revoke`` sends requests to the broker.
+    """
+    for cancellation in cancellations:
+        request = ACTIVE_REQUESTS.get(cancellation.id)
+        if request is not None and cancellation.grace < REVOKE_GRACE_S:
             arguments = {"terminate": True, "destination": [request.hostname]}
             threading.Thread(
                 target=request.app.control.revoke, args=(request.id,), kwargs=arguments, daemon=True

@@ -1,4 +1,4 @@
-"""What ``INSTALLED_APPS`` finds: the app that brings ``manage.py tq_worker``, and the outbox."""
+"""The Django app configuration, which provides ``manage.py tq_worker`` and enables the outbox."""
 
 from __future__ import annotations
 

@@ -73,29 +73,29 @@ def track_connections() -> None:
 
 def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
     """Return the connections to ``alias`` whose transactions enclose the caller, innermost first."""
-    found = [ConnectionHandle(connections[alias])]
+    handles = [ConnectionHandle(connections[alias])]
     this_thread = threading.current_thread()
     if _has_event_loop() and (hidden := _get_connection(this_thread, alias)) is not None:
-        found.append(ConnectionHandle(hidden, is_hidden=True))
+        handles.append(ConnectionHandle(hidden, is_hidden=True))
     # asgiref has no public way to find the thread that is waiting in async_to_sync. Once that call has returned, the
     # executor is "broken", and a transaction of its thread has nothing to do with a coroutine that is still running.
     executor = getattr(AsyncToSync.executors, "current", None)
     if executor is not None and not executor._broken and executor._work_thread is not this_thread:
         waiting = _get_connection(executor._work_thread, alias)
         if waiting is not None:
-            found.append(ConnectionHandle(waiting, executor))
-    return found
+            handles.append(ConnectionHandle(waiting, executor))
+    return handles
 
 
 def _record(connection: Any, **_: Any) -> None:
     # Connections that a coroutine opens, and extra ones outside of ``connections``, do not belong to the thread.
-    if not _has_event_loop() and any(connection is known for known in connections.all(initialized_only=True)):
+    if not _has_event_loop() and any(connection is registered for registered in connections.all(initialized_only=True)):
         _CONNECTIONS.setdefault(threading.current_thread(), WeakValueDictionary())[connection.alias] = connection
 
 
 def _get_connection(thread: threading.Thread, alias: str) -> Any:
-    known = _CONNECTIONS.get(thread)
-    return None if known is None else known.get(alias)
+    by_alias = _CONNECTIONS.get(thread)
+    return None if by_alias is None else by_alias.get(alias)
 
 
 def _has_event_loop() -> bool:

@@ -24,8 +24,10 @@ APP_OPTIONS: Final = frozenset({"brokers", "api_key", "tls", "ca_file", "insecur
 BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "task"}
 
 _APPS: Final[dict[str, tuple[Any, DjangoApp]]] = {}
-"""By alias, with the settings that it was made of. Django makes a backend for each
-thread, and they share a connection."""
+"""The app for each backend alias, with the settings that it was built from.
+
+Django creates a backend for each thread, and those backends share the app's connection.
+"""
 
 
 Base: Any = backends_base.BaseTaskBackend
@@ -55,20 +57,21 @@ class TqBackend(Base):  # type: ignore[misc]
         self.app = self._get_app()
 
     def _get_app(self) -> DjangoApp:
-        made_of = (self.queues, self.options)
-        known, work = _APPS.get(self.alias, (None, None))
-        if work is None or known != made_of:
-            where = f"TASKS[{self.alias!r}]['OPTIONS']"
-            for_tasks = self.options.get("task", {})
+        """Return this alias's shared app, recreating it if the settings changed. Raises ImproperlyConfigured."""
+        current_settings = (self.queues, self.options)
+        cached_settings, app = _APPS.get(self.alias, (None, None))
+        if app is None or cached_settings != current_settings:
+            location = f"TASKS[{self.alias!r}]['OPTIONS']"
+            task_defaults = self.options.get("task", {})
             try:
-                check_names(where, self.options, BACKEND_OPTIONS)
-                task_options.validate_options(f"{where}['task']", for_tasks)
+                check_names(location, self.options, BACKEND_OPTIONS)
+                task_options.validate_options(f"{location}['task']", task_defaults)
             except (TypeError, TqError) as error:
                 raise ImproperlyConfigured(str(error)) from error
-            of_app = {name: value for name, value in self.options.items() if name in APP_OPTIONS}
-            work = DjangoApp(self.alias, self.queues, for_tasks, **of_app)
-            _APPS[self.alias] = made_of, work
-        return work
+            app_options = {name: value for name, value in self.options.items() if name in APP_OPTIONS}
+            app = DjangoApp(self.alias, self.queues, task_defaults, **app_options)
+            _APPS[self.alias] = current_settings, app
+        return app
 
     def enqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
         """Submit a call of ``task`` and return its Django ``TaskResult``.
@@ -109,7 +112,7 @@ class TqBackend(Base):  # type: ignore[misc]
 
         def submit() -> Any:
             submitted = self.app.client.submit_spec(spec)
-            if submitted.id != id:  # a task with its unique key is there already
+            if submitted.id != id:  # A task with the same unique key already exists.
                 return self.get_result(submitted.id)
             signals.task_enqueued.send(type(self), task_result=result)
             return result

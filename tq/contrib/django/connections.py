@@ -50,5 +50,5 @@ def _clean_up_connections(**_: Any) -> None:
     close_old_connections()
 
 
-_cleanup_signal = Signal()  # Django runs who hears of it in the thread of a coroutine's queries
+_cleanup_signal = Signal()  # Django runs receivers in the thread that runs a coroutine's queries.
 _cleanup_signal.connect(_clean_up_connections)

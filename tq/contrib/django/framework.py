@@ -1,7 +1,7 @@
-"""The task framework that this project uses: ``django.tasks``, or its backport ``django_tasks``.
+"""Imports the project's task framework: ``django.tasks``, or its backport ``django_tasks``.
 
-The two have the same names, and a task of one is none of the other's. A project that has the backport among its
-apps goes on with it on a newer Django, too.
+Both define the same names, but their tasks are not interchangeable. A project that lists the backport in
+``INSTALLED_APPS`` keeps using it on newer Django versions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a worker runs: every task of Django's that is imported, under the path of its function."""
+"""Registers every imported Django task as a tq handler, under the dotted path of its function."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from tq.worker.context import Context
 from tq.worker.handlers import GivesUp, Handlers
 
 WORKER_NAME_VARIABLE: Final = "TQ_DJANGO_WORKER"
-"""The worker's name, in its environment for its child processes."""
+"""The environment variable through which child processes learn the worker's name."""
 
 
 class DjangoApp(App):
-    """The tasks of a project as an app of tq, for the backend ``alias``.
+    """The tq app for the Django task backend ``alias``.
 
-    task_options: of tq, for all tasks; those of a function go before them.
+    ``task_options`` are the default tq options for all tasks. A function's own options override them.
     """
 
     def __init__(self, alias: str, queues: Iterable[str], task_options: Mapping[str, Any], **options: Any) -> None:
@@ -53,8 +53,8 @@ class DjangoApp(App):
 
     @property
     def handlers(self) -> Handlers:
-        """Of the tasks that are imported by now."""
-        found = Handlers()
+        """The handlers of all tasks that have been imported so far."""
+        handlers = Handlers()
         for path, task in find_imported_tasks().items():
             options = self.get_task_options(task)
             is_permanent = make_permanence_check(options.get("retry_on"), options.get("give_up_on")) or (
@@ -62,23 +62,23 @@ class DjangoApp(App):
             )
             runner = TaskRunner(task, self._alias, options.get("retry", NO_RETRY) or Retry(), is_permanent)
             is_async = iscoroutinefunction(task.func)
-            found.register(
+            handlers.register(
                 path,
                 runner.arun if is_async else runner.run,
                 executor="asyncio" if is_async else options.get("executor"),
                 gives_up=runner.is_permanent_error,
                 asks={},
             )
-        return found
+        return handlers
 
     @property
     def queues(self) -> list[str]:
-        """Those of ``TASKS``; if that allows any, those that tasks name."""
+        """The backend's ``QUEUES``, or the queues of the imported tasks if the backend allows any queue."""
         return self._queues or sorted({task.queue_name for task in find_imported_tasks().values()})
 
 
 class TaskRunner:
-    """Runs attempts of one task, and tells Django's signals."""
+    """Runs the attempts of one Django task, and sends Django's task signals."""
 
     def __init__(self, task: Any, alias: str, retry: Retry, is_permanent: GivesUp) -> None:
         self._task = task
@@ -119,51 +119,55 @@ class TaskRunner:
         return type(framework.task_backends[self._alias])
 
     def _build_running_result(self, payload: bytes, context: Context) -> Any:
-        """What is known here. Of earlier attempts that is their number; ``refresh()`` asks the cluster for the rest."""
+        """Build the ``TaskResult`` for a starting attempt, without contacting the broker.
+
+        Only the number of earlier attempts is known here. ``refresh()`` fetches their details.
+        """
         try:
             args, kwargs = decode_arguments(payload)
         except InvalidRequest as error:
             raise BadArguments(error) from error
-        before = context.attempt + context.crashes - 1
+        earlier_attempts = context.attempt + context.crashes - 1
         now = timezone.now()
         return base.TaskResult(
             task=apply_submit_options(self._task, self._alias, context.queue, context.headers),
             id=context.id,
             status=base.TaskResultStatus.RUNNING,
             enqueued_at=get_enqueue_time(context.id),
-            started_at=None if before else now,
+            started_at=None if earlier_attempts else now,
             finished_at=None,
             last_attempted_at=now,
             args=args,
             kwargs=kwargs,
             backend=self._alias,
             errors=[],
-            worker_ids=[""] * before + [os.environ.get(WORKER_NAME_VARIABLE, "")],
+            worker_ids=[""] * earlier_attempts + [os.environ.get(WORKER_NAME_VARIABLE, "")],
         )
 
     def _build_args(self, result: Any) -> list[Any]:
         return [base.TaskContext(task_result=result), *result.args] if self._task.takes_context else result.args
 
     def _record_success(self, result: Any, value: Any) -> bytes:
+        """Mark the result as successful and return the encoded value."""
         try:
-            plain = base.normalize_json(value)
-            data = to_json(plain)
-        except (TypeError, ValueError) as error:  # another attempt would return the same
+            normalized = base.normalize_json(value)
+            data = to_json(normalized)
+        except (TypeError, ValueError) as error:  # A retry would return the same value.
             error.is_of_result = True  # type: ignore[union-attr]
             raise
         set_frozen_fields(
-            result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=plain
+            result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=normalized
         )
         return data
 
     def _record_final_failure(self, result: Any, context: Context, error: BaseException) -> bool:
-        """Whether this was the last attempt."""
-        told = deciding(error)
-        if context.lost or isinstance(told, Snooze):
+        """If the error ends the task's last attempt, mark the result as failed and return True."""
+        verdict = deciding(error)
+        if context.lost or isinstance(verdict, Snooze):
             return False
         if (
             context.attempt < self._retry.max_attempts
-            and not isinstance(told, Fatal)
+            and not isinstance(verdict, Fatal)
             and not self.is_permanent_error(error)
         ):
             return False

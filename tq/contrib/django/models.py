@@ -1,4 +1,4 @@
-"""The tables of the outbox, for ``migrate``. Their columns are those of ``tq/contrib/outbox/tables.py``."""
+"""The outbox tables as Django models, for ``migrate``. The columns match ``tq/contrib/outbox/tables.py``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.db import models
 
 
 class OutboxRow(models.Model):  # type: ignore[misc]
-    """A task that waits to be sent, or was refused."""
+    """A task that is waiting to be sent, or that the brokers have rejected."""
 
     seq = models.BigAutoField(primary_key=True)
     task = models.CharField(max_length=36)
@@ -22,7 +22,7 @@ class OutboxRow(models.Model):  # type: ignore[misc]
 
 
 class OutboxRelay(models.Model):  # type: ignore[misc]
-    """Who sends, and for how long nobody else does."""
+    """The lease that lets one relay send at a time."""
 
     id = models.IntegerField(primary_key=True)
     holder = models.CharField(max_length=255)

@@ -39,8 +39,8 @@ def get_outbox_alias() -> str | None:
 
 
 def wake_relays() -> None:
-    for one in list(RUNNING_RELAYS):
-        one.wake()
+    for relay in list(RUNNING_RELAYS):
+        relay.wake()
 
 
 @attrs.frozen
@@ -87,7 +87,7 @@ def install_outbox() -> None:
 
 
 def _find_transaction(alias: str) -> ConnectionHandle | None:
-    return next((one for one in find_enclosing_connections(alias) if _is_in_transaction(one.connection)), None)
+    return next((handle for handle in find_enclosing_connections(alias) if _is_in_transaction(handle.connection)), None)
 
 
 def _is_in_transaction(connection: Any) -> bool:

@@ -98,8 +98,8 @@ class DjangoDatabase(Database):
         return self.transaction() if self.is_postgresql else nullcontext()
 
     def redact(self, text: str) -> str:
-        found = self._wrapper.settings_dict
-        return redact_urls.redact(text, [str(found["PASSWORD"] or ""), *redact_urls.list_secrets(found["OPTIONS"])])
+        config = self._wrapper.settings_dict
+        return redact_urls.redact(text, [str(config["PASSWORD"] or ""), *redact_urls.list_secrets(config["OPTIONS"])])
 
     def close(self) -> None:
         self._watchdog.close()

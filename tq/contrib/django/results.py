@@ -1,4 +1,4 @@
-"""What tq knows of a task, as Django's ``TaskResult``."""
+"""Converts tq's task information to Django's ``TaskResult``."""
 
 from __future__ import annotations
 
@@ -22,13 +22,16 @@ STATUSES: Final[Mapping[str, Any]] = {
     "waiting": Status.READY, "scheduled": Status.READY, "pending": Status.READY, "running": Status.RUNNING,
     "completed": Status.SUCCESSFUL,
 }  # fmt: skip
-"""Every other state is an end without a result."""
+"""Django's status for each tq state. Any other state is FAILED."""
 ERRORS_BY_STATE: Final = {"cancelled": "tq.TaskCancelled", "expired": "tq.TaskExpired", "skipped": "tq.TaskSkipped"}
-"""What has ended a task that no exception of its own did."""
+"""The exception to report for a task that finished without raising one itself."""
 
 
 def build_task_result(info: TaskInfo, alias: str) -> Any:
-    """Raises TaskResultDoesNotExist: it is no task of Django's, or its return value is not kept any more."""
+    """Build the ``TaskResult`` of a task.
+
+    Raises TaskResultDoesNotExist if the task is not a Django task, or if its return value has expired.
+    """
     task = find_task(info.type)
     if task is None:
         raise exceptions.TaskResultDoesNotExist(
@@ -68,32 +71,35 @@ def build_task_result(info: TaskInfo, alias: str) -> Any:
 
 
 def get_enqueue_time(id: str) -> datetime | None:
-    """Ids that clients make begin with the time. So it is the same for who has
-    enqueued the task, who runs it and who asks."""
+    """Return the timestamp in a UUIDv7 task ID, or None for any other ID.
+
+    Using the ID gives the submitter, the worker and later readers the same time.
+    """
     number = uuid.UUID(id)
     return to_datetime((number.int >> 80) / 1000) if number.version == 7 else None
 
 
 def to_datetime(epoch: float | None) -> datetime | None:
-    """As ``timezone.now()`` is."""
+    """Convert a Unix timestamp to a datetime that is aware or naive, like ``timezone.now()``."""
     if epoch is None:
         return None
-    when = datetime.fromtimestamp(epoch, UTC)
-    return when if settings.USE_TZ else timezone.make_naive(when)
+    value = datetime.fromtimestamp(epoch, UTC)
+    return value if settings.USE_TZ else timezone.make_naive(value)
 
 
 def _build_errors(info: TaskInfo, status: Any) -> list[Any]:
-    found = [_build_error(*attempt.error[:3]) for attempt in info.history if attempt.error]
-    if status == Status.FAILED and (info.state in ERRORS_BY_STATE or not found):
-        why = f"{info.state}: {info.reason}" if info.reason else info.state
-        found.append(
-            base.TaskError(exception_class_path=ERRORS_BY_STATE.get(info.state, "tq.TaskFailed"), traceback=why)
+    """Return the errors of all attempts. A failed task that raised nothing gets an error for its final state."""
+    errors = [_build_error(*attempt.error[:3]) for attempt in info.history if attempt.error]
+    if status == Status.FAILED and (info.state in ERRORS_BY_STATE or not errors):
+        description = f"{info.state}: {info.reason}" if info.reason else info.state
+        errors.append(
+            base.TaskError(exception_class_path=ERRORS_BY_STATE.get(info.state, "tq.TaskFailed"), traceback=description)
         )
-    return found
+    return errors
 
 
 def _build_error(type_: str, message: str = "", trace: str = "") -> Any:
     path = type_
-    if "." not in type_:  # one of Python's, or a word of the worker's for what was no exception
+    if "." not in type_:  # This is a built-in exception, or the worker's name for a failure without an exception.
         path = f"builtins.{type_}" if hasattr(builtins, type_) else "tq.TaskFailed"
     return base.TaskError(exception_class_path=path, traceback=trace or f"{type_}: {message}")

@@ -1,7 +1,7 @@
-"""A call of one of Django's tasks as bytes and headers of a task of tq, and back.
+"""Converts between a call of a Django task and the payload and headers of a tq task.
 
-The type is the path of the function, the payload ``{"args": [...], "kwargs": {...}}``, so any program can submit one.
-Headers have what else Django's ``Task`` says of a submit and tq would not say to a handler.
+The task type is the function's path, and the payload is ``{"args": [...], "kwargs": {...}}``, so any program can submit
+a Django task. Headers hold the options of Django's ``Task`` that tq does not pass to a handler.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ RUN_AFTER_HEADER: Final = "django-run-after"
 
 
 def to_json(value: Any) -> bytes:
-    """Raises ValueError for a number that JSON does not have, and for text that is none."""
+    """Encode a value as compact JSON. Raises ValueError for NaN, infinity and invalid Unicode."""
     return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
 
 
 def decode_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
-    """Arguments by place and by name. Raises InvalidRequest."""
+    """Return a payload's positional and keyword arguments. Raises InvalidRequest if it has another form."""
     try:
         call = json.loads(payload or b"{}")
         args, kwargs = call.pop("args", []), call.pop("kwargs", {})
@@ -42,21 +42,24 @@ def decode_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
 
 
 def translate_priority(task: Any) -> int:
-    """Django's -100 to 100 in the order of tq's 0 to 255, and its 0 at tq's default."""
+    """Map Django's priority (-100 to 100) to tq's, so that Django's 0 is tq's default."""
     return int(PRIORITY_DEFAULT + task.priority)
 
 
 def build_headers(task: Any) -> dict[str, str]:
-    found = {}
+    headers = {}
     if task.priority:
-        found[PRIORITY_HEADER] = str(task.priority)
+        headers[PRIORITY_HEADER] = str(task.priority)
     if task.run_after is not None:
-        found[RUN_AFTER_HEADER] = task.run_after.isoformat()
-    return found
+        headers[RUN_AFTER_HEADER] = task.run_after.isoformat()
+    return headers
 
 
 def apply_submit_options(task: Any, alias: str, queue: str, headers: Mapping[str, str]) -> Any:
-    """The declared task with what its submit said. That is not judged again: settings may have changed since."""
+    """Return a copy of a task with the options of one submission.
+
+    The options are not validated again, because the settings may have changed since the submission.
+    """
     run_after = headers.get(RUN_AFTER_HEADER)
     submitted = copy(task)
     set_frozen_fields(
@@ -70,27 +73,28 @@ def apply_submit_options(task: Any, alias: str, queue: str, headers: Mapping[str
 
 
 def set_frozen_fields(record: Any, **fields: Any) -> None:
-    """As the framework itself does it: its records are frozen for users."""
+    """Set fields of a frozen Django record, as the framework itself does."""
     for name, value in fields.items():
         object.__setattr__(record, name, value)
 
 
 def find_task(path: str) -> Any:
-    """The task whose function has this path, or None."""
+    """Return the task whose function has this dotted path, or None."""
     try:
-        found = import_string(path)
+        imported = import_string(path)
     except ImportError:
         return None
-    return found if isinstance(found, base.Task) else find_imported_tasks().get(path)
+    return imported if isinstance(imported, base.Task) else find_imported_tasks().get(path)
 
 
 def find_imported_tasks() -> dict[str, Any]:
-    """All tasks that stand in a module, by the paths of their functions."""
-    found: dict[str, Any] = {}
+    """Return all Django tasks in the imported modules, by the paths of their functions."""
+    tasks: dict[str, Any] = {}
     for module in list(sys.modules.values()):
         for name, value in list(getattr(module, "__dict__", {}).items()):
-            if issubclass(type(value), base.Task):  # isinstance would wake Django's lazy objects
+            if issubclass(type(value), base.Task):  # isinstance would evaluate Django's lazy objects.
                 path = value.module_path
-                if path not in found or path == f"{module.__name__}.{name}":  # not ``urgent = send.using(priority=50)``
-                    found[path] = value
-    return found
+                # Prefer the original task to a variant such as ``urgent = send.using(priority=50)``.
+                if path not in tasks or path == f"{module.__name__}.{name}":
+                    tasks[path] = value
+    return tasks

@@ -15,10 +15,10 @@ from tq.model.task_spec import parse
 F = TypeVar("F", bound=Callable[..., Any])
 
 SUPPORTED_OPTIONS: Final = DECLARATION_OPTIONS - {"queue", "priority", "delay", "headers", "name", "codec", "runtime"}
-"""The others are Django's to say, or are not asked: coroutines run on asyncio, and arguments travel as JSON."""
+"""The supported options. Django controls the others, except that coroutines always use asyncio and arguments JSON."""
 WORKER_OPTIONS: Final = ("executor", "retry_on", "give_up_on")
 NO_RETRY: Final = Retry(max_attempts=1)
-"""As Django's own backends do it."""
+"""The default policy, which matches Django's own backends."""
 
 
 def options(**given: Any) -> Callable[[F], F]:
@@ -52,30 +52,30 @@ def options(**given: Any) -> Callable[[F], F]:
     return keep
 
 
-def validate_options(where: str, given: Mapping[str, Any]) -> None:
-    check_names(where, given, SUPPORTED_OPTIONS)
-    make_permanence_check(given.get("retry_on"), given.get("give_up_on"))
+def validate_options(location: str, values: Mapping[str, Any]) -> None:
+    check_names(location, values, SUPPORTED_OPTIONS)
+    make_permanence_check(values.get("retry_on"), values.get("give_up_on"))
     keys: dict[str, Any] = {
-        name: "key" if callable(given[name]) else given[name] for name in KEY_OPTIONS if name in given
+        name: "key" if callable(values[name]) else values[name] for name in KEY_OPTIONS if name in values
     }
-    parse(encode(TaskSpec("task", **_build_static_fields(given), **keys), bytes(16)))
+    parse(encode(TaskSpec("task", **_build_static_fields(values), **keys), bytes(16)))
 
 
-def build_spec_fields(given: Mapping[str, Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def build_spec_fields(values: Mapping[str, Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``TaskSpec`` fields for one call."""
     keys = {
         name: key(*args, **kwargs) if callable(key) else key
         for name in KEY_OPTIONS
-        if (key := given.get(name)) is not None
+        if (key := values.get(name)) is not None
     }
-    found = _build_static_fields(given) | keys
+    spec_fields = _build_static_fields(values) | keys
     for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
-        if found.get(name) is None:  # this call has no such limit
-            found.pop(limit, None)
-    return found
+        if spec_fields.get(name) is None:  # this call has no such limit
+            spec_fields.pop(limit, None)
+    return spec_fields
 
 
-def _build_static_fields(given: Mapping[str, Any]) -> dict[str, Any]:
+def _build_static_fields(values: Mapping[str, Any]) -> dict[str, Any]:
     return static_spec_fields(
-        {"retry": NO_RETRY} | {name: value for name, value in given.items() if name not in WORKER_OPTIONS}
+        {"retry": NO_RETRY} | {name: value for name, value in values.items() if name not in WORKER_OPTIONS}
     )

@@ -1,8 +1,7 @@
-"""The module that ``manage.py tq_worker`` runs, as ``tq worker tq.contrib.django.worker:ALIAS`` would: a name in it is
-that of a backend. Child processes import it, too.
+"""The module that ``manage.py tq_worker`` and its child processes load. Each attribute is a backend alias.
 
-Tasks are found in the module ``tasks`` of each app, and wherever else the URLs of the
-project or an ``AppConfig.ready`` import them.
+Tasks are discovered in the ``tasks`` module of each app, and in any module that the URL configuration or an
+``AppConfig.ready`` imports.
 """
 
 from __future__ import annotations

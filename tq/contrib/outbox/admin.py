@@ -89,26 +89,26 @@ def check_options(actions: Mapping[str, bool], log_level: str, log_format: str) 
 def read_status(database: Database) -> OutboxStatus:
     """Read the status. Raises ConfigError if the database is unavailable or has no outbox tables."""
     with use_database(database), database.read_only():
-        found = measure_backlog(database)
+        backlog = measure_backlog(database)
         ((refused,),) = database.run("SELECT COUNT(*) FROM tq_outbox WHERE error IS NOT NULL")
         rows = database.run(
             "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
             f"ORDER BY seq LIMIT {SHOWN_MAX}"
         )
         holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
-    listed = [
+    rejected_rows = [
         RejectedRow(
             seq,
             escape_unprintable(task),
-            escape_unprintable(split_type(str(kind))[0]),
+            escape_unprintable(split_type(str(task_type))[0]),
             escape_unprintable(queue),
             _to_seconds(created_ms),
             escape_unprintable(error),
         )
-        for seq, task, kind, queue, created_ms, error in rows
+        for seq, task, task_type, queue, created_ms, error in rows
     ]
     return OutboxStatus(
-        found.count, found.oldest_s, refused, listed, escape_unprintable(holders[0][0]) if holders else None
+        backlog.count, backlog.oldest_s, refused, rejected_rows, escape_unprintable(holders[0][0]) if holders else None
     )
 
 
@@ -128,17 +128,19 @@ def drop(database: Database, row: int) -> int:
 
 def _change_rejected_rows(database: Database, sql: str, row: int) -> int:
     count = 0
-    which = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
-    remaining = which
+    condition = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
+    remaining = condition
     with use_database(database):
         while True:
             with database.transaction():
-                found = database.run(f"SELECT seq FROM tq_outbox WHERE {remaining} ORDER BY seq LIMIT {CHANGED_MAX}")
-                if not found:
+                batch = database.run(f"SELECT seq FROM tq_outbox WHERE {remaining} ORDER BY seq LIMIT {CHANGED_MAX}")
+                if not batch:
                     break
-                database.run(f"{sql} WHERE {which} AND seq IN ({', '.join(str(seq) for (seq,) in found)})")
-            count += len(found)
-            remaining = f"{which} AND seq > {found[-1][0]}"  # A relay may already have rejected a retried row again.
+                database.run(f"{sql} WHERE {condition} AND seq IN ({', '.join(str(seq) for (seq,) in batch)})")
+            count += len(batch)
+            remaining = (
+                f"{condition} AND seq > {batch[-1][0]}"  # A relay may already have rejected a retried row again.
+            )
     if row != ALL and not count:
         raise NotFound(f"row {row} does not exist or was not rejected. `--status` lists the rejected rows")
     return count

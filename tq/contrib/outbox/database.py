@@ -58,7 +58,9 @@ class Database(ABC):
 
 def is_missing_table(error: Exception) -> bool:
     # Django wraps the driver's error, which is the one with the SQLSTATE.
-    states = {getattr(one, name, None) for one in (error, error.__cause__) for name in ("sqlstate", "pgcode")}
+    states = {
+        getattr(candidate, name, None) for candidate in (error, error.__cause__) for name in ("sqlstate", "pgcode")
+    }
     return "42P01" in states or "no such table" in str(error)
 
 

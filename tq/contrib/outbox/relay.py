@@ -317,13 +317,13 @@ class Relay:
         with self._database.transaction():
             self._store_outcomes()
             now_ms = self._clock.wall_ms()
-            found = self._mark_next(now_ms) if self._lease.acquire() else []
-            if self._lease.is_held and not found:
+            marked = self._mark_next(now_ms) if self._lease.acquire() else []
+            if self._lease.is_held and not marked:
                 self._lease.shorten()
         self._clear_outcomes()
-        if not found:
+        if not marked:
             return None
-        rows = self._reject_corrupt(found, now_ms)
+        rows = self._reject_corrupt(marked, now_ms)
         self._unsent = [row for row in rows if row.is_new]
         try:
             rows = self._skip_foreign(rows)
@@ -396,20 +396,20 @@ class Relay:
         )
         taken: list[int] = []
         size = 0
-        for seq, more in sizes:
-            size += more or 0
+        for seq, row_size in sizes:
+            size += row_size or 0
             if taken and size > BATCH_BYTES:
                 break
             taken.append(seq)
         if not taken:
             return []
-        found = run(f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_join_numbers(taken)}) ORDER BY seq")
+        rows = run(f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_join_numbers(taken)}) ORDER BY seq")
         run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_join_numbers(taken)}) AND sent_ms IS NULL", now_ms)
-        return found
+        return rows
 
-    def _reject_corrupt(self, found: list[Any], now_ms: int) -> list[Row]:
+    def _reject_corrupt(self, marked: list[Any], now_ms: int) -> list[Row]:
         rows = []
-        for values in found:
+        for values in marked:
             try:
                 rows.append(Row.from_values(values, now_ms))
             except ValueError as error:
@@ -432,8 +432,8 @@ class Relay:
                 if is_atomic_batch(rows[0].data)
                 else next((n for n, row in enumerate(rows) if is_atomic_batch(row.data)), len(rows))
             )
-            together, rows = rows[:count], rows[count:]
-            self._send_request([row for row in together if row.queue not in self._full_queues])
+            request_rows, rows = rows[:count], rows[count:]
+            self._send_request([row for row in request_rows if row.queue not in self._full_queues])
 
     def _send_request(self, rows: list[Row]) -> None:
         if not rows:
@@ -519,8 +519,12 @@ class Relay:
                 self._client.get(row.task, parts=0, timeout=SEND_TIMEOUT_S)
             except (NotFound, InvalidRequest, PermissionDenied) as error:
                 if not error.detail.get("purged"):
-                    why = f"its row was sent too long ago for the brokers to confirm that it arrived ({error.message})"
-                    self._reject(row.seq, row.task, row.type, InvalidRequest(f"the task may have run already: {why}"))
+                    reason = (
+                        f"its row was sent too long ago for the brokers to confirm that it arrived ({error.message})"
+                    )
+                    self._reject(
+                        row.seq, row.task, row.type, InvalidRequest(f"the task may have run already: {reason}")
+                    )
                     continue
             self._delivered.append(row)
         return [row for row in rows if row.sent_ms >= since_ms]

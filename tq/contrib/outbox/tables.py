@@ -62,8 +62,8 @@ def open_database(url: str) -> Database:
 
     The scheme may name a driver, as in SQLAlchemy's URLs. Raises ConfigError for an invalid address.
     """
-    found = re.fullmatch(r"(\w+)(?:\+\w+)?://([^\0]*)", url.lstrip()) if isinstance(url, str) else None
-    kind, rest = (found[1].lower(), found[2]) if found else ("", "")
+    match = re.fullmatch(r"(\w+)(?:\+\w+)?://([^\0]*)", url.lstrip()) if isinstance(url, str) else None
+    kind, rest = (match[1].lower(), match[2]) if match else ("", "")
     if kind in ("postgresql", "postgres"):
         return Postgresql(f"postgresql://{rest}")
     if kind == "sqlite" and rest.startswith("/") and rest not in ("/", "/:memory:"):

@@ -53,7 +53,10 @@ class TableOutbox:
 def build_rows(kept: list[OutboxEntry]) -> Rows:
     """Return the values of ``COLUMNS`` for each request."""
     now_ms = RealClock().wall_ms()
-    return [(one.id, join_type(one.type, one.destination), one.queue, now_ms, one.data) for one in kept]
+    return [
+        (submission.id, join_type(submission.type, submission.destination), submission.queue, now_ms, submission.data)
+        for submission in kept
+    ]
 
 
 def build_insert(placeholders: Sequence[str]) -> str:
@@ -114,8 +117,12 @@ def _require_open(connection: Any) -> Any:
 
 def _build_connection_error(connection: object, reason: str) -> InvalidRequest:
     # The message shows only the type, because a URL or the repr of a connection can contain a password.
-    given = f"the class {connection.__name__}" if isinstance(connection, type) else f"this {type(connection).__name__}"
-    return InvalidRequest(f"cannot use {given} as the connection of outbox(): {reason}", detail={"field": "connection"})
+    description = (
+        f"the class {connection.__name__}" if isinstance(connection, type) else f"this {type(connection).__name__}"
+    )
+    return InvalidRequest(
+        f"cannot use {description} as the connection of outbox(): {reason}", detail={"field": "connection"}
+    )
 
 
 def _get_bind_options(session: Any) -> dict[str, Any]:

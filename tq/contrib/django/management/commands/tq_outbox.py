@@ -1,4 +1,4 @@
-"""``manage.py tq_outbox``: send the tasks that this project has submitted in its transactions."""
+"""``manage.py tq_outbox``, which relays tasks from the project's outbox to the brokers."""
 
 from __future__ import annotations
 

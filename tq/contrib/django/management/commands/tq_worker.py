@@ -1,4 +1,4 @@
-"""``manage.py tq_worker``: run the tasks that this project has enqueued."""
+"""``manage.py tq_worker``, which runs a worker for the project's Django tasks."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ from tq.worker.lifecycle.reload import is_installed
 from tq.worker.run import WorkerOptions, generate_name, main
 
 
-def build_int_parser(least: int, most: int = limits.DURATION_MS_MAX // 1000) -> Callable[[str], int]:
+def build_int_parser(minimum: int, maximum: int = limits.DURATION_MS_MAX // 1000) -> Callable[[str], int]:
+    """Return an argparse type that accepts integers in this range."""
+
     def parse(text: str) -> int:
-        if not text.isdecimal() or not least <= int(text) <= most:
-            raise ArgumentTypeError(f"{text!r} is not an integer from {least} to {most:,}")
+        if not text.isdecimal() or not minimum <= int(text) <= maximum:
+            raise ArgumentTypeError(f"{text!r} is not an integer from {minimum} to {maximum:,}")
         return int(text)
 
     return parse
@@ -32,7 +34,8 @@ def build_int_parser(least: int, most: int = limits.DURATION_MS_MAX // 1000) -> 
 
 class Command(BaseCommand):  # type: ignore[misc]
     help = "Start a tq worker for this project's tasks. Runs until SIGTERM or Ctrl-C."
-    requires_system_checks = ()  # the worker loads the code itself, and with --reload waits for it to be mended
+    # The worker imports the code itself, and with --reload it waits for import errors to be fixed.
+    requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
@@ -86,8 +89,8 @@ class Command(BaseCommand):  # type: ignore[misc]
         if alias not in framework.task_backends.settings:
             aliases = ", ".join(framework.task_backends.settings)
             raise CommandError(f"the TASKS setting has no backend {alias!r}. Set `--backend` to one of: {aliases}")
-        work = getattr(framework.task_backends[alias], "app", None)
-        if not isinstance(work, DjangoApp):
+        app = getattr(framework.task_backends[alias], "app", None)
+        if not isinstance(app, DjangoApp):
             raise CommandError(
                 f'TASKS[{alias!r}] is not a tq backend. Set its BACKEND to "tq.contrib.django.TqBackend"'
             )
@@ -95,9 +98,9 @@ class Command(BaseCommand):  # type: ignore[misc]
         queues, memory_mb = options["queues"], options["max_memory_mb"]
         os.environ[WORKER_NAME_VARIABLE] = name
         _export_python_path()
-        told = WorkerOptions(
+        worker_options = WorkerOptions(
             f"tq.contrib.django.worker:{alias}",
-            brokers=options["brokers"] or work.brokers or brokers_default(),
+            brokers=options["brokers"] or app.brokers or brokers_default(),
             has_explicit_brokers=options["brokers"] is not None,
             concurrency=options["concurrency"],
             queues=None if queues is None else list(dict.fromkeys(filter(None, map(str.strip, queues.split(","))))),
@@ -111,13 +114,13 @@ class Command(BaseCommand):  # type: ignore[misc]
             prefetch_max=options["ahead"],
         )
         try:
-            code = main(told)
+            code = main(worker_options)
         except TqError as error:
             raise CommandError(error.message) from error
         sys.exit(code)
 
 
 def _export_python_path() -> None:
-    """Where ``manage.py`` finds the project, its child processes do."""
-    own = [path for path in sys.path if path and not is_installed(os.path.join(path, ""))]
-    os.environ["PYTHONPATH"] = os.pathsep.join(own)
+    """Export the project's import path, so that child processes find the same modules as ``manage.py``."""
+    project_paths = [path for path in sys.path if path and not is_installed(os.path.join(path, ""))]
+    os.environ["PYTHONPATH"] = os.pathsep.join(project_paths)
