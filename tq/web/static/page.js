@@ -1,29 +1,29 @@
-// Keeps a page up to date: asks for the same page again and takes over what is marked with data-live.
-// Nothing moves under a pointer or the keyboard's focus: such a table keeps its rows in their places. What is selected, typed or opened stays.
+// Keeps a page up to date by fetching it again and updating the elements that have a data-live attribute.
+// A table under the pointer or with the keyboard focus keeps its row order. Selections, input and open details survive.
 "use strict";
 
 const EVERY_MS = 2000;
-const OLD_MS = 10000;
+const STALE_MS = 10000;
 const STREAM_CHARS_MAX = 65536;
-let heard = Date.now();
+let lastRefreshAt = Date.now();
 
 const keyOf = (node) => node.nodeType === 1 ? node.dataset.key : undefined;
 
-function alike(a, b) {
+function isSameKind(a, b) {
   return a && b && a.nodeType === b.nodeType && a.nodeName === b.nodeName && keyOf(a) === keyOf(b);
 }
 
-/** Makes `old` what `fresh` is. */
+/** Updates `old` in place to match `fresh`. With `isHeld`, rows keep their order. */
 function morph(old, fresh, isHeld) {
-  if (old.isEqualNode(fresh) || old.name === "once") return;  // a second click is known by what the first one sent
+  if (old.isEqualNode(fresh) || old.name === "once") return;  // The form token must stay the same, so that a second click is recognized.
   if (old.nodeType !== 1) { old.nodeValue = fresh.nodeValue; return; }
   for (const {name} of [...old.attributes]) if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
   for (const {name, value} of fresh.attributes) if (old.getAttribute(name) !== value && name !== "open") old.setAttribute(name, value);
-  if (isHeld && [...fresh.children].some((child) => keyOf(child))) return inPlace(old, fresh);
+  if (isHeld && [...fresh.children].some((child) => keyOf(child))) return updateRowsInPlace(old, fresh);
   const keyed = new Map([...old.childNodes].filter(keyOf).map((child) => [keyOf(child), child]));
   let at = old.firstChild;
   for (const child of [...fresh.childNodes]) {
-    const same = keyOf(child) ? keyed.get(keyOf(child)) : alike(at, child) ? at : null;
+    const same = keyOf(child) ? keyed.get(keyOf(child)) : isSameKind(at, child) ? at : null;
     if (same) {
       if (same === at) at = at.nextSibling; else old.insertBefore(same, at);
       morph(same, child, isHeld);
@@ -32,14 +32,14 @@ function morph(old, fresh, isHeld) {
   while (at) { const next = at.nextSibling; at.remove(); at = next; }
 }
 
-/** Whether a pointer or the keyboard's focus is in it. */
+/** Returns whether the pointer or the keyboard focus is inside an element. */
 function isPointedAt(part) {
   const focused = document.activeElement;
   return part.matches(":hover") || part.contains(focused) && focused.matches(":focus-visible");
 }
 
-/** Rows keep their places; those that went stay until it is held no more. */
-function inPlace(old, fresh) {
+/** Updates the existing rows without moving, adding or removing any. */
+function updateRowsInPlace(old, fresh) {
   const rows = new Map([...fresh.children].map((child) => [keyOf(child), child]));
   for (const row of old.children) {
     const now = rows.get(keyOf(row));
@@ -47,12 +47,13 @@ function inPlace(old, fresh) {
   }
 }
 
+/** Returns whether the user is selecting text or typing inside an element. */
 function isBusy(part) {
   const selection = getSelection();
   return (!selection.isCollapsed && selection.containsNode(part, true)) || part.contains(document.activeElement) && document.activeElement.matches("input,textarea,select");
 }
 
-/** Moments are written by the visitor's clock. */
+/** Shows timestamps in the visitor's time zone. */
 function localize(root) {
   for (const part of root.querySelectorAll("[data-clock]"))
     part.textContent = new Date(part.dataset.clock * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
@@ -62,9 +63,9 @@ function localize(root) {
 async function refresh() {
   if (document.hidden || !document.querySelector("[data-live]")) return;
   try {
-    const answer = await fetch(location.href, {headers: {"X-Refresh": "1"}, signal: AbortSignal.timeout(OLD_MS)});
-    if (answer.redirected) return location.reload();
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+    const response = await fetch(location.href, {headers: {"X-Refresh": "1"}, signal: AbortSignal.timeout(STALE_MS)});
+    if (response.redirected) return location.reload();
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
     localize(page);
     for (const part of document.querySelectorAll("[data-live]")) {
       const fresh = page.querySelector(`[data-live="${part.dataset.live}"]`);
@@ -72,22 +73,22 @@ async function refresh() {
     }
     const shape = (root) => [...root.querySelectorAll("main [data-live]")].map((part) => part.dataset.live).join();
     if (shape(document) !== shape(page) && !isBusy(document.body)) {
-      const said = document.querySelector("main > .said");
+      const flash = document.querySelector("main > .said");
       const stream = document.getElementById("stream");
       document.querySelector("main").replaceWith(document.importNode(page.querySelector("main"), true));
       if (stream) document.getElementById("stream")?.replaceWith(stream);
-      if (said) document.querySelector("main").prepend(said);
+      if (flash) document.querySelector("main").prepend(flash);
     }
     document.title = page.title;
     const icon = (root) => root.querySelector("link[rel=icon]");
     if (icon(document).getAttribute("href") !== icon(page).getAttribute("href")) icon(document).href = icon(page).getAttribute("href");
-    heard = Date.now();
-  } catch (error) { /* it is told by its age */ }
+    lastRefreshAt = Date.now();
+  } catch (error) { /* The header shows how old the page is. */ }
 }
 
-function age() {
-  const seconds = Math.round((Date.now() - heard) / 1000);
-  const isOld = Date.now() - heard > OLD_MS;
+function showAge() {
+  const seconds = Math.round((Date.now() - lastRefreshAt) / 1000);
+  const isOld = Date.now() - lastRefreshAt > STALE_MS;
   for (const part of document.querySelectorAll("[data-age]")) {
     part.textContent = seconds < 3 ? "just now" : `${seconds} s ago`;
     part.closest(".seen").classList.toggle("old", isOld);
@@ -103,7 +104,7 @@ document.querySelector("nav [aria-current=page]")?.scrollIntoView({block: "neare
     await refresh();
   }
 })();
-setInterval(age, 1000);
+setInterval(showAge, 1000);
 document.addEventListener("visibilitychange", refresh);
 
 document.addEventListener("submit", (event) => {
@@ -111,7 +112,7 @@ document.addEventListener("submit", (event) => {
   if (question && !confirm(question)) event.preventDefault();
 });
 
-/** Who has come back to a page, and clicks again, wants it again. */
+/** A page restored from the browser's history gets new form tokens, so that a click repeats the action. */
 addEventListener("pageshow", (event) => {
   if (event.persisted) for (const field of document.getElementsByName("once")) field.value = [...crypto.getRandomValues(new Uint32Array(4))].join("-");
 });
@@ -123,7 +124,7 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
-/** A link to something in closed details opens them. */
+/** A link to an element inside closed details opens them. */
 document.addEventListener("click", (event) => {
   const link = event.target.closest?.('a[href^="#"]');
   const target = link && document.querySelector(link.getAttribute("href"));
@@ -131,7 +132,7 @@ document.addEventListener("click", (event) => {
   if (details) { details.open = true; target.focus(); }
 });
 
-/** What a task hands out: only for who asks, since browsers have six connections to a host. */
+/** Streams partial results only while their section is open, because browsers allow six connections per host. */
 let parts = null;
 document.addEventListener("toggle", ({target}) => {
   if (target.id !== "stream") return;
@@ -149,7 +150,7 @@ document.addEventListener("toggle", ({target}) => {
   });
 }, true);
 
-/** The numbers of a chart where the pointer is. */
+/** Shows a chart's values at the pointer's position. */
 document.addEventListener("pointermove", (event) => {
   const plot = event.target.closest?.(".plot");
   for (const at of document.querySelectorAll(".chart .at")) if (!plot) at.textContent = "";
@@ -160,6 +161,6 @@ document.addEventListener("pointermove", (event) => {
   const count = Object.values(lines)[0].length;
   const index = Math.min(count - 1, Math.max(0, Math.round((event.clientX - box.left) / box.width * (count - 1))));
   const when = new Date((+chart.dataset.since + index * chart.dataset.step) * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
-  const said = Object.entries(lines).map(([name, values]) => `${name} ${values[index] ?? "?"}/s`).join(", ");
-  chart.querySelector(".at").textContent = `${when}: ${said}`;
+  const caption = Object.entries(lines).map(([name, values]) => `${name} ${values[index] ?? "?"}/s`).join(", ");
+  chart.querySelector(".at").textContent = `${when}: ${caption}`;
 });

@@ -11,6 +11,7 @@ import attrs
 
 from tq.client.models import History, QueueInfo
 from tq.observability.node_diagnostics import Problem
+from tq.util.quantities import pluralize
 from tq.util.time_format import format_rough_duration
 from tq.web.overview import Overview
 from tq.web.svg.charts import Line, build_sparkline, trim_history
@@ -85,11 +86,6 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
 def describe_fault_tolerance(failures: int) -> str:
     """Return a sentence that states how many node failures the cluster tolerates."""
     return f"Tolerates {pluralize(failures, 'node failure')}." if failures else "Cannot tolerate a node failure."
-
-
-def pluralize(number: int, noun: str) -> str:
-    """Return a count with its noun, such as ``1 task`` or ``1,200 tasks``."""
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem]:

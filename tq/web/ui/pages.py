@@ -33,6 +33,7 @@ from tq.model.task_spec import JSON
 from tq.observability.diagnostics import build_group_filter, list_problems
 from tq.observability.node_diagnostics import Problem, list_newcomers
 from tq.system import RealRandom
+from tq.util.quantities import pluralize
 from tq.util.redact import mask_secrets
 from tq.web.api import crons, jobs, queues, steps, tasks
 from tq.web.api.http import HttpApi, read_form
@@ -48,7 +49,6 @@ from tq.web.ui.health_summary import (
     capitalize_first,
     compute_metrics,
     describe_fault_tolerance,
-    pluralize,
     select_top_problems,
     summarize_health,
 )

@@ -27,12 +27,13 @@ from tq.observability.node_diagnostics import (
 )
 from tq.protocol.outcomes import split_log
 from tq.system import Clock
-from tq.util.shell_quote import quote as quoted
+from tq.util.quantities import format_bytes, pluralize
+from tq.util.shell_quote import quote as shell_quote
 from tq.util.time_format import format_rough_duration, format_timestamp
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.api.tasks import is_id
 from tq.web.svg.charts import Line
-from tq.web.ui.health_summary import PER_SECOND_RATE_MIN, capitalize_first, pluralize
+from tq.web.ui.health_summary import PER_SECOND_RATE_MIN, capitalize_first
 from tq.web.ui.truncate import Truncator, to_display_text
 
 ASSETS_DIR: Final = Path(__file__).parents[1]
@@ -264,16 +265,8 @@ def format_throughput(number: float | None) -> Markup:
 
 
 def format_size(number: int | None) -> str:
-    if number is None:
-        return ""
-    if number == 1:
-        return "1 byte"
-    value = float(number)
-    for unit in ("bytes", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:.0f} {unit}" if unit == "bytes" or value >= 10 else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"
+    """Format a size in bytes. An unknown size is left blank."""
+    return "" if number is None else format_bytes(number)
 
 
 def format_time_of_day(timestamp: float) -> str:
@@ -395,7 +388,7 @@ def format_form_value(value: Any) -> str:
 
 def build_cli_command(operation: str, fields: Mapping[str, Any]) -> str:
     """Return the CLI command that is equivalent to an operation. Parameters without a value appear as an ellipsis."""
-    quoted_fields = {name: quoted(str(value)) for name, value in fields.items()}
+    quoted_fields = {name: shell_quote(str(value)) for name, value in fields.items()}
     return OPERATIONS_BY_NAME[operation].command.format_map(
         {**dict.fromkeys(OPERATIONS_BY_NAME[operation].validators, "…"), **quoted_fields}
     )
