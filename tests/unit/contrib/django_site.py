@@ -1,5 +1,4 @@
-"""The one Django of this process: two databases on SQLite, and tasks for tq.
-Nothing listens where its brokers would be."""
+"""Configures Django for this process, with two SQLite databases and tq backends whose brokers do not exist."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""As programs written for Celery use it, on a broker in memory."""
+"""The Celery-compatible API, used as Celery programs use it, on an in-memory broker."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_delay_and_get(broker: MemoryBroker) -> None:
     assert app.send_task(add.name, (1,), {"y": 1}).get(timeout=10) == 2
 
 
-def test_a_call_runs_here() -> None:
+def test_direct_call_runs_locally() -> None:
     assert add(1, 2) == add.run(1, 2) == 3
     assert flaky(0) == 0
     assert seen == [(0, None, False)]
@@ -145,12 +145,11 @@ def test_a_call_runs_here() -> None:
         hopeless()
 
 
-def test_a_task_that_calls_another_as_a_function(broker: MemoryBroker) -> None:
-    """It has a request of its own."""
+def test_nested_direct_call_has_its_own_request(broker: MemoryBroker) -> None:
     assert outer.delay().get(timeout=10) == [False, True, False]
 
 
-def test_arguments_are_those_of_the_function(broker: MemoryBroker) -> None:
+def test_arguments_are_validated_against_the_signature(broker: MemoryBroker) -> None:
     with pytest.raises(InvalidRequest, match="argument"):
         flaky.delay()
     with pytest.raises(InvalidRequest, match="self"):
@@ -158,7 +157,7 @@ def test_arguments_are_those_of_the_function(broker: MemoryBroker) -> None:
     assert flaky.delay(succeeds_at=0).get(timeout=10) == 0
 
 
-def test_options_of_a_submit(broker: MemoryBroker) -> None:
+def test_apply_async_options_are_translated(broker: MemoryBroker) -> None:
     broker.client.pause("default")
     at = broker.now + datetime.timedelta(hours=1)
     later = add.apply_async((1,), countdown=30, queue="other", priority=200, headers={"a": "b"}, expires=60)
@@ -171,8 +170,8 @@ def test_options_of_a_submit(broker: MemoryBroker) -> None:
     assert app.AsyncResult("0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91").state == "PENDING"
 
 
-def test_priorities_go_as_there(broker: MemoryBroker) -> None:
-    """None is 0, with both brokers; with Redis that is the first."""
+def test_priorities_follow_the_chosen_broker(broker: MemoryBroker) -> None:
+    """The default is 0 with both brokers, which is the highest priority with Redis."""
     for other, priorities in ((app, [150, 160, 240]), (Celery("x", priorities="redis"), [150, 140, 60])):
         broker.use(other)
         task = other.task(name="t")(len)
@@ -184,7 +183,7 @@ def test_priorities_go_as_there(broker: MemoryBroker) -> None:
 
 
 @pytest.mark.parametrize("way", ["eta", "by place", "caught"])
-def test_ways_to_retry(broker: MemoryBroker, way: str) -> None:
+def test_retry_accepts_celery_call_forms(broker: MemoryBroker, way: str) -> None:
     with memory_broker(start=datetime.datetime.now(datetime.UTC)) as now:
         now.run(app)
         began = now.now
@@ -192,24 +191,24 @@ def test_ways_to_retry(broker: MemoryBroker, way: str) -> None:
         assert round((now.now - began).total_seconds() / 3600) == (0 if way == "caught" else 1)
 
 
-def test_a_retry_has_the_arguments_of_its_task(broker: MemoryBroker) -> None:
+def test_retry_rejects_new_arguments(broker: MemoryBroker) -> None:
     with pytest.raises(TaskFailed, match="submit a new task"):
         again.delay("other arguments").get(timeout=10)
 
 
-def test_one_that_runs_is_revoked_with_terminate_alone(broker: MemoryBroker) -> None:
+def test_revoke_stops_a_running_task_only_with_terminate(broker: MemoryBroker) -> None:
     assert long.delay(False).get(timeout=10) is False
     with pytest.raises(TaskCancelled):
         long.delay(True).get(timeout=10)
 
 
-def test_it_can_be_sent_to_other_processes() -> None:
+def test_app_and_tasks_can_be_pickled() -> None:
     result = app.AsyncResult("0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
     for value in (app, add, result, add.tq, app.tq, AsyncResult(app.tq, add.tq.handle(result.id))):
         assert pickle.loads(pickle.dumps(value)) == value == copy.deepcopy(value)
 
 
-def test_retry_by_hand(broker: MemoryBroker) -> None:
+def test_explicit_retry(broker: MemoryBroker) -> None:
     result = flaky.delay(2)
     broker.run_until_idle()
     assert result.state == "RETRY"
@@ -222,7 +221,7 @@ def test_retry_by_hand(broker: MemoryBroker) -> None:
     assert 20 <= (broker.now - began).total_seconds() <= 30
 
 
-def test_without_an_exception_of_its_own(broker: MemoryBroker) -> None:
+def test_retry_without_exc_raises_max_retries_exceeded(broker: MemoryBroker) -> None:
     broker.worker(app, queues=["slow"])
     began = broker.now
     with pytest.raises(TaskFailed, match=MaxRetriesExceededError.__name__):
@@ -243,8 +242,8 @@ def test_a_failure_is_final_unless_it_is_in_autoretry_for(broker: MemoryBroker) 
     assert 6 <= (broker.now - began).total_seconds() < 8, "2 s and 4 s"
 
 
-def test_what_a_task_raised_is_raised_where_one_waits(broker: MemoryBroker) -> None:
-    """By its own class, and by that of tq, which programs may name as well."""
+def test_get_raises_the_task_exception(broker: MemoryBroker) -> None:
+    """The error is an instance of both the task's exception class and tq's."""
     broken = automatic.delay("broken")
     with pytest.raises(ValueError, match="ValueError: broken") as caught:
         broken.get(timeout=10)
@@ -296,12 +295,12 @@ def test_a_time_limit_and_an_ignored_result(broker: MemoryBroker) -> None:
         ({"base": object}, "base="),
     ],
 )
-def test_what_is_not_here_is_refused_by_name(options: dict[str, Any], named: str) -> None:
+def test_unsupported_option_is_rejected_by_name(options: dict[str, Any], named: str) -> None:
     with pytest.raises(Unsupported, match=named):
         Celery("x").task(lambda: None, **{"name": "x", **options})
 
 
-def test_nor_other_things_of_celery(broker: MemoryBroker) -> None:
+def test_unsupported_features_are_rejected(broker: MemoryBroker) -> None:
     assert not hasattr(add, "subtask")
     for use in (lambda: app.conf, lambda: add.apply_async((1,), link=add), lambda: add.subtask([])):
         with pytest.raises(Unsupported, match=r"Celery\.conf|link=|Task\.subtask"):
@@ -316,7 +315,7 @@ def test_nor_other_things_of_celery(broker: MemoryBroker) -> None:
         Celery("x", backend="rpc://")
 
 
-def test_names_of_the_module_and_of_what_it_gives(broker: MemoryBroker) -> None:
+def test_unsupported_imports_and_attributes_are_rejected(broker: MemoryBroker) -> None:
     with pytest.raises(ImportError, match=r"celery\.shared_task.*@app\.task"):
         from tq.contrib.celery import shared_task  # type: ignore[attr-defined]  # noqa: F401
     with pytest.raises(ImportError, match="cannot import name 'shred_task'"):

@@ -1,4 +1,4 @@
-"""Celery's canvas: what it makes of signatures, as Celery's documentation has it."""
+"""Celery's canvas behaves as Celery's documentation describes."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_groups_and_chords(broker: MemoryBroker) -> None:
     assert (group(add.s(1, 1), add.s(2, 2)) | xsum.s() | add.s(1)).delay().get() == 7
 
 
-def test_a_group_of_which_a_part_fails(broker: MemoryBroker) -> None:
+def test_group_with_a_failed_member(broker: MemoryBroker) -> None:
     result = group(add.s(1, 1), fail.s(2), group(fail.s(3), add.s(4, 4)))()
     with pytest.raises(ValueError, match="no 2"):
         result.get(timeout=10)
@@ -98,8 +98,8 @@ def test_a_group_of_which_a_part_fails(broker: MemoryBroker) -> None:
     assert [one.state for one in result[2]] == ["FAILURE", "SUCCESS"]
 
 
-def test_revoke_stops_what_has_not_begun(broker: MemoryBroker) -> None:
-    """Of a group, of groups in it, and of a chain."""
+def test_revoke_cancels_unstarted_tasks(broker: MemoryBroker) -> None:
+    """This applies to groups, nested groups and chains."""
     in_a_minute = add.s(1, 1).set(countdown=60)
     waits = group(in_a_minute, group(in_a_minute, in_a_minute))()
     waits.revoke()
@@ -135,7 +135,7 @@ def test_errbacks(broker: MemoryBroker) -> None:
     assert app.AsyncResult(rescue.id).get() == "ana: no 2"
 
 
-def test_what_is_refused() -> None:
+def test_invalid_canvas_is_rejected() -> None:
     with pytest.raises(Unsupported, match=r"handler.si\(...\)"):
         add.s(1, 1).link_error(notify.s("ana"))
     with pytest.raises(InvalidRequest, match="must be a signature"):

@@ -1,4 +1,4 @@
-"""Celery's addresses of tq."""
+"""Handling of the tq URLs in Celery's configuration."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tq.sim.random import SeededRandom
 
 
 @pytest.mark.parametrize("url", ["tq://:{}@a:1", "tq://{}@a:1,b:2", "tq://{}", "tq://a:1/{}", "tq://:{}@a:1;tq://{}:1"])
-def test_a_key_is_not_shown_wherever_it_was_typed(url: str) -> None:
+def test_api_key_is_redacted_anywhere_in_a_url(url: str) -> None:
     key = api_keys.new(SeededRandom(7)).text
     secret = key.rpartition("_")[2]
     shown = redact_url(url.format(key, key))

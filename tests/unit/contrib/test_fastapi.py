@@ -1,4 +1,4 @@
-"""Lifespan and answers, without a broker; ``tests/integration/cluster/test_contrib.py`` has one."""
+"""The lifespan and error responses, without a broker. ``tests/integration/cluster/test_contrib.py`` uses one."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_an_error_is_a_problem_with_its_code(error: TqError, status: int, retry_
     assert (told["code"], told["detail"], told["status"]) == (error.code, error.message, status)
 
 
-def test_each_code_of_the_table_is_one_of_ours() -> None:
+def test_status_table_has_only_known_error_codes() -> None:
     ours = {kind.code for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, TqError)}
     assert set(STATUS) <= ours
 

@@ -1,4 +1,4 @@
-"""Spans as a real SDK sees them, on a broker in memory."""
+"""The spans that the OpenTelemetry SDK records, on an in-memory broker."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ def broker(traced: Traced) -> Iterator[MemoryBroker]:
             yield broker
 
 
-def test_an_attempt_knows_its_submit(traced: Traced, broker: MemoryBroker, request: pytest.FixtureRequest) -> None:
+def test_attempt_span_refers_to_its_submission(
+    traced: Traced, broker: MemoryBroker, request: pytest.FixtureRequest
+) -> None:
     tracer = traced.provider.get_tracer("test")
     with tracer.start_as_current_span("request") as outer:
         handle = traced.greet.submit("Ada")
@@ -94,7 +96,7 @@ def test_an_attempt_knows_its_submit(traced: Traced, broker: MemoryBroker, reque
     assert traced.exporter.get_finished_spans()[1].events[0].name == "tq.task.submitted"
 
 
-def test_each_attempt_is_a_span_and_failures_are_told(traced: Traced, broker: MemoryBroker) -> None:
+def test_each_attempt_has_a_span_that_records_failures(traced: Traced, broker: MemoryBroker) -> None:
     with pytest.raises(TaskFailed):
         traced.greet.submit("nobody").result(timeout=60)
     first, second = traced.spans(SpanKind.CONSUMER)
@@ -104,20 +106,20 @@ def test_each_attempt_is_a_span_and_failures_are_told(traced: Traced, broker: Me
     assert [(span.attributes or {})["tq.task.attempt"] for span in (first, second)] == [1, 2]
 
 
-def test_a_snooze_is_no_failure(traced: Traced, broker: MemoryBroker) -> None:
+def test_snooze_is_not_a_failure(traced: Traced, broker: MemoryBroker) -> None:
     traced.greet.submit("later").result(timeout=60)
     first, second = traced.spans(SpanKind.CONSUMER)
     assert first.status.status_code is second.status.status_code is StatusCode.UNSET
     assert [event.name for event in first.events] == ["snoozed"]
 
 
-def test_coroutines_too(traced: Traced, broker: MemoryBroker) -> None:
+def test_async_tasks_are_traced(traced: Traced, broker: MemoryBroker) -> None:
     assert traced.agreet.submit().result(timeout=10) == "hello"
     assert [span.name for span in traced.spans(SpanKind.CONSUMER)] == ["process default"]
 
 
-def test_what_has_no_room_stays_here(traced: Traced, broker: MemoryBroker) -> None:
-    """Baggage may be as large as all headers."""
+def test_oversized_baggage_is_not_propagated(traced: Traced, broker: MemoryBroker) -> None:
+    """Baggage alone can exceed the size limit for headers."""
     token = context.attach(baggage.set_baggage("a", "x" * 4000))
     try:
         small = traced.greet.options(headers={"mine": "y" * 1000}).submit("Ada").status().headers
@@ -132,7 +134,7 @@ def test_what_has_no_room_stays_here(traced: Traced, broker: MemoryBroker) -> No
     ]  # fmt: skip
 
 
-def test_a_submit_that_no_broker_answers_is_an_error_in_the_trace(traced: Traced) -> None:
+def test_failed_submission_is_an_error_span(traced: Traced) -> None:
     client = Client("127.0.0.1:1", timeout=0.3, middleware=[TracingClient(traced.provider)])
     with client, pytest.raises(BrokerUnavailable):
         client.submit("greet", queue="mail")
@@ -143,7 +145,7 @@ def test_a_submit_that_no_broker_answers_is_an_error_in_the_trace(traced: Traced
     assert (send.end_time or 0) - (send.start_time or 0) > 200_000_000, "it lasted as long as the try"
 
 
-def test_each_of_many_has_its_own_end(traced: Traced, broker: MemoryBroker) -> None:
+def test_each_batch_item_has_its_own_outcome(traced: Traced, broker: MemoryBroker) -> None:
     client = broker.new_client(middleware=[TracingClient(traced.provider)])
     done = client.submit_many([TaskSpec("greet"), TaskSpec("greet", headers={"": "no name"}), TaskSpec("greet")])
     spans = traced.spans(SpanKind.PRODUCER)
@@ -151,14 +153,14 @@ def test_each_of_many_has_its_own_end(traced: Traced, broker: MemoryBroker) -> N
     assert ["error.type" in (span.attributes or {}) for span in spans] == [False, True, False]
 
 
-def test_a_context_that_the_caller_has_made_is_kept(traced: Traced, broker: MemoryBroker) -> None:
+def test_existing_trace_context_is_kept(traced: Traced, broker: MemoryBroker) -> None:
     mine = f"00-{7:032x}-{8:016x}-01"
     assert traced.greet.options(headers={"traceparent": mine}).submit("Ada").result(timeout=10) == mine
     (send,) = traced.spans(SpanKind.PRODUCER)
     assert [link.context.span_id for link in send.links] == [8]
 
 
-def test_without_an_sdk_nothing_travels() -> None:
+def test_nothing_is_propagated_without_an_sdk() -> None:
     app = App()
     app.task(name="plain")(lambda: None)
     with memory_broker() as broker:

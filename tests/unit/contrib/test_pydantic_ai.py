@@ -1,4 +1,4 @@
-"""An agent in a task pays each answer of its model once, and calls each tool once."""
+"""A durable agent reuses stored model responses and tool results when its task is replayed."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def agent_of(done: list[str]) -> Agent[None, str]:
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-def test_what_an_agent_has_done_is_remembered(is_streamed: bool) -> None:
+def test_requests_and_tool_calls_are_stored_as_steps(is_streamed: bool) -> None:
     app, done = App(), []  # type: ignore[var-annotated]
     agent = agent_of(done)
 
@@ -80,7 +80,7 @@ def test_what_an_agent_has_done_is_remembered(is_streamed: bool) -> None:
     assert sorted(done) == ["answered"] * 3 + ["model"] * 3 + ["picture"] + ["weather"] * 2
 
 
-def test_a_tool_may_wait_for_a_person() -> None:
+def test_tool_can_wait_for_a_promise() -> None:
     app, done = App(), []  # type: ignore[var-annotated]
     allowed = app.promise("allowed", bool)
     agent = Agent(Model(done), capabilities=[Steps(waiting=["book"])])
@@ -106,7 +106,7 @@ def test_a_tool_may_wait_for_a_person() -> None:
     assert done == ["model"] * 2
 
 
-def test_without_a_task_it_is_an_ordinary_agent() -> None:
+def test_agent_runs_normally_outside_a_task() -> None:
     done: list[str] = []
     agent = agent_of(done)
     assert '"weather":"sun"' in asyncio.run(agent.run("How is it?")).output

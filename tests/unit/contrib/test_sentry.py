@@ -1,4 +1,4 @@
-"""Which errors are reported. That they arrive: ``tests/integration/cluster/test_sentry.py``."""
+"""Which errors are reported to Sentry. ``tests/integration/cluster/test_sentry.py`` tests their delivery."""
 
 from __future__ import annotations
 
@@ -43,9 +43,7 @@ def reported() -> Iterator[list[str]]:
         (True, [*(f"ValueError {n}" for n in (1, 2, 3)), "Fatal 1", "KeyError 1"]),
     ],
 )
-def test_what_a_task_gets_over_is_reported_to_who_asks_for_it(
-    retried: bool, expected: list[str], reported: list[str]
-) -> None:
+def test_retried_errors_are_reported_only_on_request(retried: bool, expected: list[str], reported: list[str]) -> None:
     app = App(worker_middleware=[SentryWorker(retried=retried)])
     snoozes: list[int] = []
 
@@ -226,7 +224,7 @@ def test_an_error_in_outer_middleware_is_reported(init: Init) -> None:
     assert summary(events) == [("tq.worker.middleware.MiddlewareFailed", 2)]
 
 
-def test_arguments_that_fit_no_worker_are_reported_when_the_task_dies(init: Init) -> None:
+def test_invalid_arguments_are_reported_when_the_task_dies(init: Init) -> None:
     events = init()
     app, older = App(worker_middleware=[SentryWorker()]), App()
 

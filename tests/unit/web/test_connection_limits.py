@@ -1,4 +1,4 @@
-"""Connections that ask for nothing, with a loop whose time passes when it is told to."""
+"""Limits on connections that send no request, tested with a manually advanced event loop."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def server() -> Any:
 
 
 @pytest.mark.parametrize("said", [b"", REQUEST[:-2]])
-def test_who_asks_for_nothing_is_cut_off(server: Server, said: bytes) -> None:
+def test_silent_connection_is_aborted(server: Server, said: bytes) -> None:
     visitor, way = server.connect()
     if said:
         visitor.data_received(said)
@@ -111,7 +111,7 @@ def test_who_asks_for_nothing_is_cut_off(server: Server, said: bytes) -> None:
     assert way.is_cut
 
 
-def test_who_waits_for_an_answer_stays(server: Server) -> None:
+def test_connection_stays_open_while_awaiting_a_response(server: Server) -> None:
     visitor, way = server.connect()
     visitor.data_received(REQUEST)
     for _ in range(5):
@@ -119,7 +119,7 @@ def test_who_waits_for_an_answer_stays(server: Server) -> None:
     assert not way.is_cut
 
 
-def test_the_rest_of_a_later_request_is_not_waited_for(server: Server) -> None:
+def test_incomplete_later_request_times_out(server: Server) -> None:
     visitor, way = server.connect()
     visitor.data_received(REQUEST)
     server.loop.run()
@@ -130,7 +130,7 @@ def test_the_rest_of_a_later_request_is_not_waited_for(server: Server) -> None:
     assert way.is_cut
 
 
-def test_the_oldest_that_has_never_asked_gives_way(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_new_connection_is_evicted(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HANDSHAKES_MAX", 2)
     (asks, first), (_, second), (gone, third) = (server.connect() for _ in range(3))
     assert [way.is_cut for way in (first, second, third)] == [True, False, False]
@@ -141,7 +141,7 @@ def test_the_oldest_that_has_never_asked_gives_way(server: Server, monkeypatch: 
     assert [way.is_cut for way in (second, fourth, fifth)] == [False, False, False]
 
 
-def test_who_was_answered_may_ask_again_for_longer_than_balancers_wait(server: Server) -> None:
+def test_keep_alive_outlasts_load_balancers(server: Server) -> None:
     visitor, way = server.connect()
     visitor.data_received(REQUEST)
     server.loop.run()
@@ -154,7 +154,7 @@ def test_who_was_answered_may_ask_again_for_longer_than_balancers_wait(server: S
     assert way.is_cut
 
 
-def test_the_one_that_was_answered_first_gives_way(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_idle_connection_is_evicted(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HANDSHAKES_MAX", 2)
     contexts = []
 

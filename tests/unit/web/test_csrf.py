@@ -1,4 +1,4 @@
-"""Whose page has sent a request, by what browsers and the proxies between say."""
+"""Host and origin checks, with the headers that browsers and proxies send."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ AT_PORT = "http://tasks.example:8000"
         ("null", "tasks.example", {"sec-fetch-site": "same-origin"}),
     ],
 )
-def test_our_own_page_may(origin: str, host: str, others: dict[str, str]) -> None:
+def test_same_origin_request_is_allowed(origin: str, host: str, others: dict[str, str]) -> None:
     GUARD.check("POST", {"host": host, "origin": origin, **others}, is_page=True)
 
 
@@ -40,7 +40,7 @@ def test_our_own_page_may(origin: str, host: str, others: dict[str, str]) -> Non
         ("http://elsewhere.example:8000", "127.0.0.1:8080", {}),
         ("http://10.0.0.8", "127.0.0.1:8080", {}),
         ("http://127.0.0.1:3000", "127.0.0.1:8080", {}),
-        ("http://tasks.example:3000", "tasks.example:8080", {}),  # no proxy between: a page of another port
+        ("http://tasks.example:3000", "tasks.example:8080", {}),  # No proxy, and a page from another port.
         ("http://tq_servers", "127.0.0.1:8080", {}),
         ("null", "tasks.example", {}),
         ("http://[broken", "tasks.example", {}),
@@ -48,20 +48,20 @@ def test_our_own_page_may(origin: str, host: str, others: dict[str, str]) -> Non
         ("https://dash.example", "tasks.example", {}),
     ],
 )
-def test_a_page_of_others_may_not(origin: str, host: str, others: dict[str, str]) -> None:
+def test_cross_site_request_is_rejected(origin: str, host: str, others: dict[str, str]) -> None:
     headers = {"host": host, "origin": origin, **others}
     GUARD.check("GET", headers, is_page=True)
     with pytest.raises(PermissionDenied, match=r"http\.hosts"):
         GUARD.check("POST", headers, is_page=True)
 
 
-def test_listed_sites_may_use_the_api_alone() -> None:
+def test_allowed_origin_may_use_only_the_api() -> None:
     theirs = {"host": "tasks.example", "origin": "https://dash.example", "sec-fetch-site": "cross-site"}
     GUARD.check("POST", theirs)
     assert not GUARD.is_same_origin(theirs), "so a login is not theirs"
 
 
-def test_names_of_others_may_stand_for_our_address() -> None:
+def test_unlisted_host_name_is_rejected() -> None:
     for host in ("elsewhere.example", "", "a b", "[broken"):
         with pytest.raises(WrongHost):
             GUARD.check("GET", {"host": host})

@@ -1,4 +1,4 @@
-"""Who asks, as proxies say it: only those that are trusted."""
+"""The client address that trusted proxies report."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tq.web.proxies import TrustedProxies
     [
         ("127.0.0.1", "", "127.0.0.1"),
         ("127.0.0.1", "198.51.100.7", "198.51.100.7"),
-        ("::ffff:127.0.0.1", "198.51.100.7", "198.51.100.7"),  # by a socket for both families
+        ("::ffff:127.0.0.1", "198.51.100.7", "198.51.100.7"),  # Through a dual-stack socket.
         ("198.51.100.9", "198.51.100.7", "198.51.100.9"),
-        ("10.0.0.1", "203.0.113.5, 198.51.100.7, 10.9.9.9", "198.51.100.7"),  # the first was made up
+        ("10.0.0.1", "203.0.113.5, 198.51.100.7, 10.9.9.9", "198.51.100.7"),  # The first address is forged.
         ("10.0.0.1", "198.51.100.7:51234", "198.51.100.7"),
         ("10.0.0.1", "[2001:db8::7]:51234", "2001:db8::7"),
         ("10.0.0.1", "10.0.0.3, 10.0.0.2", "10.0.0.3"),
@@ -23,11 +23,11 @@ from tq.web.proxies import TrustedProxies
         ("", "198.51.100.7", ""),
     ],
 )
-def test_who_asks(peer: str, said: str, asker: str) -> None:
+def test_client_address_comes_from_trusted_proxies(peer: str, said: str, asker: str) -> None:
     assert TrustedProxies(["10.0.0.0/8"]).resolve_client_address(peer, said) == asker
 
 
-def test_the_variable_of_uvicorn_goes_on_working() -> None:
+def test_uvicorn_variable_is_supported() -> None:
     assert TrustedProxies([], "*").resolve_client_address("198.51.100.9", "198.51.100.7") == "198.51.100.7"
     assert TrustedProxies([], "10.0.0.1, proxy").resolve_client_address("10.0.0.1", "198.51.100.7") == "198.51.100.7"
     assert TrustedProxies([], "10.0.0.1").resolve_client_address("127.0.0.1", "198.51.100.7") == "127.0.0.1", (

@@ -1,4 +1,4 @@
-"""HTTPS of ``tq web``: which certificate a browser is shown."""
+"""Loading and reloading the TLS certificate of ``tq web``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def shown(server: ssl.SSLContext, signer: Signer) -> str:
     return str(name)
 
 
-def test_who_connects_after_a_renewal_sees_it(tmp_path: Path) -> None:
+def test_renewed_certificate_is_served(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     cert, key = signer.pair("old")
     server = create_reloading_context(cert, key)
@@ -48,7 +48,7 @@ def test_who_connects_after_a_renewal_sees_it(tmp_path: Path) -> None:
     assert shown(server, signer) == "new", "half a pair is none yet"
 
 
-def test_a_pair_as_windows_saves_it(tmp_path: Path) -> None:
+def test_files_saved_on_windows_are_accepted(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     pair = signer.pair("n1")
     for file in pair:
@@ -56,7 +56,7 @@ def test_a_pair_as_windows_saves_it(tmp_path: Path) -> None:
     assert shown(create_reloading_context(*pair), signer) == "n1"
 
 
-def test_what_cannot_be_used_is_told(tmp_path: Path) -> None:
+def test_unusable_files_are_reported(tmp_path: Path) -> None:
     cert, key = Signer(tmp_path).pair("n1")
     with pytest.raises(ConfigError, match="cannot be used for HTTPS"):
         create_reloading_context(cert, str(tmp_path / "missing.key"))

@@ -1,4 +1,4 @@
-"""The times that Celery's guide gives for its crontabs, and those of the schedules that tq makes of them."""
+"""The crontab examples from Celery's guide fire at the same times when converted to tq schedules."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def app() -> Celery:
     ],
     ids=str,
 )
-def test_the_same_times(app: Celery, given: dict[str, Any]) -> None:
+def test_converted_crontab_fires_at_the_same_times(app: Celery, given: dict[str, Any]) -> None:
     schedule = crontab(**given, app=app, nowfun=lambda: NOW)
     expression = to_cron_expression(schedule)
     assert expression is not None

@@ -1,4 +1,4 @@
-"""What becomes of Celery's addresses and messages."""
+"""Conversion of Celery's URLs and messages."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def message(priority: int | None = None, body: str = "[]", **headers: object) ->
         ("tqs://:secret@a:1;tqs://:secret@b:2/", "tqs://a:1,b:2", "secret"),
     ],
 )
-def test_an_address(url: str, brokers: str, key: str | None) -> None:
+def test_url_is_parsed(url: str, brokers: str, key: str | None) -> None:
     assert parse_url(url) == (brokers, key)
 
 
-def test_an_address_of_something_else_does_not_show_its_password() -> None:
+def test_foreign_url_error_hides_the_password() -> None:
     with pytest.raises(ConfigError, match=r"redis://:\*\*@a:1.* tq://") as refused:
         parse_url("redis://:secret@a:1")
     assert "secret" not in str(refused.value)
@@ -47,12 +47,12 @@ def test_an_address_of_something_else_does_not_show_its_password() -> None:
     assert redact_url("tq://:secret@a:1;tq://b:2") == "tq://:**@a:1;tq://b:2"
 
 
-def test_a_database_of_redis_is_a_queue_here() -> None:
+def test_url_with_database_number_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"/1 .*task_default_queue"):
         parse_url("tq://:secret@a:1/1")
 
 
-def test_all_of_several_urls_stay_known_when_kombu_goes_on_to_the_next() -> None:
+def test_all_urls_survive_kombu_failover() -> None:
     with Celery(broker=["tq://a:1", "tq://b:2"], set_as_current=False).connection_for_write() as connection:
         connection.maybe_switch_next()
         assert connection.as_uri() == "tq://a:1;tq://b:2"
@@ -60,7 +60,7 @@ def test_all_of_several_urls_stay_known_when_kombu_goes_on_to_the_next() -> None
         assert connection.as_uri() == "tq://a:1;tq://b:2"
 
 
-def test_a_task_keeps_its_names() -> None:
+def test_task_keeps_celery_name_and_id() -> None:
     eta = "2030-01-02T03:04:05+00:00"
     task = build_task_spec("mail", message(7, task="shop.add", id=ID, eta=eta))
     assert (task.type, str(task.id), task.queue, task.priority) == ("shop.add", ID, "mail", 220)
@@ -68,32 +68,32 @@ def test_a_task_keeps_its_names() -> None:
     assert decode_message(bytes(task.payload)) == message(7, task="shop.add", id=ID, eta=eta)
 
 
-def test_a_task_may_have_expired_when_it_is_sent() -> None:
+def test_already_expired_message_is_accepted() -> None:
     late = message()
     late["properties"]["expiration"] = "0"  # type: ignore[index]
     assert build_task_spec("mail", late).expires_in == 0.001
 
 
-def test_runs_of_a_task_differ_in_their_last_digits() -> None:
+def test_retry_ids_differ_in_their_last_digits() -> None:
     runs = [build_task_spec("q", message(task="t", id=ID, retries=retries)).id for retries in range(300)]
     assert len(set(runs)) == 300
     assert {str(run)[:-4] for run in runs} == {ID[:-4]}
     assert runs[0] == derive_task_id(ID)
 
 
-def test_an_id_that_is_taken_or_none_becomes_a_tag() -> None:
+def test_taken_or_invalid_id_becomes_a_tag() -> None:
     assert build_task_spec("q", message(task="t", id="nightly")).tags == ("nightly",)
     other = build_task_spec("q", message(task="t", id=ID), is_id_taken=True)
     assert (other.id, other.tags) == (uuid.uuid5(uuid.UUID(TAG), "q"), (ID,))
 
 
 @pytest.mark.parametrize(("given", "rabbitmq", "redis"), [(None, 150, 150), (0, 150, 150), (9, 240, 60), (99, 240, 60)])
-def test_priorities(given: int | None, rabbitmq: int, redis: int) -> None:
+def test_priorities_are_translated(given: int | None, rabbitmq: int, redis: int) -> None:
     assert build_task_spec("q", message(given)).priority == rabbitmq
     assert build_task_spec("q", message(given), "redis").priority == redis
 
 
-def test_an_event_loop_is_woken_as_long_as_there_is_something() -> None:
+def test_descriptor_is_readable_while_items_are_queued() -> None:
     inbox: Inbox[int] = Inbox()
     inbox.put(1)
     assert inbox.descriptor >= 0
@@ -114,5 +114,5 @@ def test_an_event_loop_is_woken_as_long_as_there_is_something() -> None:
         ({"day_of_month": 1, "day_of_week": 1}, None),
     ],
 )
-def test_the_times_of_a_schedule(given: dict[str, Any], expression: str | None) -> None:
+def test_schedule_is_converted_to_an_expression(given: dict[str, Any], expression: str | None) -> None:
     assert to_cron_expression(crontab(**given)) == expression

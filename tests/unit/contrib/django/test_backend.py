@@ -1,4 +1,4 @@
-"""Django's task framework on a broker in memory."""
+"""Django's task framework on an in-memory broker."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def ended(broker: MemoryBroker, result: Any) -> Any:
     return result
 
 
-def test_a_task_runs_and_has_its_names_in_tq(worker: MemoryBroker) -> None:
+def test_task_runs_under_its_django_name(worker: MemoryBroker) -> None:
     result = add.using(queue_name="mail", priority=-100).enqueue(2, b=3)
     assert (result.status, result.is_finished) == ("READY", False)
     info = worker.client.get(result.id)
@@ -93,21 +93,22 @@ def test_a_task_runs_and_has_its_names_in_tq(worker: MemoryBroker) -> None:
 def test_settings_may_change_after_a_task_was_enqueued(worker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     result = add.using(queue_name="mail", priority=-100).enqueue(2)
     monkeypatch.setattr(framework.task_backends["default"], "queues", {"default"})
-    with pytest.raises(getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError):  # by its release
+    # This depends on the Django version.
+    with pytest.raises(getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError):
         add.using(queue_name="mail")
     assert ended(worker, result).return_value == 3
     found = add.get_result(result.id)
     assert (found.task.queue_name, found.task.priority, found.task.func) == ("mail", -100, add.func)
 
 
-def test_coroutines_run_and_are_asked_by_coroutines(worker: MemoryBroker) -> None:
+def test_async_task_runs_and_returns_its_result(worker: MemoryBroker) -> None:
     result = async_to_sync(later.aenqueue)("now")
     assert ended(worker, result).return_value == {"word": "now"}
     assert async_to_sync(later.aget_result)(result.id) == result
 
 
-def test_it_waits_for_its_time(worker: MemoryBroker) -> None:
-    when = datetime(2026, 1, 1, 3, tzinfo=UTC)  # the broker's time begins at midnight
+def test_run_after_delays_the_task(worker: MemoryBroker) -> None:
+    when = datetime(2026, 1, 1, 3, tzinfo=UTC)  # The broker's clock starts at midnight.
     result = add.using(run_after=when).enqueue(1)
     worker.run_until_idle()
     assert worker.client.get(result.id).state == "scheduled"
@@ -115,13 +116,13 @@ def test_it_waits_for_its_time(worker: MemoryBroker) -> None:
     assert add.get_result(result.id).task.run_after == when
 
 
-def test_a_task_may_know_its_attempt(worker: MemoryBroker) -> None:
+def test_task_context_has_the_attempt(worker: MemoryBroker) -> None:
     result = attempts.enqueue()
     assert ended(worker, result).return_value == [1, result.id]
 
 
-def test_it_runs_once_unless_it_says_otherwise(worker: MemoryBroker) -> None:
-    """And signals tell only of the end."""
+def test_task_is_not_retried_by_default(worker: MemoryBroker) -> None:
+    """Signals report only the final outcome."""
     told: list[tuple[str, list[Any]]] = []
 
     def hear(task_result: Any, **_: Any) -> None:
@@ -141,31 +142,31 @@ def test_it_runs_once_unless_it_says_otherwise(worker: MemoryBroker) -> None:
     assert worker.client.get(retried.id).tags == ("money",)
 
 
-def test_a_result_that_json_does_not_have_is_a_failure(worker: MemoryBroker) -> None:
+def test_unserializable_result_fails_the_task(worker: MemoryBroker) -> None:
     result = ended(worker, nothing_for_json.enqueue())
     assert (result.status, result.errors[0].exception_class) == ("FAILED", TypeError)
 
 
-def test_ends_without_an_exception_have_an_error(broker: MemoryBroker) -> None:
+def test_final_state_without_an_exception_has_an_error(broker: MemoryBroker) -> None:
     result = add.enqueue(1)
     broker.client.cancel(result.id)
     result.refresh()
     assert (result.status, result.errors[0].exception_class.__name__) == ("FAILED", "TaskCancelled")
 
 
-def test_a_unique_task_that_is_there_is_the_result(broker: MemoryBroker) -> None:
+def test_duplicate_unique_task_returns_the_existing_result(broker: MemoryBroker) -> None:
     first = send_receipt.enqueue(1)
     assert send_receipt.enqueue(1).id == first.id != send_receipt.enqueue(2).id
 
 
-def test_what_is_no_task_of_django_has_no_result(broker: MemoryBroker) -> None:
+def test_non_django_task_has_no_result(broker: MemoryBroker) -> None:
     ids = [broker.client.submit("other.thing").id, broker.client.submit(f"{__name__}.add", b"no JSON").id, "no id"]
     for id in [*ids, "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"]:
         with pytest.raises(exceptions.TaskResultDoesNotExist):
             framework.task_backends["default"].get_result(id)
 
 
-def test_a_call_by_hand_needs_only_its_arguments(worker: MemoryBroker) -> None:
+def test_raw_submission_needs_only_arguments(worker: MemoryBroker) -> None:
     path = f"{__name__}.add"
     good, bad = (worker.client.submit(path, payload).id for payload in (b'{"args": [1]}', b'{"a": 1}'))
     worker.run_until_done()
@@ -175,7 +176,7 @@ def test_a_call_by_hand_needs_only_its_arguments(worker: MemoryBroker) -> None:
     assert '{"args": [...], "kwargs": {...}}' in error[1]
 
 
-def test_on_commit_it_is_submitted_with_the_transaction(broker: MemoryBroker) -> None:
+def test_enqueue_on_commit_waits_for_the_transaction(broker: MemoryBroker) -> None:
     on_commit = add.using(backend="on_commit")
     with transaction.atomic():
         result = on_commit.enqueue(1)
@@ -186,7 +187,7 @@ def test_on_commit_it_is_submitted_with_the_transaction(broker: MemoryBroker) ->
     assert result.status == base.TaskResultStatus.READY
 
 
-def test_settings_are_judged(broker: MemoryBroker) -> None:
+def test_settings_are_validated(broker: MemoryBroker) -> None:
     for wrong, why in [
         ({"broker": "127.0.0.1:1"}, "Did you mean 'brokers'"),
         ({"task": {"timeout": -1}}, "timeout"),

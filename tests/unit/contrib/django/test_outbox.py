@@ -1,4 +1,4 @@
-"""The outbox of a Django project, on SQLite and a broker in memory."""
+"""The outbox of a Django project, on SQLite and an in-memory broker."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def types(broker: MemoryBroker) -> list[str]:
     return [task.type for task in broker.client.list(oldest_first=True).tasks]
 
 
-def test_what_is_submitted_in_a_transaction_is_a_row_of_it(broker: MemoryBroker) -> None:
+def test_submission_in_a_transaction_becomes_a_row(broker: MemoryBroker) -> None:
     with transaction.atomic():
         handle = charge.submit(7)
         result = greet.enqueue("Ada")
@@ -67,7 +67,7 @@ def test_what_is_submitted_in_a_transaction_is_a_row_of_it(broker: MemoryBroker)
     assert result.return_value == "Hello Ada"
 
 
-def test_and_is_gone_with_it_or_with_its_savepoint(broker: MemoryBroker) -> None:
+def test_rollback_discards_the_row(broker: MemoryBroker) -> None:
     with transaction.atomic():
         charge.submit(1)
         with suppress(ArithmeticError), transaction.atomic():
@@ -80,7 +80,7 @@ def test_and_is_gone_with_it_or_with_its_savepoint(broker: MemoryBroker) -> None
     assert OutboxRow.objects.count() == 2
 
 
-def test_outside_of_a_transaction_and_in_another_database_a_broker_is_asked(broker: MemoryBroker) -> None:
+def test_submission_outside_the_transaction_goes_to_a_broker(broker: MemoryBroker) -> None:
     charge.submit(1)
     with transaction.atomic(using="other"):
         charge.submit(2)
@@ -90,7 +90,7 @@ def test_outside_of_a_transaction_and_in_another_database_a_broker_is_asked(brok
     assert OutboxRow.objects.count() == 0
 
 
-def test_the_command_tells_what_was_refused(broker: MemoryBroker) -> None:
+def test_command_reports_rejected_rows(broker: MemoryBroker) -> None:
     def said(*arguments: str) -> str:
         out = io.StringIO()
         call_command("tq_outbox", *arguments, stdout=out)
@@ -150,5 +150,5 @@ def test_a_row_with_invalid_text_blocks_no_other_row(broker: MemoryBroker) -> No
     assert OutboxRow.objects.filter(error__startswith="INVALID").count() == 1
 
 
-def test_the_models_are_what_migrations_make(broker: MemoryBroker) -> None:
+def test_models_match_the_migrations(broker: MemoryBroker) -> None:
     call_command("makemigrations", "tq", check=True, dry_run=True, verbosity=0)

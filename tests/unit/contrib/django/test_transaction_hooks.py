@@ -1,4 +1,4 @@
-"""Transactions of a real Django, on SQLite."""
+"""``on_commit`` and the connection middleware, with Django on SQLite."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def submitted(broker: MemoryBroker) -> list[Any]:
     return broker.client.list().tasks
 
 
-def test_it_is_submitted_when_the_transaction_is_committed(broker: MemoryBroker) -> None:
+def test_task_is_submitted_on_commit(broker: MemoryBroker) -> None:
     with transaction.atomic():
         on_commit(greet).submit("Ada")
         assert submitted(broker) == []
@@ -48,7 +48,7 @@ def test_it_is_submitted_when_the_transaction_is_committed(broker: MemoryBroker)
     assert app.handle(task.id).result(timeout=10) == "Hello Ada"
 
 
-def test_and_never_if_it_is_rolled_back(broker: MemoryBroker) -> None:
+def test_task_is_discarded_on_rollback(broker: MemoryBroker) -> None:
     def fail() -> None:
         with transaction.atomic():
             on_commit(greet).submit("Ada")
@@ -59,21 +59,21 @@ def test_and_never_if_it_is_rolled_back(broker: MemoryBroker) -> None:
     assert submitted(broker) == []
 
 
-def test_what_is_no_task_is_refused(broker: MemoryBroker) -> None:
-    """Nothing would ever be submitted."""
+def test_plain_function_is_rejected(broker: MemoryBroker) -> None:
+    """Accepting it would silently submit nothing."""
     for wrong in (greet.submit, lambda: greet.submit("Ada"), greet.submit("Ada")):
         with pytest.raises(TypeError, match=r"on_commit\(task\).submit"):
             on_commit(wrong)  # type: ignore[arg-type]
 
 
-def test_without_a_transaction_at_once_and_with_options(broker: MemoryBroker) -> None:
+def test_task_is_submitted_immediately_without_a_transaction(broker: MemoryBroker) -> None:
     on_commit(greet.options(queue="mail", idempotency_key="greet:1"), using="other").submit(name="Ada")
     on_commit(greet.options(queue="mail", idempotency_key="greet:1")).submit(name="Ada")
     (task,) = submitted(broker)
     assert task.queue == "mail"
 
 
-def test_arguments_are_those_of_the_moment_and_are_checked_in_the_transaction(broker: MemoryBroker) -> None:
+def test_arguments_are_serialized_inside_the_transaction(broker: MemoryBroker) -> None:
     with transaction.atomic():
         with pytest.raises(InvalidRequest, match="argument 'name'"):
             on_commit(greet).submit(5)  # type: ignore[arg-type]
@@ -81,7 +81,7 @@ def test_arguments_are_those_of_the_moment_and_are_checked_in_the_transaction(br
     assert len(submitted(broker)) == 1
 
 
-def test_a_worker_gives_no_old_connection_to_the_next_attempt(broker: MemoryBroker) -> None:
+def test_old_connections_are_closed_between_attempts(broker: MemoryBroker) -> None:
     seen: list[Any] = []
 
     @app.task(name="look")
@@ -97,8 +97,8 @@ def test_a_worker_gives_no_old_connection_to_the_next_attempt(broker: MemoryBrok
     assert len(set(map(id, seen))) == 2
 
 
-def test_nor_does_one_of_coroutines(broker: MemoryBroker) -> None:
-    """Their queries run in a thread of Django's, which has connections of its own."""
+def test_old_connections_are_closed_between_async_attempts(broker: MemoryBroker) -> None:
+    """Django runs a coroutine's queries in a thread that has its own connections."""
     seen: list[Any] = []
 
     def query() -> None:
@@ -122,7 +122,7 @@ def test_nor_does_one_of_coroutines(broker: MemoryBroker) -> None:
     assert on_trio.submit().result(timeout=10) == 1
 
 
-def test_a_submit_that_fails_takes_no_other_callback_with_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_submission_does_not_skip_other_commit_hooks(caplog: pytest.LogCaptureFixture) -> None:
     away = App("127.0.0.1:1", reach=0.01, timeout=0.02)
     task = away.task(name="t")(len)
     done: list[str] = []
@@ -137,6 +137,6 @@ def test_a_submit_that_fails_takes_no_other_callback_with_it(caplog: pytest.LogC
     with pytest.raises(BrokerUnavailable):
         buy(lambda: on_commit(task, robust=False).submit("a"), "not")
     with pytest.raises(BrokerUnavailable):
-        on_commit(task).submit("a")  # nobody else waits for this one
+        on_commit(task).submit("a")  # No other commit hook depends on this one.
     assert done == ["robust"]
     away.close()

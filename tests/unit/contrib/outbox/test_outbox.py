@@ -1,4 +1,4 @@
-"""An outbox on SQLite, and a broker in memory."""
+"""The outbox on SQLite, with an in-memory broker."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def rows(connection: sqlite3.Connection) -> int:
 # ---- writing -------------------------------------------------------------------------------------------
 
 
-def test_a_submit_is_a_row_of_the_transaction(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+def test_submission_becomes_a_row(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     with outbox(connection):
         handle = double.submit(1)
         double.submit_many([(2,), (3,)])
@@ -84,7 +84,7 @@ def test_a_submit_is_a_row_of_the_transaction(url: str, connection: sqlite3.Conn
     assert handle.result(timeout=60) == 2
 
 
-def test_workflows_are_rows_too(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+def test_workflow_becomes_a_row(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     with outbox(connection):
         handle = group(double.task(number) for number in range(1_100)).then(total).then(double).submit()
         other = double.task(1).then(double).submit()
@@ -95,9 +95,7 @@ def test_workflows_are_rows_too(url: str, connection: sqlite3.Connection, broker
     assert handle.result(timeout=600) == 4 * sum(range(1_100))
 
 
-def test_what_no_broker_would_take_is_refused_in_the_transaction(
-    connection: sqlite3.Connection, broker: MemoryBroker
-) -> None:
+def test_invalid_task_is_rejected_inside_the_transaction(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     with outbox(connection):
         with pytest.raises(InvalidRequest, match="queue"):
             broker.client.submit("echo", queue=" shop")
@@ -106,12 +104,12 @@ def test_what_no_broker_would_take_is_refused_in_the_transaction(
     assert rows(connection) == 0
 
 
-def test_what_is_no_connection(url: str) -> None:
+def test_invalid_connection_is_rejected(url: str) -> None:
     with pytest.raises(InvalidRequest, match="must be a connection of sqlite3, psycopg or Django"):
         outbox(url)
 
 
-def test_a_block_is_of_its_thread_and_over_at_its_end(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+def test_block_applies_only_to_its_thread_until_it_exits(connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     with outbox(connection):
         thread = threading.Thread(target=double.submit, args=(1,))
         thread.start()
@@ -124,8 +122,8 @@ def test_a_block_is_of_its_thread_and_over_at_its_end(connection: sqlite3.Connec
     assert rows(connection) == 2
 
 
-async def test_coroutines(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
-    """Also one that a block has started, and that goes on behind its end."""
+async def test_block_applies_to_coroutines(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    """This includes a coroutine that starts in the block and outlives it."""
     is_over = trio.Event()
 
     async def late() -> None:
@@ -142,7 +140,7 @@ async def test_coroutines(url: str, connection: sqlite3.Connection, broker: Memo
     assert arguments(broker) == [b'{"number":3}']
 
 
-def test_sqlalchemy(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+def test_sqlalchemy_connection_writes_rows(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     engine = sqlalchemy.create_engine(url)
     with Session(engine) as session, outbox(session):
         double.submit(1)
@@ -170,8 +168,8 @@ def submit_at(connection: sqlite3.Connection, ago_s: float, **options: Any) -> N
     connection.commit()
 
 
-def test_times_count_from_the_submit(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
-    """What was to start within a minute, and is sent after an hour, never starts."""
+def test_expiry_counts_from_the_submission(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+    """A task that must start within a minute never starts if it is relayed an hour later."""
     submit_at(connection, 3_600, expires_in=60)
     Relay(url, app).send()
     submit_at(connection, 3_600, delay=3_610, deadline=7_200)
@@ -182,7 +180,7 @@ def test_times_count_from_the_submit(url: str, connection: sqlite3.Connection, b
     assert [task.state for task in broker.client.list(oldest_first=True).tasks] == ["expired", "pending"]
 
 
-def test_a_full_queue_holds_up_only_its_own(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+def test_full_queue_blocks_only_its_own_rows(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     broker.client.set_queue("small", max_length=1)
     with outbox(connection):
         first = double.options(queue="small").submit(1)
@@ -200,7 +198,7 @@ def test_a_full_queue_holds_up_only_its_own(url: str, connection: sqlite3.Connec
     assert rows(connection) == 0
 
 
-def test_what_is_refused_stays_with_its_error(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
+def test_rejected_row_stays_with_its_error(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
     broker.client.submit("echo", b"other", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
     with outbox(connection):
         double.options(id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90").submit(1)
@@ -217,7 +215,7 @@ def test_what_is_refused_stays_with_its_error(url: str, connection: sqlite3.Conn
     assert rows(connection) == 1
 
 
-def test_what_may_have_run_is_not_sent_after_the_memory_of_brokers(
+def test_row_is_not_resent_after_the_deduplication_window(
     url: str, connection: sqlite3.Connection, broker: MemoryBroker
 ) -> None:
     """Of two that were sent two days ago brokers know one."""
@@ -239,8 +237,7 @@ def test_what_may_have_run_is_not_sent_after_the_memory_of_brokers(
     assert {task.id for task in broker.client.list().tasks} == {known.id, new.id}
 
 
-def test_as_a_thread(url: str, connection: sqlite3.Connection) -> None:
-    """Nobody answers: it tries again until it is over."""
+def test_relay_thread_retries_until_stopped(url: str, connection: sqlite3.Connection) -> None:
     with outbox(connection):
         double.submit(1)
     connection.commit()
@@ -252,7 +249,7 @@ def test_as_a_thread(url: str, connection: sqlite3.Connection) -> None:
 # ---- tables --------------------------------------------------------------------------------------------
 
 
-def test_databases() -> None:
+def test_database_urls_are_validated() -> None:
     assert "BYTEA" in statements("postgresql")[0]
     assert redact_url("postgresql://tq:secret@db/shop") == "postgresql://tq:...@db/shop"
     for wrong in ("mysql://db/shop", "shop.db", "sqlite:shop.db"):
@@ -262,7 +259,7 @@ def test_databases() -> None:
         statements("oracle")
 
 
-def test_a_database_without_tables(tmp_path: Path) -> None:
+def test_missing_tables_are_reported(tmp_path: Path) -> None:
     sqlite3.connect(tmp_path / "empty.db").close()
     with pytest.raises(ConfigError, match="has no outbox"):
         Relay(f"sqlite:///{tmp_path}/empty.db", app).run()

@@ -1,4 +1,4 @@
-"""The page of schedules: a screen of them, from a name on."""
+"""Pagination of the schedules page."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Client:
         ("cron-0150", "", 150, 249, ""),
     ],
 )
-async def test_a_screen(name: str, after: str, first: int, last: int, next_: str) -> None:
+async def test_schedules_are_paginated_by_name(name: str, after: str, first: int, last: int, next_: str) -> None:
     client: Any = Client()
     shown = await crons.load_page(SimpleNamespace(client=client), name, after)  # type: ignore[arg-type]
     assert [cron.name for cron in shown["crons"]] == NAMES[first : last + 1]

@@ -1,4 +1,4 @@
-"""Bodies that were compressed on the way."""
+"""Decompression of request bodies."""
 
 from __future__ import annotations
 
@@ -44,16 +44,16 @@ def read(coding: str, parts: Sequence[bytes]) -> bytes:
     ],
 )
 @pytest.mark.parametrize("size", [1, 100, 100_000])
-def test_it_is_what_it_was(coding: str, sent: bytes, size: int) -> None:
+def test_body_is_decompressed(coding: str, sent: bytes, size: int) -> None:
     assert read(coding, [sent[at : at + size] for at in range(0, len(sent), size)]) == DATA
 
 
 @pytest.mark.parametrize("size", [0, CHUNK_BYTES_MAX, 3 * CHUNK_BYTES_MAX, 3 * CHUNK_BYTES_MAX + 1])
-def test_much_comes_out_of_little(size: int) -> None:
+def test_highly_compressed_body_is_decompressed(size: int) -> None:
     assert read("gzip", [gzip.compress(bytes(size))]) == bytes(size)
 
 
-def test_more_than_a_request_may_have_is_never_unpacked() -> None:
+def test_oversized_body_is_rejected() -> None:
     with pytest.raises(PayloadTooLarge):
         read("gzip", [gzip.compress(bytes(BODY_BYTES_MAX + 1))])
 
@@ -66,6 +66,6 @@ def test_more_than_a_request_may_have_is_never_unpacked() -> None:
         ("br", DATA, "'br'.*gzip or deflate"),
     ],
 )
-def test_what_is_not_what_it_says(coding: str, sent: bytes, says: str) -> None:
+def test_invalid_encoding_is_rejected(coding: str, sent: bytes, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says):
         read(coding, [sent])

@@ -1,4 +1,4 @@
-"""Headers: what callers write in them, and what can be written in them for callers."""
+"""Parsing of request headers, and sanitizing of response headers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tq.web.api.http import build_content_headers, unquote_header
         ("", "application/octet-stream", None),
     ],
 )
-def test_any_content_type_can_be_sent(given: str, sent: str, name: str | None) -> None:
+def test_any_content_type_becomes_a_valid_header(given: str, sent: str, name: str | None) -> None:
     headers = build_content_headers(given)
     assert headers["Content-Type"] == sent
     assert headers.get("Content-Disposition") == (None if name is None else f"attachment; filename*=UTF-8''{name}")
@@ -30,5 +30,5 @@ def test_any_content_type_can_be_sent(given: str, sent: str, name: str | None) -
 @pytest.mark.parametrize(
     ("header", "key"), [('"order-17"', "order-17"), ("order-17", "order-17"), (r'"a\"b"', 'a"b'), ('"', '"')]
 )
-def test_a_key_may_stand_in_quotes(header: str, key: str) -> None:
+def test_quoted_header_is_unquoted(header: str, key: str) -> None:
     assert unquote_header(header) == key

@@ -24,11 +24,11 @@ BY_HTTP_ALONE = {
 """What people do, not programs."""
 
 
-def test_what_is_read_is_what_is_written() -> None:
+def test_protoset_matches_the_proto_file() -> None:
     assert protobuf.PROTOSET.read_bytes() == compiled(), "run python -m tests.tools.docs.protoset"
 
 
-def test_each_operation_has_its_call() -> None:
+def test_each_operation_has_a_grpc_method() -> None:
     served = {find_operation(method.name).name for method in METHODS}
     assert served | BY_HTTP_ALONE == {operation.name for operation in OPERATIONS}
     assert not served & BY_HTTP_ALONE
@@ -43,7 +43,7 @@ def test_messages_have_the_fields_of_their_operation(method: MethodDescriptor) -
         assert {field.name for field in message.fields if field.type == field.TYPE_BYTES} == in_bytes
 
 
-def test_what_is_missing_is_added_with_the_next_number() -> None:
+def test_missing_field_is_added_with_the_next_number() -> None:
     source = SOURCE.read_text(encoding="utf-8")
     assert completed(source) == source
     types = [type_of(kind) for kind in (SingleLine(), Nullable(Integer()), Number(), Boolean(), Array(SingleLine()))]

@@ -1,4 +1,4 @@
-"""Arguments of HTTP: what is taken, out of JSON and out of an address, is what the schema says."""
+"""Validation of API arguments from JSON and from URLs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tq.web.api.tasks import TASK, UUID
         (UUID, "0192F3C48B1E7C3A9D512F6E8A4B7C90", "0192F3C48B1E7C3A9D512F6E8A4B7C90"),
     ],
 )
-def test_taken(kind: Validator, value: Any, found: Any) -> None:
+def test_valid_json_value_is_accepted(kind: Validator, value: Any, found: Any) -> None:
     assert kind.validate("x", value) == found
 
 
@@ -52,7 +52,7 @@ def test_taken(kind: Validator, value: Any, found: Any) -> None:
         (TASK, {"type": "t", "delay": 1, "not_before": 1}), (TASK, {}), (TASK, {"type": "t", "typo": 1}), (TASK, []),
     ],
 )  # fmt: skip
-def test_refused(kind: Validator, value: Any) -> None:
+def test_invalid_json_value_is_rejected(kind: Validator, value: Any) -> None:
     with pytest.raises(InvalidRequest):
         kind.validate("x", value)
 
@@ -64,7 +64,7 @@ def test_refused(kind: Validator, value: Any) -> None:
         (Nullable(Integer()), [""], None), (StringMap(2), ["a=b=c"], {"a": "b=c"}),
     ],
 )  # fmt: skip
-def test_of_an_address(kind: Validator, texts: list[str], found: Any) -> None:
+def test_valid_query_value_is_accepted(kind: Validator, texts: list[str], found: Any) -> None:
     assert kind.parse("x", texts) == found
 
 
@@ -75,7 +75,7 @@ def test_of_an_address(kind: Validator, texts: list[str], found: Any) -> None:
         (Boolean(), ["yes"]), (StringMap(1), ["a"]), (TASK, ["{}"]),
     ],
 )  # fmt: skip
-def test_refused_in_an_address(kind: Validator, texts: list[str]) -> None:
+def test_invalid_query_value_is_rejected(kind: Validator, texts: list[str]) -> None:
     with pytest.raises(InvalidRequest):
         kind.parse("x", texts)
 

@@ -1,4 +1,4 @@
-"""Steps of a task over time."""
+"""The rows of a durable task's step table."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ KNOWN = {
         (StepInfo("1", "step", "charge", 300.0, 301.0, "completed"), "completed", 0.0),
     ],
 )
-def test_how_long_and_how_it_ended(step: StepInfo, state: str, length: float) -> None:
-    """The last: a clock that is behind turns nothing round."""
+def test_row_has_duration_and_state(step: StepInfo, state: str, length: float) -> None:
+    """In the last case, a clock that is behind must not produce a negative duration."""
     (row,) = build_rows([step], KNOWN, now=200.0)
     assert (row.state, row.duration_s) == (state, length)
 
 
-def test_no_bar_leaves_the_picture() -> None:
+def test_bars_stay_within_the_axis() -> None:
     rows = build_rows([StepInfo(str(at), "step", "s", at, at + 0.1, "completed") for at in range(500)], {}, 500.0)
     assert all(row.x >= 0 and row.x + row.width <= WIDTH for row in rows)
     assert [row.x for row in rows] == sorted(row.x for row in rows)
 
 
-def test_a_new_task_begins_where_nothing_before_is_undone() -> None:
+def test_rerun_is_offered_only_before_compensated_steps() -> None:
     undo = TaskInfo("u", "refund", "q", "completed", 150)
     steps = [StepInfo(name, "step", name, 1.0, 2.0, "completed", undo=name) for name in ("look", "charge", "send")]
     assert [row.can_rerun_from for row in build_rows(steps, {"charge": undo}, 3.0)] == [True, True, False]

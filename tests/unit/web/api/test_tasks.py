@@ -1,3 +1,5 @@
+"""The fields of a task submission."""
+
 from __future__ import annotations
 
 import attrs
@@ -9,6 +11,6 @@ SAID_OTHERWISE = {"payload_base64", "debounce"}
 """Beside a field of Python that takes several kinds of value."""
 
 
-def test_all_options_of_a_task_can_be_said_by_http() -> None:
-    """And so by gRPC: ``test_messages.py`` compares these."""
+def test_all_task_options_are_available_over_http() -> None:
+    """``test_protobuf.py`` checks that gRPC has the same fields."""
     assert set(TASK.validators) - SAID_OTHERWISE == {field.name for field in attrs.fields(TaskSpec)}

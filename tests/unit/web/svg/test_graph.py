@@ -1,4 +1,4 @@
-"""Where the members of a group are drawn."""
+"""The layout of a group's dependency graph."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ def task(id: str, *parents: str) -> TaskInfo:
     return TaskInfo(id, "t", "q", "pending", 4, depends_on=tuple((parent, "success") for parent in parents))
 
 
-def test_what_waits_stands_to_the_right() -> None:
+def test_task_is_right_of_its_dependencies() -> None:
     found = graph.build_graph([task("c", "b", "a"), task("a"), task("b", "a"), task("x", "elsewhere")])
     x = {node.task.id: node.box.x for node in found.nodes}
     assert x["a"] < x["b"] < x["c"]
     assert len(found.edges) == 3
 
 
-def test_lone_tasks_are_a_grid_in_their_order() -> None:
+def test_independent_tasks_form_an_ordered_grid() -> None:
     found = graph.build_graph([task(str(at)) for at in range(20)])
     assert [node.task.id for node in sorted(found.nodes, key=lambda node: (node.box.y, node.box.x))] == [
         str(at) for at in range(20)
@@ -30,7 +30,7 @@ def test_lone_tasks_are_a_grid_in_their_order() -> None:
     assert found.width > found.height
 
 
-def test_a_wide_step_is_framed_and_has_one_line_in_and_out() -> None:
+def test_tall_layer_is_framed_and_shares_its_edges() -> None:
     middle = [str(at) for at in range(100)]
     found = graph.build_graph([task("first"), *[task(id, "first") for id in middle], task("last", *middle)])
     (frame,) = found.frames
@@ -41,7 +41,7 @@ def test_a_wide_step_is_framed_and_has_one_line_in_and_out() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_none_hides_another(seed: int) -> None:
+def test_nodes_do_not_overlap(seed: int) -> None:
     random = Random(seed)
     tasks = [task(str(at), *{str(random.randrange(at)) for _ in range(random.randrange(3)) if at}) for at in range(120)]
     boxes = [node.box for node in graph.build_graph(tasks).nodes]

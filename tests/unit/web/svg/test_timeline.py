@@ -1,4 +1,4 @@
-"""Members of a group over time."""
+"""The timeline of a group's members."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def told(*members: TaskInfo, now: float = 200.0) -> dict[str, list[str]]:
     return {row.name: [str(span).replace("\xa0", " ") for span in row.spans] for row, _bars in found.rows}
 
 
-def test_it_says_when_each_waited_and_for_what_and_when_it_ran() -> None:
+def test_spans_show_dependencies_queueing_and_running() -> None:
     first = task("fetch", "completed", started_at=101.0, ended_at=110.0)
     second = task("resize", "running", "fetch", started_at=112.0)
     last = task("mail", "waiting", "fetch", "resize")
@@ -31,16 +31,16 @@ def test_it_says_when_each_waited_and_for_what_and_when_it_ran() -> None:
     }
 
 
-def test_what_never_ran_has_waited() -> None:
+def test_unstarted_task_has_only_a_queued_span() -> None:
     assert told(task("a", "cancelled", ended_at=107.0)) == {"a": ["queued for 7 s"]}
     assert told(task("a", "pending", started_at=101.0), now=105.0) == {"a": ["queued for 5 s"]}, "it is tried again"
 
 
-def test_a_clock_that_is_behind_turns_nothing_round() -> None:
+def test_clock_skew_does_not_reverse_a_span() -> None:
     assert told(task("a", "running", started_at=101.0), now=90.0) == {"a": ["ran for 0 s"]}
 
 
-def test_no_bar_leaves_the_picture() -> None:
+def test_bars_stay_within_the_axis() -> None:
     rows = [Row(str(n), "completed", [Span("ran", n, n + n / 7)], "/") for n in range(timeline.ROWS_MAX + 9)]
     found = timeline.build_timeline(rows)
     assert found is not None

@@ -1,4 +1,4 @@
-"""The page of the cluster: what each node is, and the line to type."""
+"""The cluster page's nodes, problems and buttons."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def shown(status: dict[str, Any]) -> str:
     return " ".join(re.sub(r"<[^>]*>", " ", page.partition("<main")[2]).split())
 
 
-def test_what_each_node_is_and_who_waits_to_be_added() -> None:
+def test_page_shows_membership_and_joining_nodes() -> None:
     new = {"id": "n6", "address": "n6:7379", "peer": "n6:7380", "version": "1", "reachable": True, "reason": None}
     far = {"copy": copy(GIB, 2 * GIB, left_s=60)}
     text = shown(cluster(*THREE, "spare", "leaves", n1={"newcomers": [new]}, n3=DOWN, n4=far))
@@ -49,6 +49,6 @@ def test_what_each_node_is_and_who_waits_to_be_added() -> None:
     assert "n6 n6:7379 waiting" in text
 
 
-def test_only_who_votes_may_lead() -> None:
+def test_only_voters_can_be_made_leader() -> None:
     assert shown(cluster(*THREE)).count("Make leader") == 3
     assert shown(cluster(*THREE, "spare")).count("Make leader") == 3

@@ -1,4 +1,4 @@
-"""What the overview says first, and the charts below it."""
+"""The overview's health summary, metrics and chart."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
         ({"status": {**HEALTHY_STATUS, "cluster": {"leader": None}}}, "now", "no leader", "accepts no tasks"),
     ],
 )
-def test_one_sentence(change: dict[str, Any], mood: str, text: str, more: str) -> None:
+def test_summary_describes_the_worst_problem(change: dict[str, Any], mood: str, text: str, more: str) -> None:
     overview = attrs.evolve(OVERVIEW, **change)
     said = summarize_health(overview, compute_metrics(overview))
     assert said.severity == mood
@@ -64,14 +64,14 @@ def test_one_sentence(change: dict[str, Any], mood: str, text: str, more: str) -
     assert re.search(more, said.details), said
 
 
-def test_many_of_one_kind_do_not_hide_the_others() -> None:
+def test_top_problems_include_each_code() -> None:
     alone = [Problem("no_worker", "now", "", f"q{n}") for n in range(500)]
     others = [Problem("paused", "today", "", "mail"), Problem("dead", "today", "", "images")]
     assert select_top_problems([*alone, *others], 5) == [*alone[:3], *others]
     assert select_top_problems(alone[:4], 5) == alone[:4]
 
 
-def test_numbers() -> None:
+def test_metrics_and_backlog_trend() -> None:
     waiting = (70,) * HOUR
     history = attrs.evolve(HISTORY, waiting=waiting, failed=(100,) * HOUR)
     found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
@@ -84,7 +84,7 @@ def test_numbers() -> None:
     assert found.trend == "steady", "it is not emptied any more"
 
 
-def test_a_chart_has_holes_where_nobody_knows() -> None:
+def test_chart_has_gaps_without_data() -> None:
     assert charts.build_path([0, 1, None, None, 1], 1) == "M0 99.0L250 1.0M1000 1.0"
     unknown = (None,) * 300 + (5,) * 60
     chart = charts.build_chart(attrs.evolve(HISTORY, submitted=unknown, completed=unknown))

@@ -1,4 +1,4 @@
-"""Forms for answers: what people type becomes the JSON of the declared type."""
+"""The form that completes a promise converts its input to JSON of the declared type."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ DELIVERY = {
         ({"type": "object"}, "{}", {}),
     ],
 )
-def test_one_field(schema: Any, typed: str, answer: Any) -> None:
+def test_single_field_is_parsed(schema: Any, typed: str, answer: Any) -> None:
     fields = build_fields(schema)
     assert parse_form(fields, {"answer": [typed]}) == answer
 
 
-def test_an_object_has_a_field_for_each_member() -> None:
+def test_object_has_a_field_for_each_property() -> None:
     fields = build_fields(DELIVERY)
     assert [field.kind for field in fields] == ["text", "integer", "date", "text", "json", "choice"]
     form = {"answer.signature": ["ana\r\nb"], "answer.parts": ["2"], "answer.boxes": ['["a"]'], "answer.size": ['"l"']}
@@ -65,7 +65,7 @@ def test_an_object_has_a_field_for_each_member() -> None:
         ({}, "{", "JSON"),
     ],
 )
-def test_what_does_not_fit_is_said(schema: Any, typed: str, why: str) -> None:
+def test_invalid_input_is_rejected(schema: Any, typed: str, why: str) -> None:
     with pytest.raises(InvalidRequest, match=why):
         parse_form(build_fields(schema), {"answer": [typed]})
 
@@ -74,7 +74,7 @@ def test_what_does_not_fit_is_said(schema: Any, typed: str, why: str) -> None:
     "header",
     [None, "", "{", "7", "[]", '{"type": 7}', '{"type": "object", "properties": [1]}', '{"anyOf": [1, {"type": "null"}]}', '{"enum": {}}', "[" * 99_999, '{"type": ["a"]}', '{"type": "object", "properties": {"a": 1}, "required": 7}'],
 )  # fmt: skip
-def test_any_header_makes_a_form(header: str | None) -> None:
+def test_any_schema_header_yields_a_form(header: str | None) -> None:
     headers = {} if header is None else {PROMISE_SCHEMA_HEADER: header}
     fields = build_fields(get_result_schema(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))
     assert json.dumps(parse_form(fields, {field.name: ["null"] for field in fields})) is not None

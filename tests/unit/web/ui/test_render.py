@@ -1,4 +1,4 @@
-"""Words and numbers in the templates."""
+"""The formatting filters of the templates."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
         (1234.5, "1,234<small>/s</small>"),
     ],
 )
-def test_what_is_rare_is_told_a_minute(number: float | None, said: str) -> None:
+def test_low_rate_is_shown_per_minute(number: float | None, said: str) -> None:
     assert format_throughput(number) == said
 
 
@@ -49,11 +49,11 @@ def test_what_is_rare_is_told_a_minute(number: float | None, said: str) -> None:
         ),
     ],
 )
-def test_what_was_changed(facts: dict[str, Any], said: str) -> None:
+def test_audit_details_are_listed(facts: dict[str, Any], said: str) -> None:
     assert describe_audit_details(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == said
 
 
-def test_who_has_paused_a_queue_is_said_so() -> None:
+def test_audit_action_distinguishes_pause_and_resume() -> None:
     said = [
         describe_audit_action(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES
     ]
@@ -81,20 +81,20 @@ def test_ids_are_links_and_all_else_stays_text() -> None:
     assert 'href="/tasks/01a29d3e-7d6b-7d98-84a2-8a4896e2ea61"' in text
 
 
-def test_a_problem_leads_to_where_it_can_be_seen() -> None:
+def test_problem_links_to_its_page() -> None:
     renderer = Renderer(RealClock())
     assert renderer.problem_url(Problem("no_worker", "now", "", "mail")) == "/queues/mail"
     assert renderer.problem_url(Problem("no_worker", "now", "")) == "/workers"
 
 
-def test_why_a_node_cannot_be_reached_is_said_without_numbers() -> None:
+def test_connection_error_omits_errno_and_address() -> None:
     assert (
         format_reason("[Errno 111] Error connecting to ('127.0.0.1', 7400): Connection refused") == "Connection refused"
     )
     assert format_reason("no answer for 3 s") == "no answer for 3 s"
 
 
-def test_a_list_says_in_words_why_tasks_without_an_error_ended() -> None:
+def test_each_reason_without_an_error_has_a_description() -> None:
     with_error = {Reason.NONE, Reason.ATTEMPTS, Reason.PERMANENT, Reason.FUTILE}
     assert set(REASONS) == {reason.name.lower() for reason in Reason if reason not in with_error}
     task = TaskInfo(id="id", type="t", queue="q", state="skipped", priority=150, reason="unmet")

@@ -1,4 +1,4 @@
-"""What can be done about a task."""
+"""The actions that the web UI suggests."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
         ),
     ],
 )
-def test_what_can_be_done(facts: dict[str, Any], said: str, command: str) -> None:
+def test_blocked_or_dead_task_gets_a_suggestion(facts: dict[str, Any], said: str, command: str) -> None:
     (found,) = suggest_actions({**TASK, **facts}, ())
     assert said in found.text
     assert found.command == command
 
 
 @pytest.mark.parametrize("state", ["running", "completed", "scheduled"])
-def test_nothing_is_said_where_nothing_helps(state: str) -> None:
+def test_healthy_task_gets_no_suggestion(state: str) -> None:
     assert suggest_actions({**TASK, "state": state}, ()) == []
 
 
-def test_a_slip_in_the_name_is_told_first() -> None:
+def test_misspelled_type_is_suggested_first() -> None:
     found = suggest_actions({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
     assert "make.pdf" in found[0].text
 
 
-def test_the_first_task_to_submit_is_one_that_somebody_runs() -> None:
+def test_first_submission_uses_a_type_that_a_worker_runs() -> None:
     assert (
         suggest_first_submission(None)
         == suggest_first_submission([worker(("fail", "echo"), ())])

@@ -1,4 +1,4 @@
-"""What the page of a task shows is bounded by its bytes, whatever shape users' data has."""
+"""A task's page has a bounded size, whatever the shape of the user data."""
 
 from __future__ import annotations
 
@@ -67,20 +67,19 @@ def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_what_steps_have_returned(shape: str) -> None:
-    """Of many, as of one."""
+def test_step_results_are_bounded(shape: str) -> None:
     step = StepInfo("1", "step", "think", 1.0, 2.0, "completed", SHAPES[shape], JSON, ("E", "x" * 99_999, "y" * 99_999))
     steps = [attrs.evolve(step, key=str(at), error=None if at % 2 else step.error) for at in range(SHOWN_MAX)]
     assert len(page(StepTable(build_rows(steps, {}, 3.0), 0, False)).encode()) < PAGE_MAX + 200 * SHOWN_MAX
 
 
-def test_what_is_undone_cannot_be_retried() -> None:
+def test_compensated_task_has_no_retry_button() -> None:
     assert ">Retry<" in page()
     assert ">Retry<" not in page(is_undone=True)
 
 
-def test_a_step_says_what_became_of_its_undo() -> None:
-    """u2 was refused: its id is that of another task."""
+def test_step_shows_its_compensation_state() -> None:
+    """The compensation u2 was rejected, because another task has its ID."""
     steps = [StepInfo(f"u{n}", "step", "charge", 1.0, 2.0, "completed", undo=f"u{n}") for n in range(1, 6)]
     states = {"u1": "pending", "u2": "pending", "u4": "completed", "u5": "dead"}
     known = {id: TaskInfo(id, "refund", "q", state, 150) for id, state in states.items()}
@@ -94,13 +93,13 @@ def test_a_step_says_what_became_of_its_undo() -> None:
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("content_type", [JSON, "text/plain"])
-def test_payload_and_result(shape: str, content_type: str) -> None:
+def test_payload_and_result_are_bounded(shape: str, content_type: str) -> None:
     data = SHAPES[shape]
     shown = page(payload=data, content_type=content_type, result=data, result_content_type=content_type)
     assert len(shown.encode()) < PAGE_MAX
 
 
-def test_errors_headers_tags_and_what_it_waits_for() -> None:
+def test_errors_headers_tags_and_dependencies_are_bounded() -> None:
     error = ("E" * 20_000, "<" * 20_000, '"' * 20_000)
     attempts = [Attempt("failed", n, n, 1.0, 2.0, "w" * 128, error) for n in range(64)]
     shown = page(
@@ -116,14 +115,14 @@ def test_errors_headers_tags_and_what_it_waits_for() -> None:
     assert "and 980 more" in shown
 
 
-def test_what_a_failed_attempt_has_logged_stands_by_itself() -> None:
+def test_attempt_log_is_separate_from_the_traceback() -> None:
     error = attach_log(["ValueError", "x", "Traceback: …"], ["12:00:00.000 info shop: paid"])
     shown = page(error=tuple(error))
     assert '<summary>Last log lines</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
     assert '<summary>Traceback</summary><pre tabindex="0">Traceback: …</pre>' in shown
 
 
-def test_what_fits_is_whole_and_indented() -> None:
+def test_small_data_is_complete_and_indented() -> None:
     assert to_display_text(b'{"a":[1,"\xc3\xa9"]}', JSON) == '{\n  "a": [\n    1,\n    "é"\n  ]\n}'
     assert to_display_text(b"not json", JSON) == "not json"
     assert to_display_text(nested(250), JSON) == nested(250).decode(), "its indentation would be 60 times as much"
@@ -131,7 +130,7 @@ def test_what_fits_is_whole_and_indented() -> None:
     assert Truncator()("a < b") == "a &lt; b"
 
 
-def test_what_does_not_fit_is_cut_and_nothing_of_it_is_lost_in_a_form() -> None:
+def test_large_data_is_truncated_and_not_editable() -> None:
     excerpt = Truncator()
     assert excerpt("abc<<<<", 9) == f"abc{ELLIPSIS}"
     assert excerpt("é" * 10, 5) == f"éé{ELLIPSIS}"
@@ -153,5 +152,5 @@ def test_what_does_not_fit_is_cut_and_nothing_of_it_is_lost_in_a_form() -> None:
         (b"\x00", None, None),
     ],
 )
-def test_what_is_edited_stays_what_it_is(data: bytes, content_type: str, shown: str | None) -> None:
+def test_editable_text_preserves_the_data(data: bytes, content_type: str, shown: str | None) -> None:
     assert to_editable_text(data, content_type) == shown
