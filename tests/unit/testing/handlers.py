@@ -1,4 +1,4 @@
-"""Handlers for the tests of ``tq.testing``: each writes down that it ran."""
+"""Handlers for the tests of ``tq.testing``. Each one records its calls in a ``CallLog``."""
 
 from __future__ import annotations
 
@@ -18,53 +18,53 @@ class CallLog:
         self.entries: list[Any] = []
 
 
-def create_handlers(book: CallLog) -> Handlers:
+def create_handlers(call_log: CallLog) -> Handlers:
     """Types: echo, fail, fatal, snooze, nap (trio), doze (asyncio); the payload of the last two is how long."""
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("echo")
+    @registry.handler("echo")
     def echo(payload: bytes, ctx: Context) -> bytes:
-        book.entries.append(("echo", payload, ctx.attempt, ctx.crashes))
+        call_log.entries.append(("echo", payload, ctx.attempt, ctx.crashes))
         return payload
 
-    @found.handler("fail")
+    @registry.handler("fail")
     def fail(payload: bytes, ctx: Context) -> None:
-        book.entries.append(("fail", ctx.attempt))
+        call_log.entries.append(("fail", ctx.attempt))
         raise ValueError(payload.decode())
 
-    @found.handler("fatal")
+    @registry.handler("fatal")
     def fatal(payload: bytes, ctx: Context) -> None:
         raise Fatal(payload.decode())
 
-    @found.handler("snooze")
+    @registry.handler("snooze")
     def snooze(payload: bytes, ctx: Context) -> bytes:
-        book.entries.append("snooze")
-        if len(book.entries) < 4:
+        call_log.entries.append("snooze")
+        if len(call_log.entries) < 4:
             raise Snooze(60)
         return b"awake"
 
-    @found.handler("nap")
+    @registry.handler("nap")
     async def nap(payload: bytes, ctx: Context) -> bytes:
-        book.entries.append(("nap", payload))
+        call_log.entries.append(("nap", payload))
         try:
             await trio.sleep(float(payload))
         except trio.Cancelled:
-            book.entries.append(("cancelled", payload))
+            call_log.entries.append(("cancelled", payload))
             raise
-        book.entries.append(("woke", payload))
+        call_log.entries.append(("woke", payload))
         return payload
 
-    @found.handler("doze", executor="asyncio")
+    @registry.handler("doze", executor="asyncio")
     async def doze(payload: bytes, ctx: Context) -> bytes:
         import asyncio
 
-        book.entries.append(("doze", payload))
+        call_log.entries.append(("doze", payload))
         try:
             await asyncio.sleep(float(payload))
         except asyncio.CancelledError:
-            book.entries.append(("cancelled", payload))
+            call_log.entries.append(("cancelled", payload))
             raise
-        book.entries.append(("woke", payload))
+        call_log.entries.append(("woke", payload))
         return payload
 
-    return found
+    return registry

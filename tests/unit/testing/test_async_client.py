@@ -1,4 +1,4 @@
-"""The asynchronous client of a simulated world, on trio and on asyncio."""
+"""The async client of a simulation, on trio and on asyncio."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def play(request: pytest.FixtureRequest) -> Play:
     return lambda scenario: anyio.run(in_time, scenario, backend=request.param)
 
 
-def test_its_verbs_are_those_of_the_product(play: Play) -> None:
+def test_async_client_supports_the_real_operations(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             client = broker.async_client
@@ -41,14 +41,14 @@ def test_its_verbs_are_those_of_the_product(play: Play) -> None:
                 assert await session.complete(grant, b"done") == "applied"
             assert (await client.wait(task.id)).result == b"done"
             await client.submit_many([grant.spec for _ in range(0)])
-            assert [found.id async for found in client.list_all(state="completed")] == [task.id]
+            assert [info.id async for info in client.list_all(state="completed")] == [task.id]
             with pytest.raises(NotFound):
                 await client.get(bytes(16))
 
     play(scenario)
 
 
-def test_others_run_before_time_passes(play: Play) -> None:
+def test_other_coroutines_run_before_time_advances(play: Play) -> None:
     """Two that wait drive one world, and a third one, which does not, is not left behind by the clock."""
 
     async def scenario() -> None:
@@ -78,7 +78,7 @@ def test_others_run_before_time_passes(play: Play) -> None:
     play(scenario)
 
 
-def test_each_wait_ends_at_its_own_time(play: Play) -> None:
+def test_concurrent_waits_time_out_independently(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             task = await broker.async_client.submit("nobody")
@@ -99,7 +99,7 @@ def test_each_wait_ends_at_its_own_time(play: Play) -> None:
     play(scenario)
 
 
-def test_events_come_in_virtual_time(play: Play) -> None:
+def test_events_arrive_in_virtual_time(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             broker.worker(create_handlers(CallLog()))
@@ -114,7 +114,7 @@ def test_events_come_in_virtual_time(play: Play) -> None:
     play(scenario)
 
 
-def test_a_cancelled_claim_leaves_nothing_behind(play: Play) -> None:
+def test_cancelled_claim_leaves_no_waiting_claim(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             session = await broker.async_client.register_worker(["t"])
@@ -125,14 +125,14 @@ def test_a_cancelled_claim_leaves_nothing_behind(play: Play) -> None:
                 group.cancel_scope.cancel()
             task = await broker.async_client.submit("t")
             assert (await broker.async_client.stats())["claims_parked"] == 0
-            found = await broker.async_client.get(task.id)
-            assert (found.state, found.attempt) == ("pending", 0)
+            info = await broker.async_client.get(task.id)
+            assert (info.state, info.attempt) == ("pending", 0)
             await session.close()
 
     play(scenario)
 
 
-def test_another_one_has_its_own_connection_and_end(play: Play) -> None:
+def test_additional_async_client_closes_independently(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
             async with broker.new_async_client(timeout=5) as client:
@@ -144,7 +144,7 @@ def test_another_one_has_its_own_connection_and_end(play: Play) -> None:
     play(scenario)
 
 
-def test_an_app_uses_it(play: Play) -> None:
+def test_app_submits_through_the_async_client(play: Play) -> None:
     app = App()
 
     @app.task(name="double")
@@ -167,7 +167,7 @@ def test_an_app_uses_it(play: Play) -> None:
     play(scenario)
 
 
-def test_a_plain_handler_may_run_a_loop_of_its_own() -> None:
+def test_sync_handler_can_run_its_own_event_loop() -> None:
     """As in a worker's thread, though the coroutine of the test drives it in that of its own loop."""
     app = App()
 
@@ -188,7 +188,7 @@ def test_a_plain_handler_may_run_a_loop_of_its_own() -> None:
     asyncio.run(scenario())
 
 
-def test_a_handler_that_is_a_coroutine_uses_it() -> None:
+def test_async_handler_can_use_the_async_client() -> None:
     app = App()
 
     @app.task(name="leaf", runtime="asyncio")

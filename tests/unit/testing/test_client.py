@@ -1,4 +1,4 @@
-"""The client of a simulated world: each verb as ever, and waits that let the time go by."""
+"""The blocking client of a simulation: its operations, and waits that advance virtual time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.testing.history import HistoryRecorder
 DAY = 86_400
 
 
-def test_each_verb_is_there() -> None:
+def test_client_supports_the_real_operations() -> None:
     with memory_broker() as broker:
         client = broker.client
         broker.worker(create_handlers(CallLog()))
@@ -44,7 +44,7 @@ def test_each_verb_is_there() -> None:
         assert client.cluster_id
 
 
-def test_a_wait_ends_at_its_virtual_time() -> None:
+def test_wait_times_out_in_virtual_time() -> None:
     with memory_broker() as broker:
         submitted = broker.client.submit("echo")
         began = broker.now
@@ -53,7 +53,7 @@ def test_a_wait_ends_at_its_virtual_time() -> None:
         assert 299 < (broker.now - began).total_seconds() < 302
 
 
-def test_a_wait_without_end_ends_where_nothing_can_happen() -> None:
+def test_untimed_wait_fails_when_quiescent() -> None:
     with memory_broker() as broker:
         submitted = broker.client.submit("echo")
         with pytest.raises(WaitTimeout, match="Is there a worker for this type and queue"):
@@ -61,17 +61,19 @@ def test_a_wait_without_end_ends_where_nothing_can_happen() -> None:
 
 
 @pytest.mark.parametrize("delay", [100, 10_000])
-def test_a_wait_without_end_waits_for_what_is_due_later(delay: int) -> None:
+def test_untimed_wait_includes_delayed_tasks(delay: int) -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         submitted = broker.client.submit("echo", b"x", delay=delay)
         assert broker.client.wait(submitted.id).result == b"x"
 
 
-def test_weeks_pass_without_a_request_for_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = []
+def test_long_wait_skips_time_without_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = []
     called = HistoryRecorder.begin_request
-    monkeypatch.setattr(HistoryRecorder, "begin_request", lambda self, make: asked.append(make) or called(self, make))
+    monkeypatch.setattr(
+        HistoryRecorder, "begin_request", lambda self, make: requests.append(make) or called(self, make)
+    )
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         client, began = broker.client, broker.now
@@ -90,10 +92,10 @@ def test_weeks_pass_without_a_request_for_each_minute(monkeypatch: pytest.Monkey
 
         trio.run(wait)
         assert (broker.now - began).total_seconds() == pytest.approx(15 * DAY, abs=1), "a wait ends with its task"
-    assert len(asked) < 40
+    assert len(requests) < 40
 
 
-def test_events_are_heard() -> None:
+def test_events_are_delivered() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         with broker.client.events(timeout=5) as events:
@@ -106,7 +108,7 @@ def test_events_are_heard() -> None:
             assert list(events) == [], "without a time-out it ends where nothing can happen"
 
 
-def test_a_session_of_the_test_itself() -> None:
+def test_test_can_run_its_own_session() -> None:
     with memory_broker(lease=10) as broker:
         client = broker.client
         session = client.register_worker(["echo"])
@@ -129,7 +131,7 @@ def test_a_session_of_the_test_itself() -> None:
         other.close()
 
 
-def test_a_claim_waits() -> None:
+def test_claim_waits_in_virtual_time() -> None:
     with memory_broker() as broker:
         session = broker.client.register_worker(["echo"])
         broker.client.submit("echo", delay=20)
@@ -139,7 +141,7 @@ def test_a_claim_waits() -> None:
         assert session.claim(wait=0) == []
 
 
-def test_a_client_that_finds_nobody_says_so() -> None:
+def test_client_without_brokers_times_out() -> None:
     with cluster(3) as nodes:
         for name in nodes.nodes:
             nodes.kill(name)
@@ -152,7 +154,7 @@ def test_a_client_that_finds_nobody_says_so() -> None:
         assert nodes.client.submit("echo").outcome == "created"
 
 
-def test_another_client_with_middleware() -> None:
+def test_additional_client_applies_middleware() -> None:
     class Traced(ClientMiddleware):
         def before_submit(self, spec: TaskSpec) -> TaskSpec:
             verbs.append("before")
@@ -170,7 +172,7 @@ def test_another_client_with_middleware() -> None:
         assert verbs == ["submit", "before", "stats"]
 
 
-def test_a_closed_client_is_closed() -> None:
+def test_closed_client_rejects_requests() -> None:
     with memory_broker() as broker:
         client = broker.new_client()
         client.submit("echo")
@@ -180,7 +182,7 @@ def test_a_closed_client_is_closed() -> None:
             client.submit("echo")
 
 
-def test_large_payloads_pass() -> None:
+def test_large_payloads_are_delivered() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         payload = b"x" * 900_000
@@ -192,7 +194,7 @@ def jobs_of(broker: MemoryBroker) -> int:
     return int(broker.client.stats()["connections"])
 
 
-def test_connections_end_with_their_owners() -> None:
+def test_connections_close_with_their_owners() -> None:
     with memory_broker() as broker:
         client = broker.new_client()
         client.stats()

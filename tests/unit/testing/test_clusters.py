@@ -1,4 +1,4 @@
-"""Three nodes in a process: what is done to them, what is promised all the same, and that a broken promise is seen."""
+"""Simulated clusters: fault injection, the guarantees that survive it, and the detection of violations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tq.testing import cluster
 SEEDS = range(6)
 
 
-def test_it_has_a_leader_and_others() -> None:
+def test_cluster_elects_one_leader() -> None:
     with cluster(3) as nodes:
         assert nodes.nodes == ["n1", "n2", "n3"]
         assert nodes.leader in nodes.nodes
@@ -22,28 +22,28 @@ def test_it_has_a_leader_and_others() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 2, 4, 9])
-def test_odd_sizes_alone(size: int) -> None:
+def test_cluster_size_must_be_odd_and_small(size: int) -> None:
     with pytest.raises(InvalidRequest, match="1, 3, 5 or 7"):
         cluster(size)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_killed_leader_costs_nothing(seed: int) -> None:
-    book = CallLog()
+def test_killing_the_leader_loses_no_tasks(seed: int) -> None:
+    call_log = CallLog()
     with cluster(3, seed=seed) as nodes:
-        nodes.worker(create_handlers(book))
+        nodes.worker(create_handlers(call_log))
         ids = [nodes.client.submit("echo", str(number).encode()).id for number in range(5)]
         killed = nodes.kill("leader")
         ids += [nodes.client.submit("echo", str(number).encode()).id for number in range(5, 10)]
         assert [nodes.client.wait(id, 60).result for id in ids] == [str(number).encode() for number in range(10)]
-        assert sorted(line[1] for line in book.entries) == sorted(str(number).encode() for number in range(10))
+        assert sorted(line[1] for line in call_log.entries) == sorted(str(number).encode() for number in range(10))
         assert nodes.leader != killed
         nodes.restart(killed)
         nodes.advance(5)
         assert nodes.client.cluster_status()["nodes"]
 
 
-def test_a_majority_that_is_gone_is_told_and_comes_back() -> None:
+def test_cluster_is_unavailable_without_a_quorum_and_recovers() -> None:
     with cluster(3) as nodes:
         nodes.worker(create_handlers(CallLog()))
         for name in nodes.nodes[:2]:
@@ -60,7 +60,7 @@ def test_a_majority_that_is_gone_is_told_and_comes_back() -> None:
         assert nodes.client.wait(nodes.client.submit("echo", b"x").id, 30).result == b"x"
 
 
-def test_power_and_stop() -> None:
+def test_power_loss_and_graceful_stop() -> None:
     with cluster(3) as nodes:
         nodes.worker(create_handlers(CallLog()))
         first = nodes.client.submit("echo", b"1")
@@ -77,7 +77,7 @@ def test_power_and_stop() -> None:
             nodes.restart(stopped)
 
 
-def test_a_leader_that_is_cut_off_is_replaced() -> None:
+def test_partitioned_leader_is_replaced() -> None:
     with cluster(3) as nodes:
         old = nodes.elect()
         nodes.partition([old, "client"])
@@ -90,14 +90,14 @@ def test_a_leader_that_is_cut_off_is_replaced() -> None:
         assert nodes.client.submit("echo").outcome == "created"
 
 
-def test_a_worker_that_is_cut_off_loses_its_task_and_is_refused() -> None:
-    book = CallLog()
+def test_partitioned_worker_loses_its_task() -> None:
+    call_log = CallLog()
     with cluster(3, lease=5) as nodes:
-        slow = nodes.worker(create_handlers(book), name="slow")
+        slow = nodes.worker(create_handlers(call_log), name="slow")
         submitted = nodes.client.submit("nap", b"8", retry=Retry(max_attempts=2))
         nodes.advance(1)
         nodes.partition([slow], nodes.nodes)
-        nodes.worker(create_handlers(book), name="quick")
+        nodes.worker(create_handlers(call_log), name="quick")
         info = nodes.client.wait(submitted.id, 60)
         assert (info.state, info.crashes) == ("completed", 1)
         nodes.heal()
@@ -106,7 +106,7 @@ def test_a_worker_that_is_cut_off_loses_its_task_and_is_refused() -> None:
         assert nodes.client.wait(nodes.client.submit("echo").id, 10).state == "completed"
 
 
-def test_names_are_checked() -> None:
+def test_node_names_are_validated() -> None:
     with cluster(3) as nodes:
         with pytest.raises(InvalidRequest, match="leader"):
             nodes.kill("n9")
@@ -117,7 +117,7 @@ def test_names_are_checked() -> None:
         assert not worker.is_up
 
 
-def test_all_is_mended_for_the_verdict() -> None:
+def test_faults_are_repaired_before_the_final_checks() -> None:
     with cluster(3) as nodes:
         nodes.client.submit("echo")
         nodes.kill("leader")
@@ -127,7 +127,7 @@ def test_all_is_mended_for_the_verdict() -> None:
 # ---- a broken promise is seen --------------------------------------------------------------------------------------
 
 
-def test_a_node_with_another_state_is_seen() -> None:
+def test_diverging_node_is_detected() -> None:
     with pytest.raises(Breach, match="another state") as caught, cluster(3, seed=5) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         nodes.advance(1)
@@ -138,7 +138,7 @@ def test_a_node_with_another_state_is_seen() -> None:
     assert any("seed=5" in note for note in caught.value.__notes__)
 
 
-def test_a_task_that_is_lost_is_seen() -> None:
+def test_lost_task_is_detected() -> None:
     with pytest.raises(Breach, match=r"bug in tq:\nlost"), cluster(1) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         store = nodes._runtime.hosts["n1"].store
@@ -147,6 +147,6 @@ def test_a_task_that_is_lost_is_seen() -> None:
         nodes._history.records.reads.clear()
 
 
-def test_the_verdict_can_be_left_out() -> None:
+def test_final_checks_can_be_disabled() -> None:
     with cluster(3, check=False) as nodes:
         nodes._runtime.hosts["n2"].store.txn.put(Table.TASKS, b"\0" * 16, b"nonsense")

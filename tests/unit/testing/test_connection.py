@@ -1,4 +1,4 @@
-"""The client's end of a simulated connection, and the line that dials again."""
+"""The client end of a simulated connection, and ``ReconnectingConnection``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Owner:
         return self.line.due_ms()
 
 
-def test_it_greets_and_talks() -> None:
+def test_connection_handshakes_and_exchanges_messages() -> None:
     with cluster(3) as nodes:
         owner = Owner(nodes)
         nodes.advance(1)
@@ -43,7 +43,7 @@ def test_it_greets_and_talks() -> None:
         assert [type(message) for message in owner.told[1:]] == [m.PingReply]
 
 
-def test_it_dials_the_next_when_one_dies() -> None:
+def test_connection_fails_over_to_the_next_node() -> None:
     with cluster(3) as nodes:
         owner = Owner(nodes)
         nodes.advance(1)
@@ -53,7 +53,7 @@ def test_it_dials_the_next_when_one_dies() -> None:
         assert owner.line.due_ms() is None
 
 
-def test_what_a_cut_holds_back_arrives_when_it_is_healed() -> None:
+def test_bytes_held_by_a_partition_arrive_after_healing() -> None:
     with cluster(3) as nodes:
         owner = Owner(nodes)
         nodes.advance(1)
@@ -61,41 +61,41 @@ def test_what_a_cut_holds_back_arrives_when_it_is_healed() -> None:
         owner.line.send([m.Ping(1)])
         nodes.advance(60)
         assert owner.told == ["hello of n1"], "nobody told it that the connection is of no use"
-        held = [wire for wire in nodes._runtime.hosts["n1"].clients if wire.socket.to_broker]
+        held = [connection for connection in nodes._runtime.hosts["n1"].clients if connection.socket.to_broker]
         assert len(held) == 1, "the broker has not seen it either"
         nodes.heal()
         nodes.advance(1)
         assert [type(message) for message in owner.told[1:]] == [m.PingReply]
 
 
-def test_a_greeting_that_is_not_answered_is_given_up() -> None:
+def test_unanswered_handshake_times_out() -> None:
     with cluster(3) as nodes:
-        world = nodes._runtime
+        runtime = nodes._runtime
         owner = Owner(nodes)
         owner.line.pump()  # the greeting is on its way
-        world.partitions = [{"owner"}, set(nodes.nodes)]
+        runtime.partitions = [{"owner"}, set(nodes.nodes)]
         nodes.advance(HELLO_REPLY_TIMEOUT_MS / 1000 + 2)
         assert owner.told == []
-        world.partitions = []
+        runtime.partitions = []
         nodes.advance(3)
         assert len(owner.told) == 1
 
 
-def test_nobody_and_a_partition_refuse() -> None:
+def test_connect_fails_for_dead_or_partitioned_nodes() -> None:
     with cluster(3) as nodes:
-        world = nodes._runtime
+        runtime = nodes._runtime
         with pytest.raises(ConnectFailed, match="connection refused"):
-            world.connect("owner", ("127.0.0.1", 1))
+            runtime.connect("owner", ("127.0.0.1", 1))
         nodes.kill("n2")
         with pytest.raises(ConnectFailed, match="connection refused"):
-            world.connect("owner", ("127.0.0.1", 9002))
-        world.partitions = [{"owner"}, {"n1"}]
+            runtime.connect("owner", ("127.0.0.1", 9002))
+        runtime.partitions = [{"owner"}, {"n1"}]
         with pytest.raises(ConnectFailed, match="partition"):
-            world.connect("owner", ("127.0.0.1", 9001))
-        world.partitions = []
+            runtime.connect("owner", ("127.0.0.1", 9001))
+        runtime.partitions = []
 
 
-def test_a_process_that_is_gone_says_nothing_more() -> None:
+def test_aborted_connection_is_closed_at_the_broker() -> None:
     with cluster(1) as nodes:
         owner = Owner(nodes)
         nodes.advance(1)

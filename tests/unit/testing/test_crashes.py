@@ -1,4 +1,4 @@
-"""``crash_at_each_step``: what it lets pass, and what it finds."""
+"""The tasks that ``crash_at_each_step`` accepts, and the problems that it detects."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def waits_in_vain(order: str) -> str:
 @pytest.mark.parametrize(
     ("task", "args"), [(sell, ("o", 500)), (sell_plainly, ("o",)), (fails, ("o",)), (hands_on, ("o",))]
 )
-def test_a_function_that_keeps_the_rules_passes(task: Any, args: tuple[Any, ...]) -> None:
+def test_deterministic_task_passes(task: Any, args: tuple[Any, ...]) -> None:
     crash_at_each_step(task, *args)
 
 
@@ -102,12 +102,12 @@ async def sends_to_a_thread(order: str) -> str:
 
 
 @pytest.mark.parametrize("task", [sends_to_threads, sends_to_a_thread])
-def test_the_threads_of_a_worker_that_died_end_with_it(task: Any) -> None:
+def test_threads_of_a_killed_worker_exit(task: Any) -> None:
     crash_at_each_step(task, "o")
     assert not [thread.name for thread in threading.enumerate() if thread.name.startswith(("asyncio_", "tq-testing"))]
 
 
-def test_new_code_that_does_not_come_further_counts_as_an_attempt() -> None:
+def test_new_code_without_progress_counts_as_an_attempt() -> None:
     def deployed(name: str) -> App:
         app = App()
 
@@ -128,7 +128,7 @@ def test_new_code_that_does_not_come_further_counts_as_an_attempt() -> None:
         assert handle.result() == 2
 
 
-def test_a_question_that_stays_open_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_promise_is_not_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crashes, "RUN_TIMEOUT_S", 2 * 86_400.0)
     crash_at_each_step(waits_in_vain, "o")
 
@@ -153,10 +153,10 @@ async def ships_beside_its_steps(order: str) -> str:
         (ships_beside_its_steps, "it has left already"),
     ],
 )
-def test_one_that_does_not_is_found(task: Any, why: str) -> None:
-    with pytest.raises(AssertionError, match=why) as found:
+def test_nondeterministic_task_is_detected(task: Any, why: str) -> None:
+    with pytest.raises(AssertionError, match=why) as caught:
         crash_at_each_step(task, "o")
-    assert "before write" in found.value.__notes__[0]
+    assert "before write" in caught.value.__notes__[0]
 
 
 @step
@@ -172,7 +172,7 @@ async def numbers_its_branches() -> None:
     await asyncio.gather(pay("a"), pay("b"))
 
 
-def test_branches_that_may_swap_their_results_are_found() -> None:
+def test_ambiguous_concurrent_steps_are_detected() -> None:
     with pytest.raises(AssertionError, match=r"step new_number .*step\(key="):
         crash_at_each_step(numbers_its_branches)
 
@@ -188,7 +188,7 @@ async def takes_a_day() -> None:
     await trio.sleep(86_400)
 
 
-def test_a_step_that_no_task_can_remember_is_refused_as_by_a_real_worker() -> None:
+def test_step_in_a_thread_without_context_is_rejected() -> None:
     with memory_broker() as broker:
         broker.run(app)
         takes_a_day.submit()

@@ -1,8 +1,4 @@
-"""Each documented feature, used once in a test as users write them: it ends without a word of the checkers.
-
-They judge the whole contract (``tq/sim/checkers``), so what they do not know fails the test of somebody who has made no
-mistake. A scenario leaves no task half done on purpose; what it asserts is only that the feature took place.
-"""
+"""Uses each documented feature as a user's test would, to show that the checkers accept correct programs."""
 
 from __future__ import annotations
 
@@ -388,12 +384,14 @@ def functions_that_return_workflows(broker: MemoryBroker) -> None:
 def groups_that_grow(broker: MemoryBroker) -> None:
     assert len(group([adds.task(3)]).submit().results()) == 4
     first, second = broker.client.new_ids(2)
-    made = broker.client.new_ids(1)[0]
-    broker.client.submit_groups([TaskSpec(note.name, b"{}", id=first)], [GroupSpec(made, [first], "open", open_for=5)])
-    broker.client.submit_groups([TaskSpec(note.name, b"{}", id=second)], [GroupSpec(made, [second], open_for=5)])
+    created = broker.client.new_ids(1)[0]
+    broker.client.submit_groups(
+        [TaskSpec(note.name, b"{}", id=first)], [GroupSpec(created, [first], "open", open_for=5)]
+    )
+    broker.client.submit_groups([TaskSpec(note.name, b"{}", id=second)], [GroupSpec(created, [second], open_for=5)])
     broker.run_until_idle()
     broker.advance(60)
-    assert broker.client.group(made).reason == "abandoned"
+    assert broker.client.group(created).reason == "abandoned"
 
 
 # ---- schedules ---------------------------------------------------------------------------------------------
@@ -401,7 +399,7 @@ def groups_that_grow(broker: MemoryBroker) -> None:
 
 @pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
 @pytest.mark.parametrize("task", [slow, aslow])
-def test_a_schedule_whose_runs_overlap(task: Any, overlap: Any) -> None:
+def test_overlapping_schedule_runs(task: Any, overlap: Any) -> None:
     mine = App()
     mine.cron("@every 60s", overlap=overlap)(mine.task(name="run")(task.function))
     with memory_broker() as broker:
@@ -449,7 +447,7 @@ def workers_that_come_and_go(broker: MemoryBroker) -> None:
     assert [handle.result() for handle in handles] == [30] * 8
 
 
-def test_a_task_that_kills_its_workers() -> None:
+def test_task_that_kills_its_workers_becomes_poison() -> None:
     with memory_broker() as broker:
         broker.use(app)
         handle = aslow.submit(1_000)
@@ -470,7 +468,7 @@ def a_session_of_the_client(broker: MemoryBroker) -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_by_a_broker_in_memory(name: str) -> None:
+def test_scenario_with_memory_broker(name: str) -> None:
     ran.clear()
     with memory_broker() as broker:
         broker.run(app)
@@ -478,7 +476,7 @@ def test_by_a_broker_in_memory(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["debounced_tasks", "schedules", "cancels", "workflows", "purges"])
-def test_by_a_cluster(name: str) -> None:
+def test_scenario_with_cluster(name: str) -> None:
     ran.clear()
     with cluster(3) as nodes:
         nodes.run(app)
@@ -486,7 +484,7 @@ def test_by_a_cluster(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["workflows", "unique_keys", "verdicts", "keys"])
-def test_inline(name: str) -> None:
+def test_scenario_with_inline(name: str) -> None:
     ran.clear()
     with inline(app) as time:
         SCENARIOS[name](time)  # type: ignore[arg-type]
@@ -496,7 +494,7 @@ def test_inline(name: str) -> None:
 
 
 @pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
-def test_time_goes_as_far_as_the_test_asked_for(overlap: Any) -> None:
+def test_advance_starts_no_handlers_past_the_requested_time(overlap: Any) -> None:
     """A plain handler that has begun ends first: it is in the test's thread. Nothing else begins."""
     mine = App()
     begun: list[float] = []
@@ -517,7 +515,7 @@ def test_time_goes_as_far_as_the_test_asked_for(overlap: Any) -> None:
 
 
 @pytest.mark.parametrize("overlap", ["queue", "allow"])
-def test_a_wait_ends_though_runs_of_a_schedule_follow_each_other(overlap: Any) -> None:
+def test_wait_ends_despite_back_to_back_scheduled_runs(overlap: Any) -> None:
     mine = App()
     task = mine.task(name="run")(slow.function)
     mine.cron("@every 10s", kwargs={"seconds": 90}, overlap=overlap)(task)
@@ -532,7 +530,7 @@ def test_a_wait_ends_though_runs_of_a_schedule_follow_each_other(overlap: Any) -
         assert broker.now.timestamp() - begin < 2_000
 
 
-def test_a_handler_that_never_ends_is_named() -> None:
+def test_endless_sync_handler_is_reported() -> None:
     mine = App()
 
     @mine.task
@@ -547,7 +545,7 @@ def test_a_handler_that_never_ends_is_named() -> None:
             broker.advance(300)
 
 
-def test_a_handler_that_waits_for_another_one_beyond_the_end() -> None:
+def test_handler_can_wait_for_a_task_past_the_requested_time() -> None:
     mine = App()
 
     @mine.task

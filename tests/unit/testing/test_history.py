@@ -1,4 +1,4 @@
-"""What was seen is judged: the records of clients and handlers, and that each kind of breach is found in them."""
+"""The recorded history of clients and handlers, and the detection of each kind of violation in it."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tq.testing.history import HistoryRecorder
 
 
 def history_of(simulation: Any) -> HistoryRecorder:
-    found = simulation._history
-    assert isinstance(found, HistoryRecorder)
-    return found
+    recorder = simulation._history
+    assert isinstance(recorder, HistoryRecorder)
+    return recorder
 
 
 def busy(broker: MemoryBroker) -> None:
@@ -38,7 +38,7 @@ def busy(broker: MemoryBroker) -> None:
     broker.run_until_done()
 
 
-def test_all_that_is_asked_is_kept() -> None:
+def test_history_records_all_requests() -> None:
     with memory_broker() as broker:
         busy(broker)
         records = history_of(broker).records
@@ -71,12 +71,12 @@ def spoiled(what: str) -> None:
 
 
 @pytest.mark.parametrize("what", ["invented", "outcome", "fence", "read", "duplicate", "count"])
-def test_a_breach_is_seen(what: str) -> None:
+def test_violation_is_detected(what: str) -> None:
     with pytest.raises(Breach, match=rf"bug in tq:\n(.|\n)*{what}"):
         spoiled(what)
 
 
-def test_a_request_without_an_answer_may_have_been_done() -> None:
+def test_unanswered_request_may_have_been_applied() -> None:
     with cluster(3) as nodes:
         nodes.kill("n1")
         nodes.kill("n2")
@@ -85,7 +85,7 @@ def test_a_request_without_an_answer_may_have_been_done() -> None:
         assert history_of(nodes).records.submits[-1].answer is None
 
 
-def test_what_its_retention_has_ended_is_not_lost() -> None:
+def test_task_removed_by_retention_is_not_lost() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         submitted = broker.client.submit("echo", result_ttl=60)

@@ -1,4 +1,4 @@
-"""``memory_broker`` and ``inline``: a whole broker, and tasks that run when they are submitted."""
+"""``memory_broker`` and ``inline``."""
 
 from __future__ import annotations
 
@@ -146,10 +146,10 @@ def lit(lamp: str = resource("lamp")) -> str:
 # ---- a broker alone ----------------------------------------------------------------------------------------------
 
 
-def test_a_whole_broker() -> None:
-    book = CallLog()
+def test_memory_broker_serves_the_client_api() -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         submitted = broker.client.submit("echo", b"hello", priority=200, tags=["a"])
         info = broker.client.wait(submitted.id, 5)
         assert (info.state, info.result, info.priority, list(info.tags)) == ("completed", b"hello", 200, ["a"])
@@ -161,7 +161,7 @@ def test_a_whole_broker() -> None:
         assert broker.client.cluster_status()
 
 
-def test_an_app_on_it() -> None:
+def test_memory_broker_runs_an_app() -> None:
     with memory_broker() as broker:
         broker.run(app)
         assert double.submit(Point(4, 5)).result() == Point(8, 10)
@@ -181,7 +181,7 @@ async def leaves_a_submit() -> None:
         await double.asubmit(Point(1))
 
 
-def test_a_handler_may_be_cut_off_while_it_submits() -> None:
+def test_handler_can_be_cancelled_while_submitting() -> None:
     with memory_broker() as broker:
         broker.worker(app)
         with app.use(broker.client):
@@ -190,7 +190,7 @@ def test_a_handler_may_be_cut_off_while_it_submits() -> None:
         assert RAN[-1] == ("double", Point(1), 1)
 
 
-def test_the_app_is_its_own_again_afterwards() -> None:
+def test_app_gets_its_own_client_back_afterwards() -> None:
     mine = App("127.0.0.1:1", reach=0.01, timeout=0.02)
     with memory_broker() as broker:
         broker.use(mine)
@@ -199,7 +199,7 @@ def test_the_app_is_its_own_again_afterwards() -> None:
     mine.close()
 
 
-def test_backoff_and_delay_are_kept_by_the_virtual_clock() -> None:
+def test_backoff_and_delay_use_the_virtual_clock() -> None:
     with memory_broker() as broker:
         broker.run(app)
         began = broker.now
@@ -210,7 +210,7 @@ def test_backoff_and_delay_are_kept_by_the_virtual_clock() -> None:
         assert handle.status().attempt == 3
 
 
-def test_a_question_is_not_waited_for_once_nobody_asks() -> None:
+def test_run_until_done_ignores_promises_that_nothing_awaits() -> None:
     with memory_broker() as broker:
         broker.run(app)
         assert asks_for_a_minute.submit().result() == "nobody is there"
@@ -221,7 +221,7 @@ def test_a_question_is_not_waited_for_once_nobody_asks() -> None:
             broker.run_until_done(timeout=10)
 
 
-def test_expiry_and_cancel() -> None:
+def test_expiry_and_cancellation() -> None:
     with memory_broker() as broker:
         broker.use(app)
         late = double.options(expires_in=60).submit(Point(1))
@@ -237,7 +237,7 @@ def test_expiry_and_cancel() -> None:
         assert RAN == ["lamp on"]
 
 
-def test_without_a_worker_a_wait_ends() -> None:
+def test_wait_without_a_worker_times_out() -> None:
     with memory_broker() as broker:
         broker.use(app)
         handle = double.submit(Point(1))
@@ -252,7 +252,7 @@ def test_without_a_worker_a_wait_ends() -> None:
 # ---- inline ------------------------------------------------------------------------------------------------------
 
 
-def test_a_task_has_run_when_submit_returns() -> None:
+def test_inline_runs_a_task_before_submit_returns() -> None:
     with inline(app):
         handle = double.submit(Point(3))
         assert RAN[1:] == [("double", Point(3), 1)]
@@ -260,7 +260,7 @@ def test_a_task_has_run_when_submit_returns() -> None:
         assert handle.result() == Point(6)
 
 
-def test_arguments_and_results_go_through_the_codec() -> None:
+def test_inline_serializes_arguments_and_results() -> None:
     with inline(app):
         with pytest.raises(InvalidRequest, match="point"):
             double.submit(object())  # type: ignore[arg-type]
@@ -268,7 +268,7 @@ def test_arguments_and_results_go_through_the_codec() -> None:
         assert [handle.result().x for handle in handles] == [2, 4]
 
 
-def test_retries_and_snoozes_pass_at_once() -> None:
+def test_inline_skips_backoffs_and_snoozes() -> None:
     with inline(app) as simulation:
         began = simulation.now
         handle = broken.submit("no")
@@ -285,7 +285,7 @@ def test_retries_and_snoozes_pass_at_once() -> None:
         assert RAN == ["hopeless"]
 
 
-def test_what_a_handler_submits_runs_when_it_has_ended() -> None:
+def test_inline_runs_submitted_tasks_after_their_parent() -> None:
     with inline(app):
         ids = parent.submit(2).result().split(",")
         assert RAN[1:3] == ["parent begins", "parent ends"]
@@ -293,7 +293,7 @@ def test_what_a_handler_submits_runs_when_it_has_ended() -> None:
         assert all(app.handle(id).status().state == "completed" for id in ids)
 
 
-def test_a_handler_may_wait_for_what_it_submits() -> None:
+def test_inline_handler_can_wait_for_its_child() -> None:
     with inline(app):
         assert waits_for_child.submit().result() == 42
         assert anapper.submit(1.0).result() == "2"
@@ -301,7 +301,7 @@ def test_a_handler_may_wait_for_what_it_submits() -> None:
 
 
 @pytest.mark.parametrize(("kind", "n"), [("def", 1), ("asyncio", 6), ("trio", 6)])
-def test_handlers_of_two_apps_may_use_each_other(kind: str, n: int) -> None:
+def test_handlers_of_two_apps_can_call_each_other(kind: str, n: int) -> None:
     """Each with a broker of its own. 1: the other one asks back."""
     first, second = App(), App()
 
@@ -329,12 +329,12 @@ def test_handlers_of_two_apps_may_use_each_other(kind: str, n: int) -> None:
         assert both.submit(n).result(timeout=60) == 6
 
 
-def test_a_delayed_task_runs_at_once() -> None:
+def test_inline_runs_a_delayed_task_immediately() -> None:
     with inline(app):
         assert double.options(delay=86_400).submit(Point(1)).result() == Point(2)
 
 
-def test_what_a_handler_submits_for_later_waits_for_the_test() -> None:
+def test_inline_leaves_delayed_children_for_the_test() -> None:
     """Its retries do not: they are part of what runs now."""
     with inline(app) as simulation:
         handle = sign_up.submit("ada")
@@ -344,7 +344,7 @@ def test_what_a_handler_submits_for_later_waits_for_the_test() -> None:
         assert RAN[-1] == ("double", Point(1), 1)
 
 
-def test_a_task_that_submits_itself_for_later_runs_once() -> None:
+def test_inline_runs_a_self_scheduling_task_once() -> None:
     with inline(app) as simulation:
         assert sweep.submit(3600).result() == "swept"
         assert RAN.count("sweep") == 1
@@ -355,21 +355,21 @@ def test_a_task_that_submits_itself_for_later_runs_once() -> None:
         assert simulation.client.list(state="scheduled").tasks
 
 
-def test_a_task_for_next_week_ages_no_result() -> None:
+def test_inline_delay_does_not_expire_results() -> None:
     with inline(app):
         first = double.submit(Point(1))
         assert double.options(delay=7 * 86_400).submit(Point(2)).result() == Point(4)
         assert first.result() == Point(2)
 
 
-def test_a_batch_for_later_runs_at_once() -> None:
+def test_inline_runs_a_delayed_batch_immediately() -> None:
     with inline(app):
         double.options(delay=86_400).submit_many([(Point(1),), (Point(2),)])
         assert len(RAN) == 3
         app.client.submit("nobody.has_this", b"")  # waits for a worker, and nobody for it
 
 
-def test_tasks_without_end_are_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inline_stops_after_the_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_memory, "INLINE_RUNS_MAX", 50)
     with inline(app):
         handle = resubmits.submit()
@@ -380,7 +380,7 @@ def test_tasks_without_end_are_left(monkeypatch: pytest.MonkeyPatch) -> None:
         assert RAN.count("resubmits") == runs, "a look brings no work"
 
 
-def test_a_unique_task_is_one() -> None:
+def test_inline_releases_a_unique_key_after_the_run() -> None:
     with inline(app):
         first = double.options(unique="p").submit(Point(1))
         second = double.options(unique="p").submit(Point(1))
@@ -388,7 +388,7 @@ def test_a_unique_task_is_one() -> None:
         assert first.id != second.id
 
 
-async def test_a_test_may_be_a_coroutine_on_trio() -> None:
+async def test_async_test_on_trio() -> None:
     with memory_broker() as broker:
         broker.run(app)
         handle = await double.asubmit(Point(3))
@@ -401,7 +401,7 @@ async def test_a_test_may_be_a_coroutine_on_trio() -> None:
         assert [(await one.aresult()).x for one in many] == [2, 4]
 
 
-def test_a_test_may_be_a_coroutine_on_asyncio() -> None:
+def test_async_test_on_asyncio() -> None:
     async def main() -> None:
         with memory_broker() as broker:
             broker.run(app)
@@ -411,7 +411,7 @@ def test_a_test_may_be_a_coroutine_on_asyncio() -> None:
     asyncio.run(main())
 
 
-def test_client_middleware_still_applies() -> None:
+def test_additional_client_shares_the_broker() -> None:
     with memory_broker() as broker:
         client = broker.new_client(timeout=5)
         submitted = client.submit("echo")

@@ -44,7 +44,7 @@ def play(pytester: pytest.Pytester) -> Callable[..., pytest.RunResult]:
     return run
 
 
-def test_the_fixtures_run_the_app(play: Callable[..., pytest.RunResult]) -> None:
+def test_fixtures_run_the_app(play: Callable[..., pytest.RunResult]) -> None:
     tests = [
         f"def test_{name}({name}):\n    from conftest import double\n    assert double.submit(4).result() == 8\n"
         for name in FIXTURES
@@ -52,7 +52,7 @@ def test_the_fixtures_run_the_app(play: Callable[..., pytest.RunResult]) -> None
     play("\n".join(tests)).assert_outcomes(passed=3)
 
 
-def test_the_seed_is_a_fixture_and_is_told_where_a_test_fails(play: Callable[..., pytest.RunResult]) -> None:
+def test_seed_is_a_fixture_and_is_reported_on_failure(play: Callable[..., pytest.RunResult]) -> None:
     done = play(
         "import pytest\n"
         "from tq.store.tables import Table\n"
@@ -68,13 +68,13 @@ def test_the_seed_is_a_fixture_and_is_told_where_a_test_fails(play: Callable[...
     done.stdout.no_fnmatch_line("*seed 4:*")
 
 
-def test_without_an_app_it_says_what_to_write(play: Callable[..., pytest.RunResult]) -> None:
+def test_missing_app_fixture_is_explained(play: Callable[..., pytest.RunResult]) -> None:
     done = play("def test_it(tq_inline): pass\n", conftest="")
     done.assert_outcomes(errors=1)
     done.stdout.fnmatch_lines(["*UsageError: *`tq_app`*`tq.App`*"])
 
 
-def test_a_failing_verdict_is_an_error(play: Callable[..., pytest.RunResult]) -> None:
+def test_violation_is_a_test_error(play: Callable[..., pytest.RunResult]) -> None:
     done = play(
         "from tq.sim.checkers.history_records import Grant\n"
         "def test_it(tq_memory_broker):\n"
@@ -86,7 +86,7 @@ def test_a_failing_verdict_is_an_error(play: Callable[..., pytest.RunResult]) ->
 
 
 @pytest.mark.parametrize("module", ["tq.testing.plugin", "tq.testing"])
-def test_it_loads_nothing_that_is_not_used(module: str) -> None:
+def test_plugin_imports_lazily(module: str) -> None:
     code = (
         f"import json, sys, pytest; before = set(sys.modules); import {module}; new = set(sys.modules) - before; "
         "print(json.dumps(sorted(name for name in new if not name.startswith('_'))))"
@@ -102,7 +102,7 @@ def test_it_loads_nothing_that_is_not_used(module: str) -> None:
     assert len(loaded) < 10, loaded
 
 
-def test_it_has_no_options_and_no_hooks() -> None:
+def test_plugin_has_no_options_or_hooks() -> None:
     from tq.testing import plugin
 
     assert not [name for name in vars(plugin) if name.startswith("pytest_")]

@@ -1,4 +1,4 @@
-"""Progress and checkpoints of handlers in a simulated world."""
+"""Progress reports and checkpoints in a simulation."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from tq.worker.handlers import Handlers
 KINDS = ("plain", "on_trio", "on_asyncio")
 
 
-def handlers(found: list[Any], simulation: list[Any]) -> Handlers:
+def handlers(starts: list[Any], simulation: list[Any]) -> Handlers:
     """Each goes on where the attempt before has got to, and fails at the third step of the first."""
-    table = Handlers()
+    registry = Handlers()
 
     def steps(ctx: Context) -> range:
         begun = int(ctx.checkpoint_data or b"0")
-        found.append((ctx.attempt, begun))
+        starts.append((ctx.attempt, begun))
         return range(begun, 5)
 
-    @table.handler("plain")
+    @registry.handler("plain")
     def plain(payload: bytes, ctx: Context) -> bytes:
         for step in steps(ctx):
             ctx.progress(step, 5, "plain")
@@ -33,7 +33,7 @@ def handlers(found: list[Any], simulation: list[Any]) -> Handlers:
                 raise ValueError("no")
         return b"done"
 
-    @table.handler("on_trio")
+    @registry.handler("on_trio")
     async def on_trio(payload: bytes, ctx: Context) -> bytes:
         for step in steps(ctx):
             ctx.progress(step, 5, "on_trio")
@@ -43,7 +43,7 @@ def handlers(found: list[Any], simulation: list[Any]) -> Handlers:
                 raise ValueError("no")
         return b"done"
 
-    @table.handler("on_asyncio", executor="asyncio")
+    @registry.handler("on_asyncio", executor="asyncio")
     async def on_asyncio(payload: bytes, ctx: Context) -> bytes:
         import asyncio
 
@@ -55,22 +55,22 @@ def handlers(found: list[Any], simulation: list[Any]) -> Handlers:
                 raise ValueError("no")
         return b"done"
 
-    return table
+    return registry
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("make", [memory_broker, cluster])
-def test_the_next_attempt_goes_on_where_this_one_was(make: Any, kind: str) -> None:
-    found: list[Any] = []
+def test_retry_resumes_from_the_checkpoint(make: Any, kind: str) -> None:
+    starts: list[Any] = []
     with make() as simulation:
-        simulation.worker(handlers(found, [simulation]))
+        simulation.worker(handlers(starts, [simulation]))
         submitted = simulation.client.submit(kind, retry=Retry(max_attempts=2, backoff_base=1))
         assert simulation.client.wait(submitted.id, 100).result == b"done"
-    assert found == [(1, 0), (2, 3)]
+    assert starts == [(1, 0), (2, 3)]
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
-def test_progress_is_seen_from_outside(kind: str) -> None:
+def test_progress_is_visible_to_clients(kind: str) -> None:
     with memory_broker() as broker:
         broker.worker(handlers([], []))
         submitted = broker.client.submit(kind)
@@ -80,24 +80,24 @@ def test_progress_is_seen_from_outside(kind: str) -> None:
         assert (progress.done, progress.total, progress.note) == (1, 5, kind)
 
 
-def test_a_checkpoint_of_who_lost_the_task_is_not_kept() -> None:
+def test_checkpoint_after_a_lost_lease_is_not_stored() -> None:
     lines: list[str] = []
-    table = Handlers()
+    registry = Handlers()
 
-    @table.handler("late")
+    @registry.handler("late")
     def late(payload: bytes, ctx: Context) -> None:
         if ctx.crashes:
             lines.append("the second run")
             return
         worker.freeze()
-        broker.worker(table)
+        broker.worker(registry)
         broker.advance(30)
         worker.thaw()
         ctx.checkpoint(b"too late")
         lines.append("kept")
 
     with memory_broker(lease=5) as broker:
-        worker = broker.worker(table)
+        worker = broker.worker(registry)
         submitted = broker.client.submit("late")
         assert broker.client.wait(submitted.id, 100).crashes == 1
         broker.run_until_idle()

@@ -1,4 +1,4 @@
-"""What a memory broker and a cluster have in common: time, idleness, seeds, threads."""
+"""Behaviour that memory brokers and clusters share: time, idleness, seeds and threads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tq.testing.simulation import START
 HOUR = 3_600
 
 
-def test_time_stands_until_it_is_told_to_pass() -> None:
+def test_time_advances_only_on_request() -> None:
     with memory_broker() as broker:
         began = broker.now
         for _ in range(20):
@@ -26,7 +26,7 @@ def test_time_stands_until_it_is_told_to_pass() -> None:
         assert timedelta(seconds=90) <= broker.now - began < timedelta(seconds=90.1)
 
 
-def test_the_beginning_can_be_said() -> None:
+def test_start_time_can_be_set() -> None:
     with memory_broker() as broker:
         assert abs(broker.now - START) < timedelta(seconds=10)
     moment = datetime(2031, 5, 1, 12, tzinfo=UTC)
@@ -41,21 +41,21 @@ def test_the_beginning_can_be_said() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"lease": 0.5}, {"lease": 1e9}, {"start": datetime(2026, 1, 1)}])
-def test_what_cannot_be_is_refused(wrong: dict[str, object]) -> None:
+def test_invalid_options_are_rejected(wrong: dict[str, object]) -> None:
     with pytest.raises(InvalidRequest, match=r"lease|start"):
         memory_broker(**wrong)  # type: ignore[arg-type]
 
 
-def test_seconds_are_checked() -> None:
+def test_advance_validates_seconds() -> None:
     for wrong in (-1, timedelta(seconds=1)):
         with memory_broker() as broker, pytest.raises(InvalidRequest, match="0 or more"):
             broker.advance(wrong)  # type: ignore[arg-type]
 
 
-def test_idle_is_when_nothing_can_run_now() -> None:
-    book = CallLog()
+def test_run_until_idle_leaves_later_tasks() -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         ready = [broker.client.submit("echo") for _ in range(10)]
         naps = [broker.client.submit("nap", b"100") for _ in range(2)]
         later = broker.client.submit("echo", delay=HOUR)
@@ -69,7 +69,7 @@ def test_idle_is_when_nothing_can_run_now() -> None:
         assert broker.client.get(unknown.id).state == "pending"
 
 
-def test_done_is_when_all_have_ended() -> None:
+def test_run_until_done_finishes_all_tasks() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         later = broker.client.submit("echo", delay=HOUR)
@@ -79,14 +79,14 @@ def test_done_is_when_all_have_ended() -> None:
         assert broker.client.get(failing.id).state == "dead"
 
 
-def test_what_is_not_done_is_told() -> None:
+def test_run_until_done_timeout_lists_unfinished_tasks() -> None:
     with memory_broker() as broker:
         broker.client.submit("nobody-does-this")
         with pytest.raises(WaitTimeout, match=r"run_until_done.* 100 s .*\{'pending': 1\}.*by worker: none"):
             broker.run_until_done(timeout=100)
 
 
-def test_errors_are_the_objects_that_were_raised() -> None:
+def test_errors_are_the_raised_exceptions() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         submitted = broker.client.submit("fail", b"a reason", retry=Retry(max_attempts=1))
@@ -102,11 +102,11 @@ def test_errors_are_the_objects_that_were_raised() -> None:
 
 def story(seed: int, size: int) -> tuple[list[object], list[object]]:
     """What handlers did, and what events were seen."""
-    book = CallLog()
+    call_log = CallLog()
     with cluster(size, seed=seed) as nodes:
         events = nodes.client.events()
         for number in range(2):
-            nodes.worker(create_handlers(book), concurrency=3, name=f"w{number}")
+            nodes.worker(create_handlers(call_log), concurrency=3, name=f"w{number}")
         for number in range(8):
             nodes.client.submit(("echo", "nap", "doze", "fail")[number % 4], b"1", retry=Retry(max_attempts=3))
         nodes.advance(0.5)
@@ -116,26 +116,26 @@ def story(seed: int, size: int) -> tuple[list[object], list[object]]:
         seen: list[object] = []
         while len(seen) < 20:
             seen.append(next(events))
-        return [*book.entries, nodes.now], seen
+        return [*call_log.entries, nodes.now], seen
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_seed_is_the_story(size: int) -> None:
+def test_same_seed_gives_the_same_run(size: int) -> None:
     assert story(7, size) == story(7, size)
 
 
-def test_another_seed_is_another_story() -> None:
+def test_different_seed_gives_a_different_run() -> None:
     assert story(7, 1)[1] != story(8, 1)[1]
 
 
-def test_a_failure_tells_the_seed() -> None:
+def test_exception_gets_a_note_with_the_seed() -> None:
     with pytest.raises(ZeroDivisionError) as caught, memory_broker(seed=12) as broker:  # noqa: PT012
         broker.advance(5)
         raise ZeroDivisionError
     assert caught.value.__notes__ == ["tq.testing: seed=12, after 5.000 s of virtual time"]
 
 
-def test_another_thread_may_drive_while_this_one_waits() -> None:
+def test_other_threads_can_drive_the_simulation() -> None:
     """As web frameworks' clients for tests do it."""
     results: list[bytes | None] = []
 
@@ -153,7 +153,7 @@ def test_another_thread_may_drive_while_this_one_waits() -> None:
         assert broker.client.stats()["tasks"]["completed"] == 5
 
 
-def test_it_is_for_one_block() -> None:
+def test_simulation_can_be_entered_only_once() -> None:
     broker = memory_broker()
     with pytest.raises(InvalidState, match=r"with memory_broker\(\) as broker"):
         broker.client.stats()
@@ -163,7 +163,7 @@ def test_it_is_for_one_block() -> None:
         broker.__enter__()
 
 
-def test_two_workers_of_one_name_are_refused() -> None:
+def test_duplicate_worker_name_is_rejected() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()), name="w")
         for name in ("w", "n1", "client"):
@@ -171,7 +171,7 @@ def test_two_workers_of_one_name_are_refused() -> None:
                 broker.worker(create_handlers(CallLog()), name=name)
 
 
-def test_what_is_no_app_is_refused() -> None:
+def test_invalid_app_is_rejected() -> None:
     with memory_broker() as broker:
         with pytest.raises(ConfigError, match="Handlers` instance, got <object"):
             broker.worker(object())
@@ -181,7 +181,7 @@ def test_what_is_no_app_is_refused() -> None:
             broker.run(pytest)  # the module that has it, perhaps
 
 
-def test_idle_hours_cost_little() -> None:
+def test_idle_time_takes_few_steps() -> None:
     with memory_broker() as broker:
         broker.worker(create_handlers(CallLog()))
         broker.advance(1)

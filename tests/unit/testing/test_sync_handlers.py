@@ -1,4 +1,4 @@
-"""Plain handlers run on the stack of whoever lets the world go on."""
+"""``def`` handlers, which run on the stack of the thread that drives the simulation."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from tq.testing import cluster, memory_broker
 from tq.worker.handlers import Handlers
 
 
-def chain(found: Handlers, client: list[Client], lines: list[Any]) -> None:
-    @found.handler("link")
+def chain(registry: Handlers, client: list[Client], lines: list[Any]) -> None:
+    @registry.handler("link")
     def link(payload: bytes, ctx: Context) -> bytes:
         lines.append(int(payload))
         if int(payload):
             client[0].submit("link", str(int(payload) - 1).encode())
         return payload
 
-    @found.handler("nest")
+    @registry.handler("nest")
     def nest(payload: bytes, ctx: Context) -> bytes:
         if payload == b"0":
             return b"*"
@@ -29,61 +29,61 @@ def chain(found: Handlers, client: list[Client], lines: list[Any]) -> None:
         return b"(" + (result or b"") + b")"
 
 
-def test_they_run_in_the_thread_of_the_test() -> None:
+def test_sync_handlers_run_in_the_test_thread() -> None:
     threads: list[str] = []
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("where")
+    @registry.handler("where")
     def where(payload: bytes, ctx: Context) -> None:
         threads.append(threading.current_thread().name)
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         broker.client.wait(broker.client.submit("where").id, 5)
     assert threads == [threading.current_thread().name]
 
 
 @pytest.mark.parametrize("make", [memory_broker, cluster])
-def test_a_long_chain_is_no_tower(make: Any) -> None:
-    found, client, lines = Handlers(), [], []  # type: ignore[var-annotated]
-    chain(found, client, lines)
+def test_long_task_chain_does_not_nest_on_the_stack(make: Any) -> None:
+    registry, client, lines = Handlers(), [], []  # type: ignore[var-annotated]
+    chain(registry, client, lines)
     length = 200 if make is memory_broker else 20
     with make() as simulation:
         client.append(simulation.client)
-        simulation.worker(found, concurrency=500)
+        simulation.worker(registry, concurrency=500)
         simulation.client.submit("link", str(length).encode())
         simulation.run_until_idle()
     assert lines == list(range(length, -1, -1))
 
 
 @pytest.mark.parametrize("make", [memory_broker, cluster])
-def test_a_handler_waits_for_another_task(make: Any) -> None:
-    found, client, lines = Handlers(), [], []  # type: ignore[var-annotated]
-    chain(found, client, lines)
+def test_handler_can_wait_for_another_task(make: Any) -> None:
+    registry, client, lines = Handlers(), [], []  # type: ignore[var-annotated]
+    chain(registry, client, lines)
     with make() as simulation:
         client.append(simulation.client)
-        simulation.worker(found, concurrency=5)
+        simulation.worker(registry, concurrency=5)
         submitted = simulation.client.submit("nest", b"3")
         assert simulation.client.wait(submitted.id, 30).result == b"(((*)))"
 
 
-def test_without_a_free_slot_it_waits_in_vain() -> None:
-    found, client, lines = Handlers(), [], []  # type: ignore[var-annotated]
-    chain(found, client, lines)
+def test_wait_without_a_free_slot_times_out() -> None:
+    registry, client, lines = Handlers(), [], []  # type: ignore[var-annotated]
+    chain(registry, client, lines)
     with memory_broker() as broker:
         client.append(broker.client)
-        broker.worker(found, concurrency=1)
+        broker.worker(registry, concurrency=1)
         submitted = broker.client.submit("nest", b"1", retry=Retry(max_attempts=1))
         info = broker.client.wait(submitted.id, 60)
         assert info.error is not None
         assert "WaitTimeout" in info.error[0]
 
 
-def test_one_that_is_told_to_stop_is_stopped_where_it_waits() -> None:
+def test_stopped_handler_is_interrupted_where_it_waits() -> None:
     steps: list[str] = []
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("long")
+    @registry.handler("long")
     def long(payload: bytes, ctx: Context) -> None:
         try:
             for number in range(100):
@@ -94,7 +94,7 @@ def test_one_that_is_told_to_stop_is_stopped_where_it_waits() -> None:
             raise
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         submitted = broker.client.submit("long", timeout=25, retry=Retry(max_attempts=1))
         info = broker.client.wait(submitted.id, 100)
         assert info.state == "dead"
@@ -102,18 +102,18 @@ def test_one_that_is_told_to_stop_is_stopped_where_it_waits() -> None:
     assert steps == ["step 0", "step 1", "step 2", "stopped"]
 
 
-def test_a_cancel_ends_a_wait() -> None:
-    found = Handlers()
+def test_cancellation_ends_wait_cancelled() -> None:
+    registry = Handlers()
     waits: list[bool] = []
 
-    @found.handler("patient")
+    @registry.handler("patient")
     def patient(payload: bytes, ctx: Context) -> None:
         waits.append(ctx.wait_cancelled(5))
         broker.client.cancel(ctx.id)
         waits.append(ctx.wait_cancelled(1_000))
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         submitted = broker.client.submit("patient")
         info = broker.client.wait(submitted.id, 100)
         assert info.state == "cancelled"
@@ -121,15 +121,15 @@ def test_a_cancel_ends_a_wait() -> None:
     assert waits == [False]
 
 
-def test_control_c_ends_the_test_and_not_the_attempt() -> None:
-    found = Handlers()
+def test_keyboard_interrupt_propagates_to_the_test() -> None:
+    registry = Handlers()
 
-    @found.handler("interrupted")
+    @registry.handler("interrupted")
     def interrupted(payload: bytes, ctx: Context) -> None:
         raise KeyboardInterrupt
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         broker.client.submit("interrupted")
         with pytest.raises(KeyboardInterrupt):
             broker.run_until_idle()

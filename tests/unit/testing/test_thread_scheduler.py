@@ -1,4 +1,4 @@
-"""Threads that the simulated world did not make: of a test, of a handler, of what a coroutine has sent away."""
+"""Threads that share a simulation: those of a test, of a handler, and of a coroutine's ``to_thread``."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ async def sends(send: Send, child: str) -> list[int]:
         with app.client.events(second.id, timeout=5) as events:
             return [event.kind for event in events]
 
-    found = [await send(first.result), await send(second.result)]
+    results = [await send(first.result), await send(second.result)]
     assert await send(listen) == []
-    return found
+    return results
 
 
 @app.task(runtime="trio", retry=Retry(max_attempts=1))
@@ -90,14 +90,14 @@ def an_inline() -> Any:
 @pytest.mark.parametrize("make", [an_inline, a_broker, cluster])
 @pytest.mark.parametrize("child", CHILDREN)
 @pytest.mark.parametrize("parent", [on_trio, on_asyncio, plainly], ids=lambda task: task.name.rpartition(".")[2])
-def test_a_handler_waits_for_its_threads(make: Any, parent: Any, child: str) -> None:
+def test_handler_can_wait_for_its_threads(make: Any, parent: Any, child: str) -> None:
     with make() as simulation:
         if not isinstance(simulation, Inline):
             simulation.run(app)
         assert parent.submit(child).result() == [2, 4]
 
 
-def test_a_coroutine_that_blocks_its_loop_gets_what_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_coroutine_that_blocks_its_loop_gets_its_result(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(thread_scheduler, "IDLE_TAKEOVER_S", 0.05)
 
     @app.task(retry=Retry(max_attempts=1))
@@ -113,7 +113,7 @@ def test_a_coroutine_that_blocks_its_loop_gets_what_it_waits_for(monkeypatch: py
             blocks.submit("slowly").result()
 
 
-def test_handlers_wait_for_each_other_in_any_order() -> None:
+def test_handlers_can_wait_for_each_other_in_any_order() -> None:
     """The one that came last ends last."""
 
     @app.task(runtime="asyncio")
@@ -129,7 +129,7 @@ def test_handlers_wait_for_each_other_in_any_order() -> None:
         assert second.result() == first.result() == "completed"
 
 
-def test_what_comes_from_a_thread_that_no_loop_knows_is_seen() -> None:
+def test_result_from_an_unknown_thread_is_received() -> None:
     gate = threading.Event()
 
     @app.task(runtime="asyncio")
@@ -144,7 +144,7 @@ def test_what_comes_from_a_thread_that_no_loop_knows_is_seen() -> None:
         assert handle.result() is True
 
 
-def test_time_passes_when_the_test_says_so() -> None:
+def test_waiting_thread_does_not_advance_time() -> None:
     """And not because a handler's thread waits. It is told when the simulation is over."""
     caught: list[InvalidState] = []
 
@@ -167,7 +167,7 @@ def test_time_passes_when_the_test_says_so() -> None:
     assert "still waiting" in str(caught[0])
 
 
-def test_threads_of_a_test_have_their_tasks_run_when_they_are_submitted() -> None:
+def test_inline_runs_tasks_submitted_from_threads() -> None:
     ran: list[int] = []
 
     @app.task
@@ -198,7 +198,7 @@ async def awaits_a_thread() -> int:
 
 
 @pytest.mark.parametrize("parent", [awaits, awaits_a_thread], ids=["awaits", "thread"])
-def test_a_coroutine_that_waits_in_vain_is_told(parent: Any) -> None:
+def test_deadlocked_coroutine_gets_an_error(parent: Any) -> None:
     with memory_broker() as broker:
         broker.use(app)
         broker.worker(app, queues=["default"])
@@ -207,7 +207,7 @@ def test_a_coroutine_that_waits_in_vain_is_told(parent: Any) -> None:
 
 
 @pytest.mark.parametrize("parent", [awaits, awaits_a_thread], ids=["awaits", "thread"])
-def test_it_is_not_in_vain_while_the_test_goes_on(parent: Any) -> None:
+def test_wait_is_not_a_deadlock_while_the_test_continues(parent: Any) -> None:
     with memory_broker() as broker:
         broker.use(app)
         broker.worker(app, queues=["default"])
@@ -233,25 +233,25 @@ async def listens_in_a_thread() -> int:
 
 
 @pytest.mark.parametrize("parent", [listens, listens_in_a_thread], ids=["listens", "thread"])
-def test_a_handler_that_listens_hears_the_end(parent: Any) -> None:
+def test_handler_event_stream_ends_when_quiescent(parent: Any) -> None:
     with memory_broker() as broker:
         broker.run(app)
         assert parent.submit().result() == 0
 
 
-def test_a_thread_that_has_come_and_gone_is_heard() -> None:
+def test_wakeup_from_an_exited_thread_is_received() -> None:
     @app.task(runtime="trio")
     async def starts() -> int:
-        handle, found, is_over = slowly.submit(1), [], trio.Event()
+        handle, results, is_over = slowly.submit(1), [], trio.Event()
         token = trio.lowlevel.current_trio_token()
 
         def wait() -> None:
-            found.append(handle.result())
+            results.append(handle.result())
             token.run_sync_soon(is_over.set)
 
         threading.Thread(target=wait).start()
         await is_over.wait()
-        return int(found[0])
+        return int(results[0])
 
     with inline(app):
         assert starts.submit().result() == 2

@@ -1,4 +1,4 @@
-"""Coroutines on trio: their time is the world's."""
+"""Handlers on trio with the virtual clock."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from tq.testing.loop_handoff import ceil_ms
 from tq.worker.handlers import Handlers
 
 
-def test_sleep_costs_no_time() -> None:
-    book = CallLog()
+def test_sleep_takes_no_real_time() -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         began = broker.now
         submitted = broker.client.submit("nap", b"5000.5")
         assert broker.client.wait(submitted.id).result == b"5000.5"
         assert (broker.now - began).total_seconds() == pytest.approx(5000.5, abs=0.1)
 
 
-def test_a_deadline_has_come_at_the_millisecond_that_is_waited_for() -> None:
+def test_ceil_ms_is_the_first_millisecond_of_the_deadline() -> None:
     draw = random.Random(1)
     for _ in range(2_000):
         moment_s = (
@@ -37,21 +37,21 @@ def test_a_deadline_has_come_at_the_millisecond_that_is_waited_for() -> None:
         assert (at_ms - 1) / 1000 < moment_s <= at_ms / 1000, "or the loop would be woken again and again"
 
 
-def test_many_sleep_at_once_and_wake_in_order() -> None:
-    book = CallLog()
+def test_concurrent_sleepers_wake_in_order() -> None:
+    call_log = CallLog()
     with cluster(1) as nodes:
-        nodes.worker(create_handlers(book), concurrency=10)
+        nodes.worker(create_handlers(call_log), concurrency=10)
         for seconds in (3, 1, 2, 0.5, 0):
             nodes.client.submit("nap", str(seconds).encode())
         nodes.run_until_idle()
-    assert [line[1] for line in book.entries if line[0] == "woke"] == [b"0", b"0.5", b"1", b"2", b"3"]
+    assert [line[1] for line in call_log.entries if line[0] == "woke"] == [b"0", b"0.5", b"1", b"2", b"3"]
 
 
 def together(seed: int) -> list[Any]:
     lines: list[Any] = []
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("crowd")
+    @registry.handler("crowd")
     async def crowd(payload: bytes, ctx: Context) -> None:
         async def one(number: int) -> None:
             await trio.sleep(1)
@@ -62,24 +62,24 @@ def together(seed: int) -> list[Any]:
                 nursery.start_soon(one, number)
 
     with memory_broker(seed=seed) as broker:
-        broker.worker(found)
+        broker.worker(registry)
         for _ in range(3):
             broker.client.submit("crowd")
         broker.run_until_idle()
     return lines
 
 
-def test_the_order_of_what_happens_at_once_is_the_seeds() -> None:
+def test_scheduling_order_depends_on_the_seed() -> None:
     stories = [together(seed) for seed in (1, 1, 2, 3)]
     assert stories[0] == stories[1]
     assert stories[0] != stories[2] or stories[0] != stories[3], "chance is still chance"
 
 
-def test_real_work_is_waited_for() -> None:
+def test_thread_work_is_awaited_in_real_time() -> None:
     gate = threading.Event()
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("work")
+    @registry.handler("work")
     async def work(payload: bytes, ctx: Context) -> bytes:
         with trio.move_on_after(60):
             await trio.to_thread.run_sync(gate.wait, 10)
@@ -87,35 +87,35 @@ def test_real_work_is_waited_for() -> None:
         return b"too late"
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         submitted = broker.client.submit("work")
         threading.Timer(0.05, gate.set).start()
         assert broker.client.wait(submitted.id, 100).result == b"done"
 
 
-def test_it_drives_the_world_itself_where_it_calls_a_client() -> None:
-    found = Handlers()
+def test_blocking_client_call_drives_the_simulation() -> None:
+    registry = Handlers()
 
-    @found.handler("caller")
+    @registry.handler("caller")
     async def caller(payload: bytes, ctx: Context) -> bytes:
         child = broker.client.submit("plain", b"x")  # blocks this loop for a moment
         await trio.sleep(1)
         return broker.client.wait(child.id, 5).result or b""
 
-    @found.handler("plain")
+    @registry.handler("plain")
     def plain(payload: bytes, ctx: Context) -> bytes:
         return payload * 2
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         assert broker.client.wait(broker.client.submit("caller").id, 50).result == b"xx"
 
 
-def test_what_does_not_let_itself_be_cancelled_is_left() -> None:
+def test_shielded_handler_keeps_running() -> None:
     lines: list[str] = []
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("stubborn")
+    @registry.handler("stubborn")
     async def stubborn(payload: bytes, ctx: Context) -> None:
         try:
             await trio.sleep(1_000)
@@ -126,7 +126,7 @@ def test_what_does_not_let_itself_be_cancelled_is_left() -> None:
                 lines.append("clean")
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         submitted = broker.client.submit("stubborn", timeout=10, retry=Retry(max_attempts=1))
         assert broker.client.wait(submitted.id, 100).state == "dead"
         broker.advance(100)
@@ -135,21 +135,21 @@ def test_what_does_not_let_itself_be_cancelled_is_left() -> None:
         assert lines == ["cleaning up", "clean"]
 
 
-def test_the_end_of_the_world_cancels() -> None:
-    book = CallLog()
+def test_end_of_simulation_cancels_handlers() -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         broker.client.submit("nap", b"1000")
         broker.advance(1)
-    assert book.entries == [("nap", b"1000"), ("cancelled", b"1000")]
+    assert call_log.entries == [("nap", b"1000"), ("cancelled", b"1000")]
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("tq-testing")]
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_loop_that_breaks_down_is_told() -> None:
-    found = Handlers()
+def test_crashed_loop_is_reported() -> None:
+    registry = Handlers()
 
-    @found.handler("breaks")
+    @registry.handler("breaks")
     async def breaks(payload: bytes, ctx: Context) -> None:
         def crash() -> None:
             raise ZeroDivisionError
@@ -157,5 +157,5 @@ def test_a_loop_that_breaks_down_is_told() -> None:
         trio.lowlevel.current_trio_token().run_sync_soon(crash)
 
     with pytest.raises(InternalError, match=r"event loop .* crashed"), memory_broker() as broker:  # noqa: PT012
-        broker.worker(found)
+        broker.worker(registry)
         broker.client.wait(broker.client.submit("breaks").id, 5)

@@ -1,4 +1,4 @@
-"""Trio in an order that a seed repeats."""
+"""Seeded scheduling order in trio."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tq.testing.trio_order import deterministic_scheduling
 
 
 def order(seed: int) -> list[int]:
-    found: list[int] = []
+    numbers: list[int] = []
 
     async def one(number: int) -> None:
-        found.append(number)
+        numbers.append(number)
 
     async def all_of_them() -> None:
         async with trio.open_nursery() as nursery:
@@ -21,15 +21,15 @@ def order(seed: int) -> list[int]:
 
     with deterministic_scheduling(seed):
         trio.run(all_of_them)
-    return found
+    return numbers
 
 
-def test_the_seed_is_the_order() -> None:
+def test_seed_determines_the_order() -> None:
     assert order(1) == order(1)
     assert order(1) != order(2)
 
 
-def test_afterwards_all_is_as_before() -> None:
+def test_scheduler_is_restored_afterwards() -> None:
     before = _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING
     order(3)
     assert (_run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING) == before

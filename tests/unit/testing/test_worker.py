@@ -1,4 +1,4 @@
-"""Workers of a simulated world: what they run, and the ways in which they end."""
+"""Simulated workers: running tasks, and being killed, frozen or stopped."""
 
 from __future__ import annotations
 
@@ -15,41 +15,41 @@ from tq.worker.handlers import Handlers
 from tq.worker.resource_marker import resource
 
 
-def test_a_killed_worker_loses_its_lease_and_another_gets_the_task() -> None:
-    book = CallLog()
+def test_killed_worker_loses_its_task_to_another() -> None:
+    call_log = CallLog()
     with memory_broker(lease=10) as broker:
-        first = broker.worker(create_handlers(book), name="first")
+        first = broker.worker(create_handlers(call_log), name="first")
         submitted = broker.client.submit("nap", b"3")
         broker.advance(1)
         assert first.running == [submitted.id]
         first.kill()
         assert not first.is_up
-        broker.worker(create_handlers(book), name="second")
+        broker.worker(create_handlers(call_log), name="second")
         broker.advance(5)
         assert broker.client.get(submitted.id).state == "running", "its lease is not over"
         info = broker.client.wait(submitted.id, 60)
         assert (info.state, info.crashes, info.attempt) == ("completed", 1, 1)
-        assert [line[0] for line in book.entries] == ["nap", "cancelled", "nap", "woke"]
+        assert [line[0] for line in call_log.entries] == ["nap", "cancelled", "nap", "woke"]
 
 
-def test_killed_when_handled_runs_twice() -> None:
-    book = CallLog()
+def test_kill_after_handling_runs_the_task_twice() -> None:
+    call_log = CallLog()
     with memory_broker(lease=10) as broker:
-        broker.worker(create_handlers(book)).kill("handled")
+        broker.worker(create_handlers(call_log)).kill("handled")
         submitted = broker.client.submit("echo", b"x")
         broker.run_until_idle()
-        assert book.entries == [("echo", b"x", 1, 0)]
+        assert call_log.entries == [("echo", b"x", 1, 0)]
         assert broker.client.get(submitted.id).state == "running"
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         assert broker.client.wait(submitted.id, 60).result == b"x"
-        assert book.entries == [("echo", b"x", 1, 0), ("echo", b"x", 1, 1)]
+        assert call_log.entries == [("echo", b"x", 1, 0), ("echo", b"x", 1, 1)]
 
 
-def test_killed_from_within_leaves_the_handler_there() -> None:
+def test_kill_from_a_handler_stops_that_handler() -> None:
     steps: list[str] = []
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("dies")
+    @registry.handler("dies")
     def dies(payload: bytes, ctx: Context) -> bytes:
         steps.append("before")
         if ctx.crashes == 0:
@@ -58,7 +58,7 @@ def test_killed_from_within_leaves_the_handler_there() -> None:
         return b"done"
 
     with memory_broker(lease=5) as broker:
-        workers = [broker.worker(found), broker.worker(found)]
+        workers = [broker.worker(registry), broker.worker(registry)]
         workers[1].freeze()
         submitted = broker.client.submit("dies")
         broker.run_until_idle()
@@ -68,10 +68,10 @@ def test_killed_from_within_leaves_the_handler_there() -> None:
         assert steps == ["before", "before", "after"]
 
 
-def test_what_dies_again_and_again_is_poison() -> None:
-    found = Handlers()
+def test_repeated_crashes_make_a_task_poison() -> None:
+    registry = Handlers()
 
-    @found.handler("dies")
+    @registry.handler("dies")
     def dies(payload: bytes, ctx: Context) -> None:
         workers[-1].kill()
 
@@ -79,13 +79,13 @@ def test_what_dies_again_and_again_is_poison() -> None:
         submitted = broker.client.submit("dies")
         workers = []
         for _ in range(10):
-            workers.append(broker.worker(found))
+            workers.append(broker.worker(registry))
             broker.advance(10)
         info = broker.client.get(submitted.id)
         assert (info.state, info.reason) == ("dead", "poison")
 
 
-def test_heartbeats_keep_the_lease_of_a_long_handler() -> None:
+def test_heartbeats_renew_a_long_handlers_lease() -> None:
     for make in (memory_broker, cluster):
         with make(lease=4) as simulation:
             worker = simulation.worker(create_handlers(CallLog()))
@@ -96,14 +96,14 @@ def test_heartbeats_keep_the_lease_of_a_long_handler() -> None:
             assert simulation.client.workers()[0].name == worker.name
 
 
-def test_a_frozen_worker_is_overtaken_and_its_outcome_refused() -> None:
-    book = CallLog()
+def test_frozen_worker_loses_its_task() -> None:
+    call_log = CallLog()
     with memory_broker(lease=5) as broker:
-        slow = broker.worker(create_handlers(book), name="slow")
+        slow = broker.worker(create_handlers(call_log), name="slow")
         submitted = broker.client.submit("nap", b"2")
         broker.advance(1)
         slow.freeze()
-        broker.worker(create_handlers(book), name="quick")
+        broker.worker(create_handlers(call_log), name="quick")
         info = broker.client.wait(submitted.id, 60)
         assert info.crashes == 1
         slow.thaw()
@@ -114,22 +114,22 @@ def test_a_frozen_worker_is_overtaken_and_its_outcome_refused() -> None:
         broker.client.wait(again.id, 10)
 
 
-def test_a_frozen_worker_begins_nothing() -> None:
-    book = CallLog()
+def test_frozen_worker_starts_nothing() -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        worker = broker.worker(create_handlers(book))
+        worker = broker.worker(create_handlers(call_log))
         worker.freeze()
         submitted = broker.client.submit("echo", b"x")
         broker.advance(5)
-        assert book.entries == []
+        assert call_log.entries == []
         worker.thaw()
         assert broker.client.wait(submitted.id, 5).result == b"x"
 
 
 def test_stop_drains() -> None:
-    book = CallLog()
+    call_log = CallLog()
     with memory_broker() as broker:
-        worker = broker.worker(create_handlers(book))
+        worker = broker.worker(create_handlers(call_log))
         running = broker.client.submit("nap", b"10")
         broker.advance(1)
         worker.stop()
@@ -141,42 +141,42 @@ def test_stop_drains() -> None:
         assert broker.client.workers() == []
 
 
-def test_what_does_not_end_in_time_is_given_back() -> None:
-    book = CallLog()
+def test_stop_releases_unfinished_tasks() -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        worker = broker.worker(create_handlers(book))
+        worker = broker.worker(create_handlers(call_log))
         running = broker.client.submit("nap", b"1000")
         broker.advance(1)
         worker.stop()
         info = broker.client.get(running.id)
         assert (info.state, info.crashes) == ("pending", 0)
-        assert ("cancelled", b"1000") in book.entries
+        assert ("cancelled", b"1000") in call_log.entries
 
 
 @pytest.mark.parametrize("type", ["nap", "doze"])
-def test_a_cancel_reaches_a_coroutine(type: str) -> None:
-    book = CallLog()
+def test_cancellation_reaches_a_coroutine(type: str) -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         submitted = broker.client.submit(type, b"1000")
         broker.advance(1)
         assert broker.client.cancel(submitted.id, wait=30) == "cancelled"
-        assert book.entries == [(type, b"1000"), ("cancelled", b"1000")]
+        assert call_log.entries == [(type, b"1000"), ("cancelled", b"1000")]
 
 
 @pytest.mark.parametrize("type", ["nap", "doze"])
-def test_a_timeout_ends_a_coroutine(type: str) -> None:
-    book = CallLog()
+def test_timeout_stops_a_coroutine(type: str) -> None:
+    call_log = CallLog()
     with memory_broker() as broker:
-        broker.worker(create_handlers(book))
+        broker.worker(create_handlers(call_log))
         submitted = broker.client.submit(type, b"1000", timeout=5, retry=Retry(max_attempts=1))
         info = broker.client.wait(submitted.id, 60)
         assert (info.state, [row.outcome for row in info.history]) == ("dead", ["timed_out"])
         broker.advance(1)
-        assert book.entries == [(type, b"1000"), ("cancelled", b"1000")]
+        assert call_log.entries == [(type, b"1000"), ("cancelled", b"1000")]
 
 
-def test_concurrency_is_a_bound() -> None:
+def test_concurrency_limits_running_tasks() -> None:
     with memory_broker() as broker:
         worker = broker.worker(create_handlers(CallLog()), concurrency=2)
         for _ in range(5):
@@ -187,7 +187,7 @@ def test_concurrency_is_a_bound() -> None:
         assert worker.stats["completed"] == 5
 
 
-def test_middleware_and_resources_are_the_workers() -> None:
+def test_middleware_and_resources_are_applied() -> None:
     seen: list[Any] = []
 
     class Layer(Middleware):
@@ -204,24 +204,24 @@ def test_middleware_and_resources_are_the_workers() -> None:
         yield "apool"
         seen.append("aclosed")
 
-    found = Handlers(middleware=[Layer()], resources={"pool": pool, "apool": apool})
+    registry = Handlers(middleware=[Layer()], resources={"pool": pool, "apool": apool})
 
-    @found.handler("plain", executor="process")
+    @registry.handler("plain", executor="process")
     def plain(payload: bytes, ctx: Context, pool: str = resource("pool")) -> bytes:
         return pool.encode()
 
-    @found.handler("coroutine")
+    @registry.handler("coroutine")
     async def coroutine(payload: bytes, ctx: Context, apool: str = resource("apool")) -> bytes:
         return apool.encode()
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         ids = [broker.client.submit(name).id for name in ("plain", "coroutine")]
         assert [broker.client.wait(id, 5).result for id in ids] == [b"pool", b"apool"]
     assert seen == ["open", "aopen", ("before", "plain"), ("before", "coroutine"), "aclosed", "closed"]
 
 
-def test_a_resource_that_cannot_be_made_is_told() -> None:
+def test_failing_resource_is_reported() -> None:
     async def broken() -> str:
         raise OSError("no such host")
 
@@ -229,32 +229,32 @@ def test_a_resource_that_cannot_be_made_is_told() -> None:
         raise OSError("no such file")
 
     for factory, kind in ((broken, "async"), (missing, "plain")):
-        found = Handlers(resources={"it": factory})
+        registry = Handlers(resources={"it": factory})
         if kind == "async":
 
-            @found.handler("x")
+            @registry.handler("x")
             async def aneeds(payload: bytes, ctx: Context, it: str = resource("it")) -> None: ...
         else:
 
-            @found.handler("x")
+            @registry.handler("x")
             def needs(payload: bytes, ctx: Context, it: str = resource("it")) -> None: ...
 
         with memory_broker() as broker, pytest.raises(ResourceFailed, match="no such"):
-            broker.worker(found)
+            broker.worker(registry)
 
 
-def test_a_middleware_that_does_not_fit_is_told() -> None:
+def test_mismatched_middleware_is_rejected() -> None:
     class Half(Middleware):
         def around(self, ctx: Context, call_next: Any) -> Any:
             return call_next()
 
-    found = create_handlers(CallLog())
-    found.worker_middleware.append(Half())
+    registry = create_handlers(CallLog())
+    registry.worker_middleware.append(Half())
     with memory_broker() as broker, pytest.raises(ConfigError, match="around_async"):
-        broker.worker(found)
+        broker.worker(registry)
 
 
-def test_its_notes_are_what_a_worker_logs() -> None:
+def test_notes_contain_the_log_events() -> None:
     with memory_broker() as broker:
         worker = broker.worker(create_handlers(CallLog()))
         broker.client.submit("fail", b"so sad", retry=Retry(max_attempts=1))
@@ -264,11 +264,11 @@ def test_its_notes_are_what_a_worker_logs() -> None:
         assert repr(worker) == "<Worker worker-1 running, 0 running>"
 
 
-def test_stopped_is_no_error_of_the_handler() -> None:
+def test_stopped_is_not_recorded_as_an_error() -> None:
     caught: list[BaseException] = []
-    found = Handlers()
+    registry = Handlers()
 
-    @found.handler("waits")
+    @registry.handler("waits")
     def waits(payload: bytes, ctx: Context) -> None:
         try:
             ctx.wait_cancelled(1_000)
@@ -277,7 +277,7 @@ def test_stopped_is_no_error_of_the_handler() -> None:
             raise
 
     with memory_broker() as broker:
-        broker.worker(found)
+        broker.worker(registry)
         submitted = broker.client.submit("waits", timeout=10, retry=Retry(max_attempts=1))
         info = broker.client.wait(submitted.id, 100)
         assert info.state == "dead"

@@ -1,4 +1,4 @@
-"""Jobs for executors, and what becomes of them."""
+"""Helpers that create attempts for executor tests, and record their outcomes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def create_attempt(handlers: Handlers, type: str, payload: bytes = b"", number: 
     return RunningAttempt(number.to_bytes(16, "big"), 1_000 + number, payload, handler, create_context(number, type))
 
 
-def request_stop(job: RunningAttempt, why: StopReason = StopReason.CANCEL) -> None:
+def request_stop(attempt: RunningAttempt, why: StopReason = StopReason.CANCEL) -> None:
     """What the core does before it hands a job to ``Executor.stop``."""
-    job.context.cancel(lost=why is StopReason.LOST)
-    job.stop_reason = why
+    attempt.context.cancel(lost=why is StopReason.LOST)
+    attempt.stop_reason = why
 
 
 class OutcomeRecorder:
@@ -34,11 +34,11 @@ class OutcomeRecorder:
         self.outcomes: list[tuple[int, AttemptOutcome]] = []
         self._changed = threading.Condition()
 
-    def __call__(self, job: RunningAttempt, said: AttemptOutcome) -> None:
+    def __call__(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         with self._changed:
-            self.outcomes.append((job.fence - 1_000, said))
+            self.outcomes.append((attempt.fence - 1_000, outcome))
             self._changed.notify_all()
 
     def outcome_of(self, number: int) -> Any:
-        (said,) = [said for n, said in self.outcomes if n == number]
-        return said
+        (outcome,) = [outcome for n, outcome in self.outcomes if n == number]
+        return outcome

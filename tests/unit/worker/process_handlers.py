@@ -1,4 +1,4 @@
-"""Handlers that child processes of the tests import; like a user's module."""
+"""Handlers that the tests' child processes import, like a user's module."""
 
 from __future__ import annotations
 

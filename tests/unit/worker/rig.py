@@ -1,4 +1,4 @@
-"""A worker core with a virtual clock, and the broker and the executors played by the test."""
+"""A ``WorkerCore`` with a virtual clock, for tests that play the broker and the executors."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ class CoreRig:
 
     def step(self) -> list[m.Message]:
         core = self.core
-        out = core.step()
+        messages = core.step()
         for mine, theirs in (
             (self.started, core.attempts.to_start),
             (self.stopped, core.attempts.to_stop),
@@ -107,19 +107,19 @@ class CoreRig:
         ):
             mine.extend(theirs)  # type: ignore[arg-type]
             theirs.clear()
-        return out
+        return messages
 
     def advance(self, ms: int) -> list[m.Message]:
         """Let time pass as the shell does: a step whenever the core asked for one."""
         end_ms = self.clock.monotonic_ms() + ms
-        out = []
+        messages = []
         for _ in range(10_000):
             wake_ms = self.core.wake_ms()
             if wake_ms is None or wake_ms > end_ms:
                 self.clock.advance_ms(end_ms - self.clock.monotonic_ms())
-                return out + self.step()
+                return messages + self.step()
             self.clock.advance_ms(max(0, wake_ms - self.clock.monotonic_ms()))
-            out += self.step()
+            messages += self.step()
         raise AssertionError("the core wants to be woken without end")
 
     def expect_message(self, kind: type[T]) -> T:
@@ -152,5 +152,5 @@ def create_grant(
 
 def only_message(messages: list[m.Message], kind: type[T]) -> T:
     """The one message of this kind among others."""
-    (found,) = [message for message in messages if isinstance(message, kind)]
-    return found
+    (match,) = [message for message in messages if isinstance(message, kind)]
+    return match

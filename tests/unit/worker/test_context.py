@@ -1,4 +1,4 @@
-"""What a handler knows of its task."""
+"""``Context`` and ``current()``."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler
 
 
-def test_it_shows_the_id_as_text() -> None:
+def test_id_is_a_uuid_string() -> None:
     context = create_context(7)
     assert context.id == "00000000-0000-0000-0000-000000000007"
     assert repr(context) == "<Context t 00000000-0000-0000-0000-000000000007 attempt 2 fence 1007>"
 
 
-def test_waiting_ends_with_the_cancel() -> None:
+def test_wait_cancelled_returns_on_cancellation() -> None:
     context = create_context()
     waited = []
     thread = threading.Thread(target=lambda: waited.append(context.wait_cancelled(60)))
@@ -35,21 +35,21 @@ def test_waiting_ends_with_the_cancel() -> None:
     assert not context.lost
 
 
-def test_waiting_after_the_cancel_does_not_wait() -> None:
+def test_wait_cancelled_returns_immediately_if_cancelled() -> None:
     context = create_context()
     context.cancel(lost=True)
     assert context.lost
     assert context.wait_cancelled(60)
 
 
-def test_waiting_ends_with_its_time() -> None:
+def test_wait_cancelled_times_out() -> None:
     context = create_context()
     assert not context.wait_cancelled(0.001)
     assert not context.cancelled
 
 
 @pytest.mark.parametrize("wrong", [-1, 1 << 54, float("nan"), float("inf"), "half", None])
-def test_progress_is_a_number(wrong: object) -> None:
+def test_progress_must_be_a_number(wrong: object) -> None:
     context = create_context()
     with pytest.raises(InvalidRequest, match="done"):
         context.progress(wrong)  # type: ignore[arg-type]
@@ -59,7 +59,7 @@ def test_progress_is_a_number(wrong: object) -> None:
     assert context.word is None
 
 
-def test_progress_is_what_was_said_last() -> None:
+def test_progress_keeps_the_latest_report() -> None:
     context = create_context()
     context.progress(1, 2, "x" * 300)
     assert context.word == (1, 2, "x" * limits.PROGRESS_NOTE_CHARS_MAX)
@@ -67,7 +67,7 @@ def test_progress_is_what_was_said_last() -> None:
     assert context.word == (1.5, None, None)
 
 
-def test_a_note_is_text_that_can_be_sent() -> None:
+def test_progress_note_is_valid_utf8() -> None:
     context = create_context()
     context.progress(1, 2, "reading caf\udce9.txt")
     assert context.word == (1, 2, "reading caf?.txt")
@@ -75,19 +75,19 @@ def test_a_note_is_text_that_can_be_sent() -> None:
         context.progress(Fraction(10**400))  # type: ignore[arg-type]
 
 
-def test_current_says_that_no_handler_runs() -> None:
+def test_current_raises_outside_a_handler() -> None:
     with pytest.raises(NotInHandler, match=r"current\(\)"):
         current()
 
 
-def test_a_bare_thread_begins_without() -> None:
-    found: list[str] = []
+def test_plain_thread_has_no_context() -> None:
+    codes: list[str] = []
 
     def look() -> None:
         try:
             current()
         except NotInHandler as error:
-            found.append(error.code)
+            codes.append(error.code)
 
     def handler(payload: bytes, ctx: Context) -> None:
         thread = threading.Thread(target=look)
@@ -95,8 +95,8 @@ def test_a_bare_thread_begins_without() -> None:
         thread.join(20)
 
     invoke(Handler("t", handler, "thread", ""), b"", create_context())
-    assert found == ["NOT_IN_HANDLER"]
+    assert codes == ["NOT_IN_HANDLER"]
 
 
-def test_it_is_found_at_the_front_door() -> None:
+def test_current_is_exported_from_tq() -> None:
     assert (tq.current, tq.Context) == (current, Context)

@@ -1,4 +1,4 @@
-"""The worker's decisions, with a broker, a clock and executors that the test plays."""
+"""The worker core's decisions. The tests play the broker, the clock and the executors."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ def reports(messages: list[m.Message]) -> list[list[Any]]:
 # ---- sessions and claims -------------------------------------------------------------------------------
 
 
-def test_it_says_nothing_without_a_connection() -> None:
+def test_nothing_is_sent_without_a_connection() -> None:
     rig = CoreRig()
     assert rig.step() == []
     assert rig.core.wake_ms() is None
 
 
-def test_it_registers_its_types_and_claims_for_all_slots() -> None:
+def test_worker_registers_its_types_and_claims_all_slots() -> None:
     rig = CoreRig(concurrency=3)
     rig.connect()
     request = rig.register()
@@ -79,7 +79,7 @@ def test_it_registers_its_types_and_claims_for_all_slots() -> None:
     assert rig.step() == [], "one claim at a time"
 
 
-def test_as_many_types_as_a_session_has_leave_no_room_for_features() -> None:
+def test_features_are_omitted_at_the_type_limit() -> None:
     handlers = create_handlers()
     for number in range(limits.SESSION_TYPES_MAX - len(handlers)):
         handlers.register(f"t{number}", lambda payload, context: None)
@@ -88,18 +88,18 @@ def test_as_many_types_as_a_session_has_leave_no_room_for_features() -> None:
     assert rig.register().types == handlers.types
 
 
-def test_a_grant_becomes_a_job_that_knows_its_attempt() -> None:
+def test_grant_becomes_an_attempt_with_its_context() -> None:
     rig = CoreRig()
     raw = create_grant(7, "t", b"in", fence=900, attempt=2, crashes=1, deadline_ms=rig.clock.wall_ms() + 5_000)
-    (job,) = rig.reply_with_grants(rig.open(), raw)
-    c = job.context
-    assert (job.payload, c.type, c.queue, c.attempt, c.crashes, c.fence) == (b"in", "t", "default", 2, 1, 900)
+    (attempt,) = rig.reply_with_grants(rig.open(), raw)
+    c = attempt.context
+    assert (attempt.payload, c.type, c.queue, c.attempt, c.crashes, c.fence) == (b"in", "t", "default", 2, 1, 900)
     assert c.id == "00000000-0000-0000-0000-000000000007"
     assert c.deadline == pytest.approx(rig.clock.wall_ms() / 1000 + 5)
     assert list(rig.core.attempts.leased) == [900]
 
 
-def test_it_claims_only_for_free_slots_and_never_holds_more_than_them() -> None:
+def test_claims_never_exceed_free_slots() -> None:
     rig = CoreRig(concurrency=3)
     first, _second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     claim = only_message(rig.last_output, m.ClaimTask)
@@ -114,7 +114,7 @@ def test_it_claims_only_for_free_slots_and_never_holds_more_than_them() -> None:
     assert not [message for message in rig.step() if isinstance(message, m.ClaimTask)]
 
 
-def test_a_claim_that_comes_back_after_its_wait_is_asked_again_at_once() -> None:
+def test_expired_claim_is_renewed_immediately() -> None:
     rig = CoreRig()
     claim = rig.open()
     rig.clock.advance_ms(limits.CLAIM_WAIT_MS_MAX)
@@ -122,7 +122,7 @@ def test_a_claim_that_comes_back_after_its_wait_is_asked_again_at_once() -> None
     assert only_message(rig.step(), m.ClaimTask).seq == 2
 
 
-def test_claims_that_come_back_empty_at_once_pause_longer_and_longer() -> None:
+def test_empty_claims_back_off() -> None:
     rig = CoreRig()
     claim = rig.open()
     waits = []
@@ -142,7 +142,7 @@ def test_claims_that_come_back_empty_at_once_pause_longer_and_longer() -> None:
     assert sum(waits) > 200
 
 
-def test_a_lost_connection_repeats_the_claim_under_its_number() -> None:
+def test_claim_is_repeated_with_its_number_after_reconnecting() -> None:
     rig = CoreRig()
     claim = rig.open()
     rig.core.on_disconnected()
@@ -151,12 +151,12 @@ def test_a_lost_connection_repeats_the_claim_under_its_number() -> None:
     again = rig.expect_message(m.ClaimTask)
     assert (again.session, again.seq, again.max_n) == (claim.session, claim.seq, claim.max_n)
     assert again.rid != claim.rid
-    (job,) = rig.reply_with_grants(again, create_grant(1))
-    assert job.fence == 1
+    (attempt,) = rig.reply_with_grants(again, create_grant(1))
+    assert attempt.fence == 1
     assert only_message(rig.last_output, m.ClaimTask).seq == 2
 
 
-def test_a_lost_connection_repeats_the_registration() -> None:
+def test_registration_is_repeated_after_reconnecting() -> None:
     rig = CoreRig()
     rig.connect()
     first = rig.expect_message(m.RegisterWorker)
@@ -166,14 +166,14 @@ def test_a_lost_connection_repeats_the_registration() -> None:
 
 
 @pytest.mark.parametrize(("features", "outcome"), [(["slots"], UNSTARTED), ([], RELEASE)])
-def test_what_could_not_begin_keeps_its_place_where_the_broker_knows_that(features: list[str], outcome: int) -> None:
+def test_unstarted_outcome_requires_broker_support(features: list[str], outcome: int) -> None:
     rig = CoreRig(features=features)
-    [job] = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
-    rig.core.on_finished(job, (UNSTARTED, None))
+    [attempt] = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
+    rig.core.on_finished(attempt, (UNSTARTED, None))
     assert reports(rig.step()) == [[1, outcome]]
 
 
-def test_a_grant_of_a_type_that_was_not_registered_goes_back() -> None:
+def test_grant_of_an_unregistered_type_is_released() -> None:
     rig = CoreRig()
     assert rig.reply_with_grants(rig.open(), create_grant(1, "unknown")) == []
     assert reports(rig.last_output) == [[1, RELEASE]]
@@ -181,18 +181,18 @@ def test_a_grant_of_a_type_that_was_not_registered_goes_back() -> None:
     assert not rig.core.attempts.leased
 
 
-def test_headers_of_the_task_are_in_its_context() -> None:
+def test_context_has_the_task_headers() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, headers={"trace": "abc"}))
-    assert job.context.headers == {"trace": "abc"}
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, headers={"trace": "abc"}))
+    assert attempt.context.headers == {"trace": "abc"}
 
 
-def test_a_task_of_a_later_version_is_left_to_others() -> None:
+def test_unreadable_spec_is_left_to_other_workers() -> None:
     rig = CoreRig()
     claim = rig.open()
     later = cbor.dumps([task_id(1), "t", b"", "default", 150, {999: 1}])
-    (job,) = rig.reply_with_grants(claim, [later, 1, 0, 5, LEASE_MS, None, None], create_grant(6))
-    assert (job.fence, list(rig.core.attempts.leased)) == (6, [6])
+    (attempt,) = rig.reply_with_grants(claim, [later, 1, 0, 5, LEASE_MS, None, None], create_grant(6))
+    assert (attempt.fence, list(rig.core.attempts.leased)) == (6, [6])
     assert reports(rig.last_output) == []
     assert "task needs a newer version of tq" in rig.events()
     rig.core.drain()
@@ -202,14 +202,14 @@ def test_a_task_of_a_later_version_is_left_to_others() -> None:
     assert reports(rig.step()) == []
 
 
-def test_the_session_that_the_claim_finds_lost_is_opened_anew_and_its_jobs_are_told() -> None:
+def test_lost_session_stops_handlers_and_is_reopened() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     claim = only_message(rig.last_output, m.ClaimTask)
     out = rig.reject(claim.rid, SessionLost("ended"))
-    assert job.context.lost
-    assert job.context.cancelled
-    assert rig.stopped == [job]
+    assert attempt.context.lost
+    assert attempt.context.cancelled
+    assert rig.stopped == [attempt]
     assert not rig.core.attempts.leased
     request = only_message(out, m.RegisterWorker)
     assert request.session != claim.session
@@ -217,11 +217,11 @@ def test_the_session_that_the_claim_finds_lost_is_opened_anew_and_its_jobs_are_t
     renewed = rig.expect_message(m.ClaimTask)
     assert (renewed.session, renewed.seq) == (request.session, 1)
     assert renewed.max_n == 3, "the lost job has its slot until it ends"
-    rig.core.on_finished(job, DONE)
+    rig.core.on_finished(attempt, DONE)
     assert reports(rig.step()) == [], "its outcome would be refused"
 
 
-def test_a_claim_of_a_lost_session_that_was_granted_all_the_same_goes_back() -> None:
+def test_late_grant_of_a_lost_session_is_released() -> None:
     rig = CoreRig()
     claim = rig.open()
     rig.core.on_session_lost(claim.session)
@@ -233,11 +233,11 @@ def test_a_claim_of_a_lost_session_that_was_granted_all_the_same_goes_back() -> 
 # ---- outcomes ------------------------------------------------------------------------------------------
 
 
-def test_outcomes_of_a_burst_leave_in_one_message() -> None:
+def test_burst_of_outcomes_shares_one_message() -> None:
     rig = CoreRig(concurrency=50)
     jobs = rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, 51)])
-    for job in jobs:
-        rig.core.on_finished(job, DONE)
+    for attempt in jobs:
+        rig.core.on_finished(attempt, DONE)
     out = rig.step()
     assert reports(out) == [[n, COMPLETE] for n in range(1, 51)]
     assert len(out) == 2
@@ -247,19 +247,19 @@ def test_outcomes_of_a_burst_leave_in_one_message() -> None:
     assert rig.core.stats().completed == 50
 
 
-def test_outcomes_gather_while_enough_reports_are_under_way() -> None:
+def test_outcomes_accumulate_at_the_in_flight_limit() -> None:
     rig = CoreRig(concurrency=10)
     jobs = rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, 11)])
     sent = []
-    for job in jobs:
-        rig.core.on_finished(job, DONE)
+    for attempt in jobs:
+        rig.core.on_finished(attempt, DONE)
         sent += [message for message in rig.step() if isinstance(message, m.TaskResult)]
     assert [len(message.items) for message in sent] == [1] * IN_FLIGHT_MAX
     out = rig.acknowledge(sent[0])
     assert len(only_message(out, m.TaskResult).items) == 10 - IN_FLIGHT_MAX
 
 
-def test_unanswered_outcomes_are_sent_again_on_the_next_connection_in_order() -> None:
+def test_outcomes_are_resent_in_order_after_reconnecting() -> None:
     rig = CoreRig()
     first, second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     rig.core.on_finished(first, DONE)
@@ -276,21 +276,21 @@ def test_unanswered_outcomes_are_sent_again_on_the_next_connection_in_order() ->
     assert rig.core.statistics.stale == 0
 
 
-def test_a_stale_outcome_is_counted_and_told() -> None:
+def test_stale_outcome_is_counted_and_logged() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     rig.acknowledge(only_message(rig.step(), m.TaskResult), [2, 4])
     assert rig.core.stats().stale == 1
     assert "outcome discarded because the lease was lost" in rig.events()
 
 
-def test_large_results_are_spread_over_messages() -> None:
+def test_large_results_are_split_across_messages() -> None:
     rig = CoreRig()
     jobs = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3))
     big = b"x" * (5 * limits.MIB)
-    for job in jobs:
-        rig.core.on_finished(job, (COMPLETE, ["", big]))
+    for attempt in jobs:
+        rig.core.on_finished(attempt, (COMPLETE, ["", big]))
     sizes = [
         sum(len(item[3][1]) for item in message.items) for message in rig.step() if isinstance(message, m.TaskResult)
     ]
@@ -298,11 +298,11 @@ def test_large_results_are_spread_over_messages() -> None:
     assert max(sizes) <= limits.BATCH_BYTES_MAX
 
 
-def test_a_refused_batch_is_sent_one_by_one_to_find_the_item_that_is_refused() -> None:
+def test_rejected_batch_is_resent_item_by_item() -> None:
     rig = CoreRig()
     jobs = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3))
-    for job in jobs:
-        rig.core.on_finished(job, DONE)
+    for attempt in jobs:
+        rig.core.on_finished(attempt, DONE)
     out = rig.reject(only_message(rig.step(), m.TaskResult).rid, InvalidRequest("no"))
     singles = [message for message in out if isinstance(message, m.TaskResult)]
     assert [len(message.items) for message in singles] == [1, 1, 1]
@@ -320,18 +320,18 @@ def test_a_refused_batch_is_sent_one_by_one_to_find_the_item_that_is_refused() -
     assert not rig.core.attempts.leased, "its lease runs out"
 
 
-def test_a_failure_that_is_refused_keeps_its_chance_of_another_attempt() -> None:
+def test_rejected_failure_stays_retryable() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, build_failure("E", "text", ""))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, build_failure("E", "text", ""))
     out = rig.reject(only_message(rig.step(), m.TaskResult).rid, InvalidRequest("no"))
     assert only_message(out, m.TaskResult).items[0][3][1] is False
 
 
-def test_a_broker_without_room_gets_the_outcomes_later() -> None:
+def test_outcomes_are_resent_after_backpressure() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     assert rig.reject(only_message(rig.step(), m.TaskResult).rid, Backpressure("full", retry_after=0.5)) == []
     assert rig.advance(200) == []
     assert reports(rig.advance(800)) == [[1, COMPLETE]]
@@ -370,11 +370,11 @@ class Refusing:
         return [item for item in self.taken if item[0] == task_id(number)]
 
 
-def test_an_outcome_at_which_the_broker_always_fails_holds_up_nobody_and_becomes_a_failed_attempt() -> None:
+def test_repeated_internal_error_does_not_block_other_outcomes() -> None:
     rig = CoreRig()
     broker = Refusing(rig, InternalError("a bug"))
-    for job in rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3)):
-        rig.core.on_finished(job, DONE)
+    for attempt in rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3)):
+        rig.core.on_finished(attempt, DONE)
     broker.serve(rig.step())
     assert [item[1] for item in broker.taken] == [2, 3], "at once"
     assert list(rig.core.attempts.leased) == [1]
@@ -386,14 +386,14 @@ def test_an_outcome_at_which_the_broker_always_fails_holds_up_nobody_and_becomes
     assert UNREPORTABLE_EVENT in rig.events()
 
 
-def test_what_the_broker_failed_at_is_said_to_have_failed_and_may_be_tried_again() -> None:
+def test_repeated_internal_error_becomes_a_retryable_failure() -> None:
     rig = CoreRig()
     broker = Refusing(rig, InternalError("a bug"))
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     broker.serve(rig.step())
     while "broker rejected an outcome" not in rig.events():
-        assert rig.core.attempts.leased == {1: job}
+        assert rig.core.attempts.leased == {1: attempt}
         broker.serve([], 100)
     broker.is_refusing = False
     broker.serve([], 60_000)
@@ -402,13 +402,13 @@ def test_what_the_broker_failed_at_is_said_to_have_failed_and_may_be_tried_again
     assert "a bug" in error[1]
 
 
-def test_a_result_without_room_waits_with_its_lease_while_others_go_on() -> None:
+def test_result_keeps_its_lease_while_the_disk_is_full() -> None:
     rig = CoreRig(concurrency=1)
     broker = Refusing(rig, DiskFull("no room", retry_after=2))
     claim = rig.open()
     for number in range(1, 30):
-        (job,) = rig.reply_with_grants(claim, create_grant(number))
-        rig.core.on_finished(job, (COMPLETE, ["", bytes(1_000)]))
+        (attempt,) = rig.reply_with_grants(claim, create_grant(number))
+        rig.core.on_finished(attempt, (COMPLETE, ["", bytes(1_000)]))
         claim = only_message(broker.serve(rig.step()), m.ClaimTask)
         assert [item[1] for item in broker.taken] == list(range(2, number + 1))
         assert list(rig.core.attempts.leased) == [1]
@@ -420,14 +420,14 @@ def test_a_result_without_room_waits_with_its_lease_while_others_go_on() -> None
     assert not rig.core.attempts.leased
 
 
-def test_results_without_room_do_not_fill_the_memory() -> None:
+def test_claims_pause_while_rejected_results_are_too_large() -> None:
     rig = CoreRig(concurrency=1)
     claims = [rig.open()]
     count = 0
     while claims:
         count += 1
-        (job,) = rig.reply_with_grants(claims[0], create_grant(count))
-        rig.core.on_finished(job, (COMPLETE, ["", bytes(limits.RESULT_BYTES_MAX)]))
+        (attempt,) = rig.reply_with_grants(claims[0], create_grant(count))
+        rig.core.on_finished(attempt, (COMPLETE, ["", bytes(limits.RESULT_BYTES_MAX)]))
         out = rig.step()
         out += rig.reject(only_message(out, m.TaskResult).rid, DiskFull("no", retry_after=600))
         claims = [message for message in out if isinstance(message, m.ClaimTask)]
@@ -442,11 +442,11 @@ def test_results_without_room_do_not_fill_the_memory() -> None:
     assert rig.core.stats().stale == count
 
 
-def test_a_result_that_has_no_room_to_the_end_goes_back_with_the_session() -> None:
+def test_drain_releases_a_result_rejected_by_a_full_disk() -> None:
     rig = CoreRig(drain_ms=5_000)
     broker = Refusing(rig, DiskFull("no room", retry_after=2))
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     broker.serve(rig.step())
     rig.core.drain()
     assert broker.serve([], 4_000) == []
@@ -454,7 +454,7 @@ def test_a_result_that_has_no_room_to_the_end_goes_back_with_the_session() -> No
     assert isinstance(message, m.DeregisterWorker)
 
 
-def test_a_crashed_child_costs_the_lease_of_its_attempt_alone() -> None:
+def test_child_crash_abandons_only_its_own_lease() -> None:
     rig = CoreRig()
     first, second = rig.reply_with_grants(rig.open(), create_grant(1, "p"), create_grant(2, "p"))
     rig.core.on_finished(first, outcome_of_crash("WorkerCrashed", "the child process was killed by SIGSEGV"))
@@ -475,124 +475,126 @@ def cancel_pushed(rig: CoreRig, number: int, grace_ms: int = 10_000) -> None:
     rig.core.on_message(m.CancelRunning(session, [[task_id(number), number, grace_ms]]))
 
 
-def test_a_cancel_is_told_once_and_answered() -> None:
+def test_cancellation_stops_the_handler_once_and_is_reported() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     cancel_pushed(rig, 1)
     cancel_pushed(rig, 1)
     rig.core.on_heartbeat_reply(rig.core.session or b"", m.HeartbeatReply(1, [[task_id(1), 1, 10_000]], [], False))
     rig.step()
-    assert rig.stopped == [job]
-    assert job.context.cancelled
-    assert not job.context.lost
-    rig.core.on_finished(job, STOPPED_OUTCOME)
+    assert rig.stopped == [attempt]
+    assert attempt.context.cancelled
+    assert not attempt.context.lost
+    rig.core.on_finished(attempt, STOPPED_OUTCOME)
     assert reports(rig.step()) == [[1, CANCELLED]]
 
 
-def test_a_handler_that_completes_in_spite_of_its_cancel_counts_as_completed() -> None:
+def test_completion_despite_cancellation_is_reported() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     cancel_pushed(rig, 1)
     rig.step()
-    rig.core.on_finished(job, DONE)
+    rig.core.on_finished(attempt, DONE)
     assert reports(rig.step()) == [[1, COMPLETE]]
 
 
-def test_a_cancel_of_another_session_or_attempt_is_none_of_ours() -> None:
+def test_cancellation_for_another_session_or_fence_is_ignored() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_message(m.CancelRunning(b"X" * 16, [[task_id(1), 1, 0]]))
     cancel_pushed(rig, 2)
     rig.step()
-    assert not job.context.cancelled
+    assert not attempt.context.cancelled
 
 
-def test_a_cancelled_process_is_killed_after_the_grace() -> None:
+def test_cancelled_process_is_killed_after_the_grace_period() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
     cancel_pushed(rig, 1, grace_ms=3_000)
     rig.step()
     rig.advance(2_999)
     assert rig.killed == []
     rig.advance(1)
-    assert rig.killed == [job]
+    assert rig.killed == [attempt]
 
 
 @pytest.mark.parametrize("type_", ["t", "c"])
-def test_what_cannot_be_killed_keeps_its_slot_and_loses_its_lease(type_: str) -> None:
+def test_unkillable_handler_keeps_its_slot_and_loses_its_lease(type_: str) -> None:
     rig = CoreRig(concurrency=2)
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, type_))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, type_))
     claim = only_message(rig.last_output, m.ClaimTask)
     cancel_pushed(rig, 1, grace_ms=3_000)
     rig.step()
     rig.advance(3_000)
-    assert rig.killed == [job], "told once more: a coroutine may have caught the first"
+    assert rig.killed == [attempt], "told once more: a coroutine may have caught the first"
     assert not rig.core.attempts.leased
     assert rig.core.stats().stuck == 1
     rig.reply_with_grants(claim, create_grant(2))
     assert not [message for message in rig.last_output if isinstance(message, m.ClaimTask)], "both slots are taken"
-    rig.core.on_finished(job, DONE)
+    rig.core.on_finished(attempt, DONE)
     out = rig.step()
     assert reports(out) == []
     assert only_message(out, m.ClaimTask).max_n == 1
 
 
 @pytest.mark.parametrize(("why", "limit"), [(StopReason.TIMEOUT, "timeout_ms"), (StopReason.DEADLINE, "deadline_ms")])
-def test_a_time_out_stops_the_handler_and_leaves_the_word_to_the_broker(why: StopReason, limit: str) -> None:
+def test_time_limit_stops_the_handler_without_a_report(why: StopReason, limit: str) -> None:
     rig = CoreRig()
     end_ms = 2_000 if limit == "timeout_ms" else rig.clock.wall_ms() + 2_000
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, **{limit: end_ms}))  # type: ignore[arg-type]
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, **{limit: end_ms}))  # type: ignore[arg-type]
     rig.advance(1_999)
-    assert not job.context.cancelled
+    assert not attempt.context.cancelled
     rig.advance(1)
-    assert job.stop_reason is why
-    assert rig.stopped == [job]
-    rig.core.on_finished(job, STOPPED_OUTCOME)
+    assert attempt.stop_reason is why
+    assert rig.stopped == [attempt]
+    rig.core.on_finished(attempt, STOPPED_OUTCOME)
     assert reports(rig.step()) == []
     assert not rig.core.attempts.leased
 
 
-def test_a_result_that_beats_its_time_out_is_sent() -> None:
+def test_result_after_the_timeout_is_still_sent() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, timeout_ms=2_000))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, timeout_ms=2_000))
     rig.advance(2_000)
-    rig.core.on_finished(job, DONE)
+    rig.core.on_finished(attempt, DONE)
     assert reports(rig.step()) == [[1, COMPLETE]], "log order decides, not we"
 
 
-def test_a_process_that_timed_out_is_killed_after_a_short_grace() -> None:
+def test_timed_out_process_is_killed_after_a_short_grace_period() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, "p", timeout_ms=2_000))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, "p", timeout_ms=2_000))
     rig.advance(2_000 + STOP_GRACE_MS)
-    assert rig.killed == [job]
+    assert rig.killed == [attempt]
 
 
-def test_a_deadline_is_counted_on_the_clock_of_the_cluster() -> None:
+def test_deadline_uses_the_cluster_clock() -> None:
     rig = CoreRig()
     rig.connect(ahead_ms=3_600_000)  # our clock is wrong by an hour
     rig.register()
     deadline_ms = rig.clock.wall_ms() + 3_600_000 + 2_000
-    (job,) = rig.reply_with_grants(rig.expect_message(m.ClaimTask), create_grant(1, deadline_ms=deadline_ms))
-    assert job.context.deadline == pytest.approx(rig.clock.wall_ms() / 1000 + 2), "on the clock that the handler reads"
+    (attempt,) = rig.reply_with_grants(rig.expect_message(m.ClaimTask), create_grant(1, deadline_ms=deadline_ms))
+    assert attempt.context.deadline == pytest.approx(rig.clock.wall_ms() / 1000 + 2), (
+        "on the clock that the handler reads"
+    )
     rig.advance(1_999)
-    assert not job.context.cancelled
+    assert not attempt.context.cancelled
     rig.advance(1)
-    assert job.stop_reason is StopReason.DEADLINE
+    assert attempt.stop_reason is StopReason.DEADLINE
 
 
-def test_timers_of_tasks_that_ended_do_not_pile_up() -> None:
+def test_timers_of_finished_attempts_are_pruned() -> None:
     rig = CoreRig(concurrency=1)
     claim = rig.open()
     for number in range(1, 3_000):
-        (job,) = rig.reply_with_grants(claim, create_grant(number, timeout_ms=3_600_000))
-        rig.core.on_finished(job, DONE)
+        (attempt,) = rig.reply_with_grants(claim, create_grant(number, timeout_ms=3_600_000))
+        rig.core.on_finished(attempt, DONE)
         out = rig.step()
         claim = only_message(out, m.ClaimTask)
         rig.acknowledge(only_message(out, m.TaskResult))
     assert len(rig.core.attempts._timers) < 1_100
 
 
-def test_a_lost_lease_is_told_to_the_handler_whose_outcome_is_then_dropped() -> None:
+def test_lost_lease_stops_the_handler_and_drops_its_outcome() -> None:
     rig = CoreRig()
     first, second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     session = rig.core.session
@@ -606,10 +608,10 @@ def test_a_lost_lease_is_told_to_the_handler_whose_outcome_is_then_dropped() -> 
     assert reports(rig.step()) == []
 
 
-def test_a_lease_that_is_lost_behind_its_outcome_stops_nobody() -> None:
+def test_lease_lost_after_the_outcome_stops_nothing() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     session = rig.core.session
     assert session is not None
     report = only_message(rig.step(), m.TaskResult)
@@ -618,20 +620,20 @@ def test_a_lease_that_is_lost_behind_its_outcome_stops_nobody() -> None:
     assert rig.stopped == []
 
 
-def test_words_for_an_older_session_are_passed_over() -> None:
+def test_heartbeat_reply_for_an_older_session_is_ignored() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_heartbeat_reply(b"X" * 16, m.HeartbeatReply(1, [], [[task_id(1), 1]], True))
     rig.core.on_session_lost(b"X" * 16)
     rig.step()
-    assert not job.context.cancelled
+    assert not attempt.context.cancelled
     assert rig.core.state is WorkerState.RUNNING
 
 
-def test_a_handler_that_stops_itself_has_failed() -> None:
+def test_unrequested_stop_is_a_failure() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, STOPPED_OUTCOME)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, STOPPED_OUTCOME)
     (item,) = only_message(rig.step(), m.TaskResult).items
     assert item[2] == FAIL
 
@@ -639,18 +641,18 @@ def test_a_handler_that_stops_itself_has_failed() -> None:
 # ---- draining ------------------------------------------------------------------------------------------
 
 
-def test_a_drain_claims_no_more_lets_handlers_end_and_takes_leave() -> None:
+def test_drain_finishes_handlers_and_closes_the_session() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     claim = only_message(rig.last_output, m.ClaimTask)
     rig.core.drain()
     assert rig.step() == []
     rig.core.on_message(m.ClaimReply(claim.rid, 5, [create_grant(2)]))
     out = rig.step()
     assert reports(out) == [[2, RELEASE]], "what the parked claim still brought"
-    assert rig.started == [job]
+    assert rig.started == [attempt]
     rig.acknowledge(only_message(out, m.TaskResult))
-    rig.core.on_finished(job, DONE)
+    rig.core.on_finished(attempt, DONE)
     out = rig.step()
     assert reports(out) == [[1, COMPLETE]]
     assert rig.core.state is WorkerState.DRAINING
@@ -660,7 +662,7 @@ def test_a_drain_claims_no_more_lets_handlers_end_and_takes_leave() -> None:
     assert rig.core.state is WorkerState.STOPPED
 
 
-def test_the_good_bye_may_be_answered_through_the_parked_claim() -> None:
+def test_session_lost_on_the_claim_completes_the_shutdown() -> None:
     rig = CoreRig()
     claim = rig.open()
     rig.core.drain()
@@ -670,7 +672,7 @@ def test_the_good_bye_may_be_answered_through_the_parked_claim() -> None:
     assert "session lost" not in rig.events()
 
 
-def test_when_the_time_to_drain_is_over_handlers_are_stopped_and_the_session_is_closed() -> None:
+def test_drain_timeout_stops_handlers_and_closes_the_session() -> None:
     rig = CoreRig(drain_ms=5_000)
     thread, process, coroutine = rig.reply_with_grants(
         rig.open(), create_grant(1), create_grant(2, "p"), create_grant(3, "c")
@@ -687,7 +689,7 @@ def test_when_the_time_to_drain_is_over_handlers_are_stopped_and_the_session_is_
     assert rig.core.state is WorkerState.STOPPED
 
 
-def test_a_good_bye_that_nobody_hears_has_an_end() -> None:
+def test_unanswered_deregistration_times_out() -> None:
     rig = CoreRig()
     rig.open()
     rig.core.on_disconnected()
@@ -699,11 +701,11 @@ def test_a_good_bye_that_nobody_hears_has_an_end() -> None:
     assert "could not close the session" in rig.events()
 
 
-def test_the_good_bye_waits_for_outcomes_that_are_under_way() -> None:
+def test_deregistration_waits_for_outcomes_in_flight() -> None:
     """Behind it they would be stale."""
     rig = CoreRig(drain_ms=1_000)
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     report = only_message(rig.step(), m.TaskResult)
     rig.core.drain()
     assert rig.advance(1_000) == []
@@ -711,17 +713,17 @@ def test_the_good_bye_waits_for_outcomes_that_are_under_way() -> None:
     only_message(rig.acknowledge(report), m.DeregisterWorker)
 
 
-def test_a_drain_before_there_is_a_session_ends_at_once() -> None:
+def test_drain_without_a_session_stops_immediately() -> None:
     rig = CoreRig()
     rig.core.drain()
     rig.step()
     assert rig.core.state is WorkerState.STOPPED
 
 
-def test_a_drain_waits_for_outcomes_that_are_not_answered() -> None:
+def test_drain_waits_for_unacknowledged_outcomes() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     report = only_message(rig.step(), m.TaskResult)
     rig.core.drain()
     rig.advance(1_000)
@@ -736,14 +738,14 @@ def test_a_drain_waits_for_outcomes_that_are_not_answered() -> None:
     assert rig.core.state is WorkerState.CLOSING
 
 
-def test_the_broker_may_ask_for_a_drain() -> None:
+def test_broker_can_request_a_drain() -> None:
     rig = CoreRig()
     claim = rig.open()
     rig.core.on_heartbeat_reply(claim.session, m.HeartbeatReply(1, [], [], True))
     assert rig.core.state is WorkerState.DRAINING
 
 
-def test_who_quits_sends_what_is_known_and_gives_the_rest_back() -> None:
+def test_final_messages_report_outcomes_and_deregister() -> None:
     rig = CoreRig()
     first, _second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     rig.core.on_finished(first, DONE)
@@ -753,7 +755,7 @@ def test_who_quits_sends_what_is_known_and_gives_the_rest_back() -> None:
     assert rig.core.state is WorkerState.STOPPED
 
 
-def test_who_quits_without_a_connection_just_ends() -> None:
+def test_final_messages_are_empty_without_a_connection() -> None:
     rig = CoreRig()
     rig.open()
     rig.core.on_disconnected()
@@ -764,14 +766,14 @@ def test_who_quits_without_a_connection_just_ends() -> None:
 # ---- brokers that refuse, stop, or are silent ----------------------------------------------------------
 
 
-def test_an_error_of_a_later_version_is_worth_what_it_says_of_itself() -> None:
+def test_unknown_error_code_uses_its_retry_hint() -> None:
     rig = CoreRig()
     claim = rig.open()
     rig.core.on_message(m.ErrorReply(claim.rid, ["LATER", "not yet", True, 100, None, "broker", {}]))
     assert only_message(rig.advance(500), m.ClaimTask).seq == claim.seq
 
 
-def test_a_follower_names_the_leader_and_the_connection_is_given_up() -> None:
+def test_not_leader_reconnects_to_the_leader() -> None:
     rig = CoreRig()
     rig.connect()
     request = rig.expect_message(m.RegisterWorker)
@@ -783,7 +785,7 @@ def test_a_follower_names_the_leader_and_the_connection_is_given_up() -> None:
     assert rig.expect_message(m.RegisterWorker).session == request.session
 
 
-def test_a_refusal_that_will_not_pass_ends_the_worker() -> None:
+def test_permanent_rejection_stops_a_new_worker() -> None:
     rig = CoreRig()
     rig.connect()
     rig.reject(rig.expect_message(m.RegisterWorker).rid, InvalidRequest("queues is ..."))
@@ -791,16 +793,16 @@ def test_a_refusal_that_will_not_pass_ends_the_worker() -> None:
     assert isinstance(rig.core.failure, InvalidRequest)
 
 
-def test_who_had_a_session_goes_on_trying_and_keeps_what_it_runs() -> None:
+def test_permanent_rejection_does_not_stop_a_registered_worker() -> None:
     """A key, a certificate, a node are wrong until somebody mends them, which is no reason to end handlers."""
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     claim = only_message(rig.last_output, m.ClaimTask)
     rig.core.on_worker_rejected(ConfigError("the certificate of b:1 has expired"))
     for _ in range(2):
         assert rig.reject(claim.rid, PermissionDenied("needs the permission work")) == []
         claim = only_message(rig.advance(2 * REJECTED_BACKOFF_MS), m.ClaimTask)
-    rig.core.on_finished(job, DONE)
+    rig.core.on_finished(attempt, DONE)
     report = only_message(rig.step(), m.TaskResult)
     assert rig.reject(report.rid, Unauthenticated("this key was revoked")) == [], "the result is not given up"
     assert only_message(rig.advance(2 * REJECTED_BACKOFF_MS), m.TaskResult).items == report.items
@@ -810,13 +812,13 @@ def test_who_had_a_session_goes_on_trying_and_keeps_what_it_runs() -> None:
     ], "each is told once"  # fmt: skip
 
 
-def test_so_does_who_had_one_in_an_earlier_life() -> None:
+def test_permanent_rejection_does_not_stop_a_restarted_worker() -> None:
     rig = CoreRig(has_registered_before=True)
     rig.core.on_worker_rejected(ConfigError("the certificate of b:1 has expired"))
     assert rig.core.state is WorkerState.RUNNING
 
 
-def test_a_claim_refused_for_now_is_repeated_under_its_number() -> None:
+def test_temporarily_rejected_claim_is_repeated_with_its_number() -> None:
     rig = CoreRig()
     claim = rig.open()
     assert rig.reject(claim.rid, BrokerUnavailable("busy", retry_after=0.2)) == []
@@ -824,7 +826,7 @@ def test_a_claim_refused_for_now_is_repeated_under_its_number() -> None:
     assert again.seq == claim.seq
 
 
-def test_a_long_wait_is_slept_through() -> None:
+def test_long_backoff_does_not_busy_loop() -> None:
     """The rig refuses a core that asks to be woken at once, again and again."""
     rig = CoreRig()
     claim = rig.open()
@@ -832,10 +834,10 @@ def test_a_long_wait_is_slept_through() -> None:
     assert only_message(rig.advance(PING_AFTER_MS + 7_000), m.ClaimTask).seq == claim.seq
 
 
-def test_goaway_waits_a_little_for_outcomes_and_not_for_the_claim() -> None:
+def test_goaway_waits_for_outcomes_but_not_the_claim() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     report = only_message(rig.step(), m.TaskResult)
     rig.core.on_message(m.GoAway("stopping", "b:1"))
     assert rig.step() == []
@@ -845,17 +847,17 @@ def test_goaway_waits_a_little_for_outcomes_and_not_for_the_claim() -> None:
     assert rig.core.leader_hint == "b:1"
 
 
-def test_goaway_does_not_wait_for_ever() -> None:
+def test_goaway_wait_times_out() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, DONE)
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, DONE)
     rig.step()
     rig.core.on_message(m.GoAway("stopping"))
     rig.advance(2_000)
     assert rig.core.should_reconnect
 
 
-def test_a_silent_broker_is_asked_and_then_given_up() -> None:
+def test_silent_broker_is_pinged_and_then_dropped() -> None:
     rig = CoreRig()
     rig.open()
     (ping,) = rig.advance(PING_AFTER_MS)
@@ -869,7 +871,7 @@ def test_a_silent_broker_is_asked_and_then_given_up() -> None:
     assert "broker is not responding" in rig.events()
 
 
-def test_a_silent_broker_is_given_up_sooner_when_there_are_others() -> None:
+def test_silent_broker_is_dropped_sooner_if_there_are_others() -> None:
     rig = CoreRig(has_others=True)
     rig.open()
     (ping,) = rig.advance(MULTI_BROKER_SILENCE_MS)
@@ -880,7 +882,7 @@ def test_a_silent_broker_is_given_up_sooner_when_there_are_others() -> None:
     assert rig.core.should_reconnect
 
 
-def test_a_worker_that_did_not_listen_does_not_call_the_broker_silent() -> None:
+def test_stalled_worker_does_not_blame_the_broker() -> None:
     rig = CoreRig()
     rig.open()
     rig.advance(PING_AFTER_MS)
@@ -890,17 +892,17 @@ def test_a_worker_that_did_not_listen_does_not_call_the_broker_silent() -> None:
     assert not rig.core.should_reconnect
 
 
-def test_an_error_of_the_whole_connection_drops_it() -> None:
+def test_connection_level_error_drops_the_connection() -> None:
     rig = CoreRig()
     rig.open()
     rig.reject(None, Backpressure("too slow"))
     assert rig.core.should_reconnect
 
 
-def test_a_failed_attempt_is_reported_with_its_error() -> None:
+def test_failed_attempt_is_reported_and_logged() -> None:
     rig = CoreRig()
-    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
-    rig.core.on_finished(job, build_failure("ValueError", "no", "trace", retry_after_ms=5))
+    (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(attempt, build_failure("ValueError", "no", "trace", retry_after_ms=5))
     (item,) = only_message(rig.step(), m.TaskResult).items
     assert item == [task_id(1), 1, FAIL, [["ValueError", "no", "trace"], False, 5]]
     assert rig.core.stats().failed == 1

@@ -1,8 +1,4 @@
-"""The worker's core through random troubles: what must hold whatever happens, and whenever.
-
-The broker here is the contract in its smallest form: leases by fence, the last claim of a session by number. It loses
-connections with requests and answers in them, refuses, cancels, ends sessions, and restarts.
-"""
+"""The worker core's invariants under random faults, against a minimal model of a broker."""
 
 from __future__ import annotations
 
@@ -29,8 +25,8 @@ STEPS = 400
 class Broker:
     """Answers requests; ``leases`` maps a fence to its session."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self.chance = rng
         self.sessions: dict[bytes, tuple[int, list[int]]] = {}  # last claim: number, fences
         self.leases: dict[int, bytes] = {}
         self.applied: dict[int, int] = {}  # fence -> outcome
@@ -108,9 +104,9 @@ class Run:
         core = self.rig.core
         assert len(core.attempts.running) <= SLOTS
         assert {*core.attempts.running, *self.at_hand} >= {
-            fence for fence, job in core.attempts.leased.items() if not job.is_finished
+            fence for fence, attempt in core.attempts.leased.items() if not attempt.is_finished
         }
-        fences = [job.fence for job in self.rig.started]
+        fences = [attempt.fence for attempt in self.rig.started]
         assert len(fences) == len(set(fences)), "a grant was begun twice"
         if core.should_reconnect:
             self.lose()
@@ -119,7 +115,9 @@ class Run:
     def at_hand(self) -> set[int]:
         """Fences of what has no slot yet."""
         jobs = self.rig.core.attempts
-        return {fence for fence, job in jobs.leased.items() if fence not in jobs.running and not job.is_finished}
+        return {
+            fence for fence, attempt in jobs.leased.items() if fence not in jobs.running and not attempt.is_finished
+        }
 
     def lose(self) -> None:
         if self.is_connected:
@@ -131,8 +129,8 @@ class Run:
             self.rig.core.on_disconnected()
 
     def trouble(self) -> None:
-        core, chance, broker = self.rig.core, self.chance, self.broker
-        match chance.randint(0, 12):
+        core, rng, broker = self.rig.core, self.chance, self.broker
+        match rng.randint(0, 12):
             case 0:
                 self.lose()
             case 1 if self.is_connected:
@@ -140,44 +138,44 @@ class Run:
             case 2:
                 for session in list(broker.sessions):
                     broker.end(session)
-                    if chance.random() < 0.5:
+                    if rng.random() < 0.5:
                         core.on_session_lost(session)
             case 3 if core.session and broker.leases:
-                fence = chance.choice(list(broker.leases))
+                fence = rng.choice(list(broker.leases))
                 core.on_heartbeat_reply(
-                    core.session, m.HeartbeatReply(1, [[task_id(fence), fence, chance.choice([0, 3_000])]], [], False)
+                    core.session, m.HeartbeatReply(1, [[task_id(fence), fence, rng.choice([0, 3_000])]], [], False)
                 )
             case 4 if core.session and core.attempts.leased:
-                fence = chance.choice(list(core.attempts.leased))
+                fence = rng.choice(list(core.attempts.leased))
                 broker.leases.pop(fence, None)
                 core.on_heartbeat_reply(core.session, m.HeartbeatReply(1, [], [[task_id(fence), fence]], False))
             case _:
                 self.finish()
 
     def finish(self) -> None:
-        core, chance = self.rig.core, self.chance
-        for job in list(core.attempts.running.values()):
-            if chance.random() < 0.5:
-                if job.stop_reason is not None and chance.random() < 0.8:
-                    core.on_finished(job, STOPPED_OUTCOME)
+        core, rng = self.rig.core, self.chance
+        for attempt in list(core.attempts.running.values()):
+            if rng.random() < 0.5:
+                if attempt.stop_reason is not None and rng.random() < 0.8:
+                    core.on_finished(attempt, STOPPED_OUTCOME)
                 else:
-                    said = chance.choice([(COMPLETE, ["", b""]), build_failure("E", "", ""), outcome_of_crash("C", "")])
-                    if not job.is_abandoned and said[0] in (COMPLETE, FAIL):
-                        self.said.add(job.fence)
-                    core.on_finished(job, said)
+                    outcome = rng.choice([(COMPLETE, ["", b""]), build_failure("E", "", ""), outcome_of_crash("C", "")])
+                    if not attempt.is_abandoned and outcome[0] in (COMPLETE, FAIL):
+                        self.said.add(attempt.fence)
+                    core.on_finished(attempt, outcome)
 
     def deliver(self) -> None:
-        chance = self.chance
+        rng = self.chance
         if not self.is_connected:
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 self.rig.connect()
                 self.is_connected = True
             return
-        while self.requests and chance.random() < 0.8:
+        while self.requests and rng.random() < 0.8:
             answer = self.broker.answer(self.requests.pop(0))
             if answer is not None:
                 self.answers.append(answer)
-        while self.answers and chance.random() < 0.8:
+        while self.answers and rng.random() < 0.8:
             self.rig.core.on_message(self.answers.pop(0))
             self.turn(0)
             if not self.is_connected:
@@ -185,7 +183,7 @@ class Run:
 
 
 @pytest.mark.parametrize("number", range(30))
-def test_whatever_happens_nothing_is_begun_twice_and_all_that_ended_is_told(number: int) -> None:
+def test_no_grant_starts_twice_and_every_outcome_is_reported(number: int) -> None:
     seed = random.SystemRandom().randrange(1 << 32) if number else 1
     print(f"seed {seed}")
     run = Run(seed)
@@ -199,7 +197,7 @@ def test_whatever_happens_nothing_is_begun_twice_and_all_that_ended_is_told(numb
         run.deliver()
         run.turn(50)
     mine = {fence for fence, session in broker.leases.items() if session == core.session}
-    assert mine <= {job.fence for job in run.rig.started} | run.at_hand, (
+    assert mine <= {attempt.fence for attempt in run.rig.started} | run.at_hand, (
         "the broker believes that we have what we never saw"
     )
     core.drain()
@@ -219,11 +217,11 @@ def test_whatever_happens_nothing_is_begun_twice_and_all_that_ended_is_told(numb
         }
         assert run.said <= broker.applied.keys() | broker.stale | too_late, "an outcome was lost"
         assert not broker.leases, "a lease was kept"
-    begun = {job.fence for job in run.rig.started}
+    begun = {attempt.fence for attempt in run.rig.started}
     by_others = {fence for fence, outcome in broker.applied.items() if fence not in begun}
     unbegun = {RELEASE, UNSTARTED, CANCELLED}
     assert {broker.applied[fence] for fence in by_others} <= unbegun, "an outcome of a task that was never begun"
-    cancelled = {job.fence for job in run.rig.started if job.stop_reason is not None}
+    cancelled = {attempt.fence for attempt in run.rig.started if attempt.stop_reason is not None}
     assert all(
         fence in cancelled for fence, outcome in broker.applied.items() if outcome == CANCELLED and fence in begun
     )

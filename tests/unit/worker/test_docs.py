@@ -34,18 +34,18 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def loaded(folder: Path, name: str) -> LoadedApp:
     (folder / f"{name}.py").write_text(MODULES[name])
-    found = load(name)
-    validate_middleware(found.middleware, found.handlers)
-    plan_resources(found.handlers, found.resources)
-    return found
+    app = load(name)
+    validate_middleware(app.middleware, app.handlers)
+    plan_resources(app.handlers, app.resources)
+    return app
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_each_module_can_be_run_by_a_worker(name: str, folder: Path) -> None:
+def test_each_module_can_be_loaded_by_a_worker(name: str, folder: Path) -> None:
     assert loaded(folder, name).handlers.types
 
 
-def test_the_modules_are_there() -> None:
+def test_all_example_modules_are_found() -> None:
     assert set(MODULES) == {"mail", "reports", "imports", "shop", "traced", "raw"}
 
 
@@ -84,14 +84,14 @@ def test_import_resumes_from_its_checkpoint(folder: Path, monkeypatch: pytest.Mo
 
 
 def test_database_is_injected_and_closed(folder: Path) -> None:
-    found = loaded(folder, "shop")
+    app = loaded(folder, "shop")
     shop = sys.modules["shop"]
     with closing(sqlite3.connect("shop.db")) as db:
         db.execute("create table orders (id)")
     with inline(shop.app):
         assert shop.count_orders.submit().result() == 0
     with ExitStack() as stack:
-        values = create_resources(["db"], found.resources, stack)
+        values = create_resources(["db"], app.resources, stack)
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         values["db"].execute("select 1")
 

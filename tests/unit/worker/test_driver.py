@@ -1,4 +1,4 @@
-"""Turns and connections of the shell, with a core that the test plays and a broker of threads."""
+"""The driver's ticks and connections, with a fake core and a fake broker."""
 
 from __future__ import annotations
 
@@ -59,8 +59,8 @@ class FakeCore:
     def wake_ms(self) -> int | None:
         return self.wakes
 
-    def on_finished(self, job: Any, said: Any) -> None:
-        self.ended.append((job, said))
+    def on_finished(self, attempt: Any, outcome: Any) -> None:
+        self.ended.append((attempt, outcome))
 
     def on_connected(self, hello: m.HelloReply) -> None:
         self.connections += 1
@@ -89,21 +89,21 @@ class Recorder:
     def __init__(self) -> None:
         self.calls: list[tuple[str, Any]] = []
 
-    def start(self, job: Any) -> None:
-        self.calls.append(("start", job))
+    def start(self, attempt: Any) -> None:
+        self.calls.append(("start", attempt))
 
-    def stop(self, job: Any) -> None:
-        self.calls.append(("stop", job))
+    def stop(self, attempt: Any) -> None:
+        self.calls.append(("stop", attempt))
 
-    def kill(self, job: Any) -> None:
-        self.calls.append(("kill", job))
+    def kill(self, attempt: Any) -> None:
+        self.calls.append(("kill", attempt))
 
 
 def a_shell(core: Any, brokers: str = "127.0.0.1:1") -> WorkerDriver:
-    shell = WorkerDriver(core, ConnectionOptions(brokers), "tq-worker/test", RealClock(), SeededRandom(7))
+    driver = WorkerDriver(core, ConnectionOptions(brokers), "tq-worker/test", RealClock(), SeededRandom(7))
     recorder = Recorder()
-    shell.executors = {"thread": recorder, "process": recorder, "async": recorder}
-    return shell
+    driver.executors = {"thread": recorder, "process": recorder, "async": recorder}
+    return driver
 
 
 async def until(core: FakeCore, look: Any) -> None:
@@ -112,35 +112,35 @@ async def until(core: FakeCore, look: Any) -> None:
             await core.changed.wait()
 
 
-async def test_jobs_go_to_their_executors_in_order(nursery: trio.Nursery) -> None:
+async def test_attempts_reach_their_executors_in_order(nursery: trio.Nursery) -> None:
     core = FakeCore()
-    shell = a_shell(core)
-    job = create_attempt(create_handlers(), "t")
-    core.attempts = Orders([job], [job], [job])
-    nursery.start_soon(shell.run)
+    driver = a_shell(core)
+    attempt = create_attempt(create_handlers(), "t")
+    core.attempts = Orders([attempt], [attempt], [attempt])
+    nursery.start_soon(driver.run)
     await trio.testing.wait_all_tasks_blocked()
-    recorder: Any = shell.executors["thread"]
-    assert recorder.calls == [("start", job), ("stop", job), ("kill", job)]
+    recorder: Any = driver.executors["thread"]
+    assert recorder.calls == [("start", attempt), ("stop", attempt), ("kill", attempt)]
     assert core.attempts == Orders()
 
 
-async def test_a_burst_of_ends_is_one_turn(nursery: trio.Nursery) -> None:
+async def test_burst_of_completions_causes_one_tick(nursery: trio.Nursery) -> None:
     core = FakeCore()
-    shell = a_shell(core)
-    nursery.start_soon(shell.run)
+    driver = a_shell(core)
+    nursery.start_soon(driver.run)
     await trio.testing.wait_all_tasks_blocked()
     before = core.steps
     for number in range(1, 51):
-        shell.on_finished(create_attempt(create_handlers(), "t", number=number), OutcomeRecorder())  # type: ignore[arg-type]
+        driver.on_finished(create_attempt(create_handlers(), "t", number=number), OutcomeRecorder())  # type: ignore[arg-type]
     await trio.testing.wait_all_tasks_blocked()
     assert len(core.ended) == 50
     assert core.steps == before + 1
 
 
-async def test_it_turns_when_the_core_asked_for_it(nursery: trio.Nursery) -> None:
+async def test_driver_ticks_at_the_cores_wake_time(nursery: trio.Nursery) -> None:
     core = FakeCore(wakes=RealClock().monotonic_ms() + 30)
-    shell = a_shell(core)
-    nursery.start_soon(shell.run)
+    driver = a_shell(core)
+    nursery.start_soon(driver.run)
     await trio.testing.wait_all_tasks_blocked()
     assert core.steps == 1
     with trio.fail_after(20):
@@ -149,44 +149,44 @@ async def test_it_turns_when_the_core_asked_for_it(nursery: trio.Nursery) -> Non
     assert RealClock().monotonic_ms() >= (core.wakes or 0)
 
 
-async def test_it_ends_with_the_core(nursery: trio.Nursery) -> None:
+async def test_driver_stops_with_the_core(nursery: trio.Nursery) -> None:
     core = FakeCore()
-    shell = a_shell(core)
+    driver = a_shell(core)
     with trio.fail_after(20):
         async with trio.open_nursery() as inner:
-            inner.start_soon(shell.run)
+            inner.start_soon(driver.run)
             await trio.testing.wait_all_tasks_blocked()
             core.state = WorkerState.STOPPED
-            shell.wake()
+            driver.wake()
 
 
-async def test_an_opened_session_is_told(nursery: trio.Nursery) -> None:
+async def test_new_session_calls_on_session(nursery: trio.Nursery) -> None:
     core = FakeCore()
-    shell = a_shell(core)
+    driver = a_shell(core)
     opened = []
-    shell.on_session = lambda: opened.append(core.session)
-    nursery.start_soon(shell.run)
+    driver.on_session = lambda: opened.append(core.session)
+    nursery.start_soon(driver.run)
     for session in (b"a", b"a", None, b"b"):
         core.session = session
-        shell.wake()
+        driver.wake()
         await trio.testing.wait_all_tasks_blocked()
     assert opened == [b"a", b"b"]
 
 
-async def test_messages_go_out_and_answers_come_in(nursery: trio.Nursery) -> None:
+async def test_messages_are_sent_and_replies_delivered(nursery: trio.Nursery) -> None:
     with FakeBroker(lambda request: m.PingReply(request.rid, 5)) as broker:
         core = FakeCore()
-        shell = a_shell(core, broker.address)
-        nursery.start_soon(shell.run)
-        nursery.start_soon(shell.keep_connected)
+        driver = a_shell(core, broker.address)
+        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.keep_connected)
         await until(core, lambda: core.connections == 1)
         core.out = [m.Ping(1), m.Ping(2)]
-        shell.wake()
+        driver.wake()
         await until(core, lambda: len(core.heard) == 2)
         nursery.cancel_scope.cancel()
 
 
-async def test_what_many_functions_do_next_is_sent_before_others_go_on(nursery: trio.Nursery) -> None:
+async def test_driver_ticks_between_large_step_replies(nursery: trio.Nursery) -> None:
     turns = []  # before each answer
 
     class Counting(FakeCore):
@@ -220,21 +220,21 @@ class OneRead:
         return messages or await trio.sleep_forever()
 
 
-async def test_only_other_threads_wake_the_loop_by_a_message(nursery: trio.Nursery) -> None:
+async def test_only_other_threads_use_call_soon(nursery: trio.Nursery) -> None:
     core, soon = FakeCore(), list[Any]()
-    shell = a_shell(core)
-    poke = shell.create_threadsafe_wake(soon.append)
-    nursery.start_soon(shell.run)
+    driver = a_shell(core)
+    poke = driver.create_threadsafe_wake(soon.append)
+    nursery.start_soon(driver.run)
     await trio.testing.wait_all_tasks_blocked()
     poke()
     await trio.testing.wait_all_tasks_blocked()
     assert (core.steps, soon) == (2, [])
     await trio.to_thread.run_sync(poke)
-    assert soon == [shell.wake]
+    assert soon == [driver.wake]
     nursery.cancel_scope.cancel()
 
 
-async def test_a_key_is_refused_when_as_many_brokers_as_there_are_said_no(nursery: trio.Nursery) -> None:
+async def test_rejection_is_reported_after_all_brokers_reject(nursery: trio.Nursery) -> None:
     refusal = Unauthenticated("who are you?")
     with (
         FakeBroker(lambda _: None, hello_error=refusal) as one,
@@ -250,17 +250,17 @@ async def test_a_key_is_refused_when_as_many_brokers_as_there_are_said_no(nurser
         nursery.cancel_scope.cancel()
 
 
-async def test_it_wakes_earlier_when_a_message_asks_for_it(nursery: trio.Nursery) -> None:
+async def test_message_can_move_the_wakeup_earlier(nursery: trio.Nursery) -> None:
     with FakeBroker(lambda request: m.PingReply(request.rid, 5)) as broker:
         core = FakeCore(wakes=RealClock().monotonic_ms() + 3_600_000)
-        shell = a_shell(core, broker.address)
-        nursery.start_soon(shell.run)
-        nursery.start_soon(shell.keep_connected)
+        driver = a_shell(core, broker.address)
+        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.keep_connected)
         await until(core, lambda: core.connections == 1)
         await trio.testing.wait_all_tasks_blocked(0.01)
         core.out = [m.Ping(1)]
         core.wakes = RealClock().monotonic_ms() + 20  # as of the turn that the answer causes
-        shell._tick_now()
+        driver._tick_now()
         steps = core.steps
         with trio.fail_after(20):
             while core.steps < steps + 2:
@@ -268,62 +268,60 @@ async def test_it_wakes_earlier_when_a_message_asks_for_it(nursery: trio.Nursery
         nursery.cancel_scope.cancel()
 
 
-async def test_a_connection_that_the_core_gives_up_is_replaced(nursery: trio.Nursery) -> None:
+async def test_dropped_connection_is_replaced(nursery: trio.Nursery) -> None:
     with FakeBroker(lambda request: None) as broker:
         core = FakeCore()
-        shell = a_shell(core, broker.address)
-        nursery.start_soon(shell.run)
-        nursery.start_soon(shell.keep_connected)
+        driver = a_shell(core, broker.address)
+        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.keep_connected)
         await until(core, lambda: core.connections == 1)
         core.should_reconnect = True
-        shell.wake()
+        driver.wake()
         await until(core, lambda: core.connections == 2)
         nursery.cancel_scope.cancel()
 
 
-async def test_the_leader_is_tried_first(nursery: trio.Nursery) -> None:
+async def test_leader_hint_is_tried_first(nursery: trio.Nursery) -> None:
     with FakeBroker(lambda request: None) as leader, FakeBroker(lambda request: CLOSE) as follower:
         core = FakeCore(leader_hint=leader.address)
-        shell = a_shell(core, follower.address)
-        nursery.start_soon(shell.run)
-        nursery.start_soon(shell.keep_connected)
+        driver = a_shell(core, follower.address)
+        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.keep_connected)
         await until(core, lambda: core.connections == 1)
         core.out = [m.Ping(1)]
-        shell.wake()
+        driver.wake()
         await until(core, lambda: leader.connections == 1)
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_hint_that_leads_to_another_cluster_is_dropped(nursery: trio.Nursery) -> None:
+async def test_leader_hint_to_another_cluster_is_dropped(nursery: trio.Nursery) -> None:
     with FakeBroker(lambda request: CLOSE) as ours, FakeBroker(lambda request: None) as other:
         other.cluster_id = b"X" * 16
         core = FakeCore(leader_hint=other.address)
-        shell = a_shell(core, f"{ours.address},{other.address}")
-        nursery.start_soon(shell.run)
-        nursery.start_soon(shell.keep_connected)
+        driver = a_shell(core, f"{ours.address},{other.address}")
+        nursery.start_soon(driver.run)
+        nursery.start_soon(driver.keep_connected)
         await until(core, lambda: core.connections == 1)
         core.out = [m.Ping(1)]
-        shell.wake()
+        driver.wake()
         await until(core, lambda: core.connections == 2)
         assert (ours.connections, other.connections) == (2, 1)
         nursery.cancel_scope.cancel()
 
 
-async def test_a_broker_that_is_away_is_tried_with_growing_waits(
-    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_reconnects_back_off_with_jitter(nursery: trio.Nursery, autojump_clock: trio.testing.MockClock) -> None:
     core = FakeCore()
-    shell = a_shell(core)
+    driver = a_shell(core)
     tried: list[float] = []
 
     async def serve_one() -> str:
         tried.append(trio.current_time())
         return "Connection refused"
 
-    shell._connect_once = serve_one  # type: ignore[method-assign]
+    driver._connect_once = serve_one  # type: ignore[method-assign]
     with structlog.testing.capture_logs() as logs:
         with trio.move_on_after(60):
-            await shell.keep_connected()
+            await driver.keep_connected()
     waits = [after - before for before, after in pairwise(tried)]
     assert 0.02 < waits[0] < 0.1
     assert all(0.9 < wait < 2.1 for wait in waits[8:])
@@ -331,7 +329,7 @@ async def test_a_broker_that_is_away_is_tried_with_growing_waits(
     assert len(logs) < len(tried) / 4
 
 
-def test_what_is_told_loudly_is_what_the_core_says() -> None:
+def test_log_level_tables_match_the_cores_events() -> None:
     """A note that was renamed in the core would be told as a whisper."""
     import inspect
 

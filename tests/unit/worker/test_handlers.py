@@ -1,4 +1,4 @@
-"""Tables of handlers, and how they are found."""
+"""The handler registry, and loading it from a module."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ async def coroutine(payload: bytes, ctx: Context) -> bytes:
     return payload
 
 
-def test_the_executor_follows_from_the_function() -> None:
+def test_default_executor_depends_on_the_function() -> None:
     handlers = Handlers()
     handlers.register("plain", plain)
     handlers.register("async", coroutine)
     handlers.register("process", plain, executor="process", content_type="text/plain")
-    found = {handler.type: (handler.executor, handler.content_type) for handler in handlers}
+    by_type = {handler.type: (handler.executor, handler.content_type) for handler in handlers}
     octets = "application/octet-stream"
-    assert found == {"plain": ("thread", octets), "async": ("async", octets), "process": ("process", "text/plain")}
+    assert by_type == {"plain": ("thread", octets), "async": ("async", octets), "process": ("process", "text/plain")}
     assert handlers.types == ["async", "plain", "process"]
     assert len(handlers) == 3
     assert handlers.get("other") is None
 
 
-def test_an_object_may_be_a_handler_of_either_kind() -> None:
+def test_callable_object_can_be_sync_or_async() -> None:
     class Async:
         async def __call__(self, payload: bytes, ctx: Context) -> bytes:
             return payload
@@ -52,7 +52,7 @@ def test_an_object_may_be_a_handler_of_either_kind() -> None:
     assert [handler.executor for handler in handlers] == ["async", "thread"]
 
 
-def test_the_decorator_leaves_the_function_as_it_is() -> None:
+def test_decorator_returns_the_function_unchanged() -> None:
     handlers = Handlers()
     assert handlers.handler("t")(plain) is plain
     handler = handlers.get("t")
@@ -72,7 +72,7 @@ def test_the_decorator_leaves_the_function_as_it_is() -> None:
         (("t", plain, "async"), '`def`.*Use "thread" or "process"'),
     ],
 )
-def test_what_does_not_fit_is_refused(arguments: tuple[Any, Any, Any], match: str) -> None:
+def test_invalid_registration_is_rejected(arguments: tuple[Any, Any, Any], match: str) -> None:
     handlers = Handlers()
     handlers.register("taken", plain)
     type_, function, executor = arguments
@@ -94,7 +94,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(("name", "target"), [("HANDLERS", ""), ("app", ""), ("mine", ":mine")])
-def test_a_module_of_the_present_directory_is_found(folder: Path, name: str, target: str) -> None:
+def test_module_in_the_current_directory_is_loaded(folder: Path, name: str, target: str) -> None:
     (folder / f"found_{name}.py").write_text(TABLE.format(name=name))
     assert load(f"found_{name}{target}").handlers.types == ["t"]
 
@@ -115,9 +115,7 @@ def test_a_module_of_the_present_directory_is_found(folder: Path, name: str, tar
         (None, ".tasks", ": 'tasks'"),
     ],
 )
-def test_a_target_without_handlers_says_what_is_missing(
-    folder: Path, text: str | None, target: str, match: str
-) -> None:
+def test_target_without_handlers_is_explained(folder: Path, text: str | None, target: str, match: str) -> None:
     if text is not None:
         (folder / f"{target.partition(':')[0]}.py").write_text(text)
     with pytest.raises(ConfigError, match=match):
@@ -141,7 +139,7 @@ HANDLERS.register("of-table", lambda payload, ctx: None)
 @pytest.mark.parametrize(
     ("name", "target", "types"), [("app", "", "of-app"), ("other", ":other", "of-app"), ("other", "", "of-table")]
 )
-def test_an_app_is_taken_with_its_middleware_and_resources(folder: Path, name: str, target: str, types: str) -> None:
+def test_app_is_loaded_with_middleware_and_resources(folder: Path, name: str, target: str, types: str) -> None:
     (folder / f"app_{name}_{len(target)}.py").write_text(APP.format(name=name))
     loaded = load(f"app_{name}_{len(target)}{target}")
     assert loaded.handlers.types == [types]
@@ -152,7 +150,7 @@ def test_an_app_is_taken_with_its_middleware_and_resources(folder: Path, name: s
         assert loaded.app is None
 
 
-def test_a_table_has_its_own_middleware_and_resources(folder: Path) -> None:
+def test_registry_has_its_own_middleware_and_resources(folder: Path) -> None:
     (folder / "table_with_all.py").write_text(
         "from tq.worker.handlers import Handlers\n"
         "HANDLERS = Handlers(middleware=['layer'], resources={'db': dict})\n"
@@ -162,7 +160,7 @@ def test_a_table_has_its_own_middleware_and_resources(folder: Path) -> None:
     assert (loaded.middleware, loaded.resources) == (["layer"], {"db": dict})
 
 
-def test_a_resource_has_one_maker() -> None:
+def test_duplicate_resource_is_rejected() -> None:
     handlers = Handlers()
     assert handlers.resource("db")(plain) is plain
     assert handlers.resources == {"db": plain}
@@ -170,7 +168,7 @@ def test_a_resource_has_one_maker() -> None:
         handlers.resource("db")
 
 
-def test_a_handler_knows_what_it_asks_for_and_which_errors_are_for_good() -> None:
+def test_handler_stores_its_resources_and_gives_up() -> None:
     def asks(payload: bytes, ctx: Context, pool: Any = resource("db")) -> None: ...
 
     def for_good(error: BaseException) -> bool:
@@ -184,7 +182,7 @@ def test_a_handler_knows_what_it_asks_for_and_which_errors_are_for_good() -> Non
     assert (second.asks, second.gives_up) == ({}, None)
 
 
-def test_async_handlers_run_on_trio_or_on_asyncio() -> None:
+def test_async_handlers_run_on_trio_or_asyncio() -> None:
     handlers = Handlers()
     handlers.register("trio", coroutine)
     handlers.register("asyncio", coroutine, executor="asyncio")
@@ -194,13 +192,13 @@ def test_async_handlers_run_on_trio_or_on_asyncio() -> None:
     ]  # fmt: skip
 
 
-def test_what_the_module_itself_misses_is_not_taken_for_the_module(folder: Path) -> None:
+def test_missing_import_is_not_reported_as_a_missing_module(folder: Path) -> None:
     (folder / "needs_other.py").write_text("import not_installed_anywhere")
     with pytest.raises(ModuleNotFoundError, match="not_installed_anywhere"):
         load("needs_other")
 
 
-def test_a_module_that_another_one_hides_is_pointed_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shadowed_module_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "tq.py").write_text(TABLE.format(name="HANDLERS"))
@@ -208,7 +206,7 @@ def test_a_module_that_another_one_hides_is_pointed_out(tmp_path: Path, monkeypa
         load("tq")
 
 
-def test_a_file_beside_the_module_does_not_take_the_place_of_a_package(tmp_path: Path) -> None:
+def test_local_file_does_not_shadow_a_needed_package(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(TABLE.format(name="HANDLERS"))
     (tmp_path / "anyio.py").write_text("RULES = {}\n")
     program = "from tq.worker.handlers import load; load('mine'); import anyio.to_thread"

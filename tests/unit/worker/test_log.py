@@ -7,7 +7,7 @@ import structlog
 from tq.worker.log import get_log, pinned_logger
 
 
-def test_it_stays_as_it_was_configured_whatever_users_modules_configure() -> None:
+def test_pinned_logger_ignores_later_configuration() -> None:
     written: list[str] = []
 
     def write(_logger: object, _name: str, values: structlog.typing.EventDict) -> str:

@@ -1,4 +1,4 @@
-"""Layers round handlers: their order, and what becomes of what they raise."""
+"""Worker middleware: the order of layers, and the effect of their exceptions."""
 
 from __future__ import annotations
 
@@ -86,57 +86,57 @@ def rig(request: pytest.FixtureRequest) -> Rig:
     return Rig(request.param)
 
 
-async def test_the_first_is_the_outermost(rig: Rig) -> None:
-    said = await rig.run(Layer("a", rig.log), Layer("b", rig.log))
-    assert said == (COMPLETE, ["", b"in"])
+async def test_first_middleware_is_outermost(rig: Rig) -> None:
+    outcome = await rig.run(Layer("a", rig.log), Layer("b", rig.log))
+    assert outcome == (COMPLETE, ["", b"in"])
     assert rig.log == [
         "a.before", "a.in", "b.before", "b.in", "handler", "b.out", "b.after b'in'", "a.out", "a.after b'in'",
     ]  # fmt: skip
 
 
-async def test_an_error_of_the_handler_goes_through_all_of_them(rig: Rig) -> None:
+async def test_handler_error_reaches_every_layer(rig: Rig) -> None:
     rig.raises = ValueError("x")
-    said = await rig.run(Layer("a", rig.log), Layer("b", rig.log))
-    assert said[1][0][:2] == ["ValueError", "x"]
+    outcome = await rig.run(Layer("a", rig.log), Layer("b", rig.log))
+    assert outcome[1][0][:2] == ["ValueError", "x"]
     assert rig.log[-2:] == ["b.after ValueError", "a.after ValueError"]
 
 
-async def test_before_that_fails_is_named_and_the_handler_does_not_run(rig: Rig) -> None:
-    said = await rig.run(Layer("a", rig.log), Layer("b", rig.log, {"before": ValueError("no luck")}))
-    assert said[0] == FAIL
-    assert said[1][0][:2] == ["tq.worker.middleware.MiddlewareFailed", "Layer.before() raised ValueError: no luck"]
-    assert "in say" in said[1][0][2], "and where"
+async def test_error_in_before_skips_the_handler(rig: Rig) -> None:
+    outcome = await rig.run(Layer("a", rig.log), Layer("b", rig.log, {"before": ValueError("no luck")}))
+    assert outcome[0] == FAIL
+    assert outcome[1][0][:2] == ["tq.worker.middleware.MiddlewareFailed", "Layer.before() raised ValueError: no luck"]
+    assert "in say" in outcome[1][0][2], "and where"
     assert rig.log == ["a.before", "a.in", "b.before", "a.after MiddlewareFailed"]
 
 
-async def test_after_that_fails_fails_the_attempt(rig: Rig) -> None:
-    said = await rig.run(Layer("a", rig.log, {"after": ValueError("no luck")}))
-    assert said[1][0][1] == "Layer.after() raised ValueError: no luck"
+async def test_error_in_after_fails_the_attempt(rig: Rig) -> None:
+    outcome = await rig.run(Layer("a", rig.log, {"after": ValueError("no luck")}))
+    assert outcome[1][0][1] == "Layer.after() raised ValueError: no luck"
 
 
-async def test_after_that_fails_does_not_hide_why_the_handler_did(rig: Rig) -> None:
+async def test_error_in_after_does_not_hide_the_handlers_error(rig: Rig) -> None:
     rig.raises = Fatal("x")
-    said = await rig.run(Layer("a", rig.log, {"after": ValueError("no luck")}))
-    assert said[1][0][:2] == ["tq.verdicts.Fatal", "x"]
-    assert said[1][1] is True
-    assert "Layer.after() raised ValueError: no luck" in said[1][0][2]
+    outcome = await rig.run(Layer("a", rig.log, {"after": ValueError("no luck")}))
+    assert outcome[1][0][:2] == ["tq.verdicts.Fatal", "x"]
+    assert outcome[1][1] is True
+    assert "Layer.after() raised ValueError: no luck" in outcome[1][0][2]
 
 
 @pytest.mark.parametrize("where", ["before", "in", "out", "after"])
-async def test_verdicts_mean_what_they_say_wherever_they_are_raised(rig: Rig, where: str) -> None:
+async def test_verdicts_apply_from_any_method(rig: Rig, where: str) -> None:
     assert await rig.run(Layer("a", rig.log), Layer("b", rig.log, {where: Snooze(2)})) == (SNOOZE, 2_000)
 
 
-async def test_a_stop_goes_through_as_itself(rig: Rig) -> None:
+async def test_stopped_propagates_unchanged(rig: Rig) -> None:
     rig.context.cancel()
     rig.raises = Stopped()
-    said = await rig.run(Layer("a", rig.log))
+    outcome = await rig.run(Layer("a", rig.log))
     if not rig.is_async:  # coroutines are cancelled by their loop
-        assert said == STOPPED_OUTCOME
+        assert outcome == STOPPED_OUTCOME
     assert rig.log[-1] == "a.after Stopped"
 
 
-async def test_around_may_change_the_result_and_catch(rig: Rig) -> None:
+async def test_around_can_replace_results_and_catch_errors(rig: Rig) -> None:
     class Mends(Middleware):
         def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
             try:
@@ -155,7 +155,7 @@ async def test_around_may_change_the_result_and_catch(rig: Rig) -> None:
     assert (await rig.run(Mends()))[1][1] == b"mended"
 
 
-async def test_a_cancel_of_the_loop_is_seen_and_not_caught() -> None:
+async def test_cancellation_is_observed_but_not_caught() -> None:
     log: list[str] = []
 
     async def handler(payload: bytes, ctx: Context) -> None:
@@ -169,7 +169,7 @@ async def test_a_cancel_of_the_loop_is_seen_and_not_caught() -> None:
     assert log == ["a.before", "a.in", "a.after Cancelled"]
 
 
-def test_nothing_is_put_round_a_handler_without_layers_or_methods() -> None:
+def test_handler_is_not_wrapped_without_overrides() -> None:
     def handler(payload: bytes, ctx: Context) -> None: ...
 
     assert apply_middleware(handler, [], is_async=False) is handler
@@ -212,18 +212,18 @@ class Async(Middleware):
         (Plain, ("thread",), "tq.Middleware.*got <class"),
     ],
 )
-def test_a_middleware_that_would_be_left_out_is_refused(layer: Any, executors: Any, match: str) -> None:
+def test_invalid_middleware_is_rejected(layer: Any, executors: Any, match: str) -> None:
     with pytest.raises(ConfigError, match=match):
         validate_middleware([layer], handlers_of(*executors))
 
 
-def test_what_fits_is_let_pass() -> None:
+def test_matching_middleware_is_accepted() -> None:
     validate_middleware([Plain()], handlers_of("thread", "process"))
     validate_middleware([Async()], handlers_of("async", "asyncio"))
     validate_middleware([Middleware(), Layer("a", [])], handlers_of("thread", "async"))
 
 
-def test_handlers_get_what_they_ask_for_in_the_process_they_run_in() -> None:
+def test_handlers_are_prepared_only_in_their_own_process() -> None:
     def handler(payload: bytes, ctx: Context, pool: Any = resource("db")) -> bytes:
         return payload + pool
 
@@ -232,9 +232,9 @@ def test_handlers_get_what_they_ask_for_in_the_process_they_run_in() -> None:
     handlers.register("thread", handler)
     handlers.register("process", handler, executor="process")
     for child, mine, other in ((False, "thread", "process"), (True, "process", "thread")):
-        found = prepare_handlers(handlers, [Layer("a", log)], {"db": b" and db"}, child=child)
-        runs = found.get(mine)
-        left = found.get(other)
+        prepared = prepare_handlers(handlers, [Layer("a", log)], {"db": b" and db"}, child=child)
+        runs = prepared.get(mine)
+        left = prepared.get(other)
         assert runs is not None
         assert left is not None
         assert invoke(runs, b"in", create_context()) == (COMPLETE, [runs.content_type, b"in and db"])

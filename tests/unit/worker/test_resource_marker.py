@@ -1,4 +1,4 @@
-"""How handlers ask for resources."""
+"""How handlers request resources."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ class Pool:
     size = 3
 
 
-def test_a_parameter_asks_by_its_default_for_its_own_name_or_another() -> None:
+def test_marker_names_the_parameter_or_another_resource() -> None:
     def handler(to: str, body: str = "", *, db: Pool = resource(), cache: Pool = resource("redis")) -> None: ...
 
     assert requested_resources(handler) == {"db": "db", "cache": "redis"}
 
 
-def test_one_that_wraps_another_asks_for_the_same() -> None:
+def test_wrapper_requests_the_same_resources() -> None:
     def handler(db: Pool = resource()) -> None: ...
 
     @functools.wraps(handler)
@@ -33,11 +33,11 @@ def test_one_that_wraps_another_asks_for_the_same() -> None:
 
 
 @pytest.mark.parametrize("function", [dict, print, lambda payload, ctx: None])
-def test_others_ask_for_nothing(function: Callable[..., Any]) -> None:
+def test_other_callables_request_nothing(function: Callable[..., Any]) -> None:
     assert requested_resources(function) == {}
 
 
-def test_who_calls_the_function_himself_is_told_to_pass_it() -> None:
+def test_using_the_marker_directly_is_explained() -> None:
     def handler(db: Pool = resource("pool")) -> int:
         return db.size
 
@@ -47,5 +47,5 @@ def test_who_calls_the_function_himself_is_told_to_pass_it() -> None:
     assert not hasattr(resource("pool"), "__wrapped__"), "tools look for such names"
 
 
-def test_it_is_found_at_the_front_door() -> None:
+def test_resource_is_exported_from_tq() -> None:
     assert tq.resource is resource

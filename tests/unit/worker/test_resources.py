@@ -1,4 +1,4 @@
-"""Resources: where each is made, in which order they come and go, and what is said when one cannot be made."""
+"""Resources: where they are created, their order, and their errors."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def handlers_that_ask(**asks: str) -> Handlers:
     """thread="db,cache": a handler in a thread asks for these."""
     handlers = Handlers()
     for executor, names in asks.items():
-        wanted = {name: name for name in names.split(",") if name}
+        expected = {name: name for name in names.split(",") if name}
         if executor in ("async_", "asyncio"):
 
             async def coroutine(payload: bytes, ctx: Any, **given: Any) -> None: ...
 
-            handlers.register(executor, coroutine, executor=executor.strip("_"), asks=wanted)  # type: ignore[arg-type]
+            handlers.register(executor, coroutine, executor=executor.strip("_"), asks=expected)  # type: ignore[arg-type]
         else:
-            handlers.register(executor, lambda payload, ctx, **given: None, executor=executor, asks=wanted)  # type: ignore[arg-type]
+            handlers.register(executor, lambda payload, ctx, **given: None, executor=executor, asks=expected)  # type: ignore[arg-type]
     return handlers
 
 
@@ -59,7 +59,7 @@ PLANS: list[tuple[dict[str, str], dict[str, Any], ResourcePlan]] = [
 
 
 @pytest.mark.parametrize(("asks", "factories", "expected"), PLANS)
-def test_each_is_made_where_it_is_asked_for(
+def test_resources_are_created_where_they_are_requested(
     asks: dict[str, str], factories: dict[str, Any], expected: ResourcePlan
 ) -> None:
     assert plan_resources(handlers_that_ask(**asks), factories) == expected
@@ -77,7 +77,7 @@ def test_each_is_made_where_it_is_asked_for(
         ({"thread": ""}, {"db": "text"}, "'db' .*got 'text'"),
     ],
 )
-def test_what_cannot_be_given_is_refused(asks: dict[str, str], factories: dict[str, Any], match: str) -> None:
+def test_unsatisfiable_request_is_rejected(asks: dict[str, str], factories: dict[str, Any], match: str) -> None:
     with pytest.raises(ConfigError, match=match):
         plan_resources(handlers_that_ask(**asks), factories)
 
@@ -153,7 +153,7 @@ NAMES = ["plain", "generator", "context"]
 CLOSED = [*NAMES, "context closed", "generator closed"]
 
 
-def test_they_are_made_in_order_and_closed_in_reverse() -> None:
+def test_resources_are_created_in_order_and_closed_in_reverse() -> None:
     log = Log()
     with ExitStack() as stack:
         assert create_resources(NAMES, {name: getattr(log, name) for name in NAMES}, stack) == {
@@ -163,16 +163,16 @@ def test_they_are_made_in_order_and_closed_in_reverse() -> None:
     assert log == CLOSED
 
 
-async def test_so_are_those_of_async_def() -> None:
+async def test_async_resources_are_created_in_order_and_closed_in_reverse() -> None:
     log = Log()
     async with AsyncExitStack() as stack:
-        made = await create_async_resources(NAMES, {name: getattr(log, f"a{name}") for name in NAMES}, stack)
-        assert made == {"plain": "p", "generator": "g", "context": "c"}
+        created = await create_async_resources(NAMES, {name: getattr(log, f"a{name}") for name in NAMES}, stack)
+        assert created == {"plain": "p", "generator": "g", "context": "c"}
         assert log == NAMES
     assert log == CLOSED
 
 
-async def test_what_is_returned_is_not_entered_by_itself() -> None:
+async def test_returned_context_manager_is_not_entered() -> None:
     async def factory() -> Transaction:
         return Transaction()
 
@@ -183,19 +183,19 @@ async def test_what_is_returned_is_not_entered_by_itself() -> None:
         assert isinstance((await create_async_resources(["db"], {"db": factory}, stack))["db"], Transaction)
 
 
-async def test_one_that_cannot_be_made_is_named_and_those_before_it_are_closed() -> None:
+async def test_creation_error_names_the_resource_and_closes_earlier_ones() -> None:
     log = Log()
-    told = "'db': OSError: connection refused"
-    with pytest.raises(ResourceFailed, match=told) as caught, ExitStack() as stack:
+    pattern = "'db': OSError: connection refused"
+    with pytest.raises(ResourceFailed, match=pattern) as caught, ExitStack() as stack:
         create_resources(["first", "db"], {"first": log.generator, "db": log.failing}, stack)
     assert isinstance(caught.value.__cause__, OSError)
-    with pytest.raises(ResourceFailed, match=told):
+    with pytest.raises(ResourceFailed, match=pattern):
         async with AsyncExitStack() as astack:
             await create_async_resources(["first", "db"], {"first": log.agenerator, "db": log.afailing}, astack)
     assert log == ["generator", "generator closed"] * 2
 
 
-async def test_one_that_cannot_be_closed_is_logged_and_the_others_are() -> None:
+async def test_close_error_is_logged_and_others_still_close() -> None:
     log = Log()
     with structlog.testing.capture_logs() as logs:
         with ExitStack() as stack:
@@ -206,7 +206,7 @@ async def test_one_that_cannot_be_closed_is_logged_and_the_others_are() -> None:
     assert log == ["generator", "generator closed"] * 2
 
 
-def test_a_resource_that_calls_sys_exit_fails_like_any_other() -> None:
+def test_system_exit_in_a_factory_is_an_ordinary_error() -> None:
     def exits() -> Iterator[int]:
         yield 1
         raise SystemExit(5)

@@ -1,4 +1,4 @@
-"""How a worker is told what to do."""
+"""The options of ``tq worker``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.worker import run
 from tq.worker.handlers import Handlers, LoadedApp
 
 
-def test_names_are_of_host_process_and_chance() -> None:
+def test_generated_name_has_host_pid_and_random_suffix() -> None:
     name = run.generate_name("c0ffee00")
     assert name.endswith(f"-{os.getpid()}-c0ffee00")
     assert len(name) <= 128
@@ -33,9 +33,7 @@ class AnApp:
     ("of_app", "are_said", "there"),
     [(None, False, "told:1"), (None, True, "told:1"), ("app:1", False, "app:1"), ("app:1", True, "told:1")],
 )
-def test_a_worker_and_what_its_handlers_submit_go_to_the_same_brokers(
-    of_app: str | None, are_said: bool, there: str
-) -> None:
+def test_worker_and_handlers_use_the_same_brokers(of_app: str | None, are_said: bool, there: str) -> None:
     """Those of the command line go before those of the app, and those before the environment's."""
     app = AnApp(of_app)
     options = run.WorkerOptions("m", "told:1", 1, ["q"], None, 1.0, "info", "text", has_explicit_brokers=are_said)
@@ -44,7 +42,7 @@ def test_a_worker_and_what_its_handlers_submit_go_to_the_same_brokers(
     assert run.resolve_connection_options(options, LoadedApp(Handlers())).addresses == parse("told:1")
 
 
-def test_a_key_of_the_command_line_goes_before_that_of_the_app() -> None:
+def test_command_line_key_overrides_the_apps() -> None:
     app = App("app:1", api_key=KEYS[0])
     options = run.WorkerOptions("m", "told:1", 1, ["q"], None, 1.0, "info", "text", has_explicit_brokers=False)
     loaded = LoadedApp(Handlers(), app=app)
@@ -56,7 +54,7 @@ def test_a_key_of_the_command_line_goes_before_that_of_the_app() -> None:
     assert app.access["api_key"] == KEYS[1], "what its handlers submit, too"
 
 
-def test_a_handler_does_not_close_the_app_of_the_others() -> None:
+def test_handler_cannot_close_the_shared_app() -> None:
     app = App("app:1")
     run.keep_app_open(app)
     client = app.client
@@ -66,7 +64,7 @@ def test_a_handler_does_not_close_the_app_of_the_others() -> None:
     run.keep_app_open(None)
 
 
-def test_without_a_word_a_worker_takes_the_queues_of_its_app() -> None:
+def test_queues_default_to_those_of_the_app() -> None:
     class Shop:
         queues = ("mail", "payments")
 

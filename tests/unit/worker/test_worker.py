@@ -1,4 +1,4 @@
-"""The whole worker in this process, against the real state machine behind a socket; signals are real, too."""
+"""A complete worker in this process, with real signals, against the real state machine behind a socket."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ class Broker:
         self.intercept: Callable[[Any], Any] = lambda request: None
 
     def __call__(self, request: Any) -> Any:
-        said = self.intercept(request)
-        if said is not None:
-            return said
+        reply = self.intercept(request)
+        if reply is not None:
+            return reply
         if isinstance(request, m.Heartbeat):
             self.heartbeats.append(request)
             return m.HeartbeatReply(request.rid, [], [], False)
@@ -116,7 +116,7 @@ def until_ended(client: Client, id: Any) -> Any:
         threading.Event().wait(0.002)
 
 
-def test_tasks_of_all_executors_are_done_and_a_signal_ends_it(inside: Broker) -> None:
+def test_all_executors_run_tasks_and_sigterm_stops_the_worker(inside: Broker) -> None:
     handlers = Handlers()
     handlers.register("thread", lambda payload, ctx: b"thread " + payload)
 
@@ -149,7 +149,7 @@ def test_tasks_of_all_executors_are_done_and_a_signal_ends_it(inside: Broker) ->
         assert m.DeregisterWorker in map(type, broker.requests), "it took leave"
 
 
-def test_a_lost_connection_is_replaced_and_the_outcome_sent_again(inside: Broker) -> None:
+def test_outcome_is_resent_after_a_lost_connection(inside: Broker) -> None:
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: payload)
     losses = [CLOSE, CLOSE]
@@ -175,7 +175,7 @@ def test_a_lost_connection_is_replaced_and_the_outcome_sent_again(inside: Broker
         assert len(sessions) == 1
 
 
-def test_a_drain_lets_the_running_task_end_and_a_second_signal_does_not_wait(inside: Broker) -> None:
+def test_drain_finishes_tasks_but_a_second_signal_does_not_wait(inside: Broker) -> None:
     begun, go_on = threading.Semaphore(0), threading.Event()
 
     def handler(payload: bytes, ctx: Context) -> bytes:
@@ -215,7 +215,7 @@ def test_a_drain_lets_the_running_task_end_and_a_second_signal_does_not_wait(ins
         go_on.set()
 
 
-def test_what_does_not_end_while_draining_goes_back(inside: Broker) -> None:
+def test_drain_timeout_releases_tasks(inside: Broker) -> None:
     begun = threading.Event()
 
     async def handler(payload: bytes, ctx: Context) -> None:
@@ -236,7 +236,7 @@ def test_what_does_not_end_while_draining_goes_back(inside: Broker) -> None:
         assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
 
 
-def test_a_session_that_a_heartbeat_finds_lost_is_opened_anew(inside: Broker) -> None:
+def test_session_lost_on_a_heartbeat_is_reopened(inside: Broker) -> None:
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: payload)
     lost: list[bytes] = []
@@ -262,7 +262,7 @@ def test_a_session_that_a_heartbeat_finds_lost_is_opened_anew(inside: Broker) ->
         assert Worker(broker, handlers).run(beside) == 0
 
 
-def test_a_refused_registration_ends_the_worker_with_the_reason(inside: Broker) -> None:
+def test_rejected_registration_stops_the_worker(inside: Broker) -> None:
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: None)
 
@@ -276,7 +276,7 @@ def test_a_refused_registration_ends_the_worker_with_the_reason(inside: Broker) 
         Worker(broker, handlers).run(lambda: None)
 
 
-def test_a_broker_of_another_time_ends_the_worker_with_the_reason() -> None:
+def test_incompatible_broker_stops_the_worker() -> None:
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: None)
 
@@ -294,7 +294,7 @@ def test_a_broker_of_another_time_ends_the_worker_with_the_reason() -> None:
 # ---- lives -----------------------------------------------------------------------------------------------
 
 
-def test_a_worker_that_has_lived_long_enough_drains_and_asks_to_begin_anew(inside: Broker) -> None:
+def test_task_limit_drains_and_restarts(inside: Broker) -> None:
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: payload)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
@@ -312,7 +312,7 @@ def test_a_worker_that_has_lived_long_enough_drains_and_asks_to_begin_anew(insid
         assert {(info.state, info.attempt, info.crashes) for info in infos} == {("completed", 1, 0), ("pending", 0, 0)}
 
 
-def test_a_signal_goes_before_a_new_life(inside: Broker) -> None:
+def test_signal_cancels_a_pending_restart(inside: Broker) -> None:
     begun, go_on = threading.Event(), threading.Event()
 
     def slow(payload: bytes, ctx: Context) -> None:
@@ -335,7 +335,7 @@ def test_a_signal_goes_before_a_new_life(inside: Broker) -> None:
         assert client.get(id).state == "completed"
 
 
-def test_a_worker_above_its_memory_begins_anew(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_limit_restarts(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "MEMORY_POLL_S", 0.01)
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: None)
@@ -347,9 +347,7 @@ def test_a_worker_above_its_memory_begins_anew(inside: Broker, monkeypatch: pyte
         assert "completed" in {client.get(id).state for id in ids}, "one task in each life at least"
 
 
-def test_a_worker_whose_slots_are_all_held_for_ever_begins_anew(
-    inside: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stuck_slots_restart_the_worker(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stuck_slots, "STUCK_RESTART_MS", 0)
     monkeypatch.setattr(tracker, "STOP_GRACE_MS", 0)
     is_over = threading.Event()
@@ -362,7 +360,7 @@ def test_a_worker_whose_slots_are_all_held_for_ever_begins_anew(
         is_over.set()
 
 
-def test_what_hangs_at_the_end_does_not_keep_a_worker_from_a_new_life(inside: Broker) -> None:
+def test_hung_handler_does_not_prevent_a_restart(inside: Broker) -> None:
     """The process is then ended around it, to begin anew."""
     begun, is_over = threading.Event(), threading.Event()
     codes: list[int] = []
@@ -394,7 +392,7 @@ def test_what_hangs_at_the_end_does_not_keep_a_worker_from_a_new_life(inside: Br
     assert codes[:1] == [worker.RESTART]
 
 
-def test_resources_that_cannot_be_made_end_it_before_it_connects(inside: Broker) -> None:
+def test_failing_resource_stops_the_worker_before_connecting(inside: Broker) -> None:
     def failing() -> None:
         raise OSError("refused")
 
@@ -413,7 +411,7 @@ def test_resources_that_cannot_be_made_end_it_before_it_connects(inside: Broker)
         assert log == ["closed"]
 
 
-def test_what_is_at_hand_behind_a_handler_that_holds_the_loop_goes_back(inside: Broker) -> None:
+def test_prefetched_tasks_behind_a_blocked_loop_are_released(inside: Broker) -> None:
     handlers = Handlers()
     holds, go_on = threading.Event(), threading.Event()
 

@@ -1,4 +1,4 @@
-"""A task in the worker's hands."""
+"""``RunningAttempt`` and ``StopReason``."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ from tests.unit.worker.rig import create_handlers
 from tq.worker.attempts.attempt import StopReason
 
 
-def test_it_begins_with_nothing_against_it() -> None:
-    job = create_attempt(create_handlers(), "t", number=3)
-    assert (job.stop_reason, job.is_finished, job.is_abandoned, job.executor_handle) == (None, False, False, None)
-    assert repr(job) == "<Job t 00000000-0000-0000-0000-000000000003>"
+def test_new_attempt_has_no_stop_state() -> None:
+    attempt = create_attempt(create_handlers(), "t", number=3)
+    assert (attempt.stop_reason, attempt.is_finished, attempt.is_abandoned, attempt.executor_handle) == (
+        None,
+        False,
+        False,
+        None,
+    )
+    assert repr(attempt) == "<Job t 00000000-0000-0000-0000-000000000003>"
 
 
-def test_each_reason_to_stop_reads_as_one() -> None:
-    assert {why.name for why in StopReason} == {"CANCEL", "TIMEOUT", "DEADLINE", "LOST", "QUIT", "SUSPENDED"}
-    assert all(why.value for why in StopReason)
+def test_every_stop_reason_has_a_description() -> None:
+    assert {reason.name for reason in StopReason} == {"CANCEL", "TIMEOUT", "DEADLINE", "LOST", "QUIT", "SUSPENDED"}
+    assert all(reason.value for reason in StopReason)

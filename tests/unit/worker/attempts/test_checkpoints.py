@@ -1,4 +1,4 @@
-"""Handlers that wait for a checkpoint: on threads, trio and asyncio; and who wakes them."""
+"""Waiting for a checkpoint on a thread, trio or asyncio, and interrupting that wait."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Handler(threading.Thread):
         return self.ended
 
 
-def test_a_thread_waits_until_it_is_durable() -> None:
+def test_thread_blocks_until_the_checkpoint_is_stored() -> None:
     channel = FakeChannel()
     context = a_context(channel, b"old")
     handler = Handler(context)
@@ -79,7 +79,7 @@ def test_a_thread_waits_until_it_is_durable() -> None:
     assert context.aside.blocked_waits == []
 
 
-def test_a_refusal_is_raised_and_nothing_is_remembered() -> None:
+def test_rejection_is_raised_and_keeps_the_old_data() -> None:
     channel = FakeChannel()
     context = a_context(channel, b"old")
     handler = Handler(context)
@@ -88,7 +88,7 @@ def test_a_refusal_is_raised_and_nothing_is_remembered() -> None:
     assert context.checkpoint_data == b"old"
 
 
-def test_numbers_rise() -> None:
+def test_checkpoint_numbers_increase() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     for data in (b"a", b"b", None):
@@ -100,7 +100,7 @@ def test_numbers_rise() -> None:
     assert context.checkpoint_data is None
 
 
-def test_one_that_waits_is_stopped() -> None:
+def test_waiting_thread_can_be_stopped() -> None:
     """The order comes as in threads.py: the context first, then the exception,
     which a blocked thread would not hear."""
     channel = FakeChannel()
@@ -114,7 +114,7 @@ def test_one_that_waits_is_stopped() -> None:
     channel.saves[0][2](None)  # it came too late, and hurts nobody
 
 
-def test_one_that_is_woken_and_not_stopped_waits_on() -> None:
+def test_woken_thread_keeps_waiting_unless_stopped() -> None:
     """A thread that the handler made: nobody raises anything in it."""
     channel = FakeChannel()
     context = a_context(channel)
@@ -129,7 +129,7 @@ def test_one_that_is_woken_and_not_stopped_waits_on() -> None:
     assert isinstance(handler.over(), StaleFence)
 
 
-def test_who_was_stopped_may_keep_a_last_one() -> None:
+def test_stopped_handler_can_save_a_last_checkpoint() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context, saves_again=True)
@@ -142,7 +142,7 @@ def test_who_was_stopped_may_keep_a_last_one() -> None:
     assert context.checkpoint_data == b"last"
 
 
-async def test_trio_awaits_it() -> None:
+async def test_acheckpoint_on_trio() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     async with trio.open_nursery() as nursery:
@@ -160,7 +160,7 @@ async def test_trio_awaits_it() -> None:
     assert context.checkpoint_data == b"d"
 
 
-def test_asyncio_awaits_it_from_another_thread() -> None:
+def test_acheckpoint_on_asyncio() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     answers = threading.Thread(target=lambda: (channel.answer(), channel.answer(StaleFence("gone"))))
@@ -176,7 +176,7 @@ def test_asyncio_awaits_it_from_another_thread() -> None:
     assert context.checkpoint_data == b"d"
 
 
-async def test_no_loop_is_blocked() -> None:
+async def test_blocking_checkpoint_is_rejected_on_an_event_loop() -> None:
     context = a_context(FakeChannel())
     with pytest.raises(InvalidRequest, match="acheckpoint"):
         context.checkpoint(b"d")
@@ -191,7 +191,7 @@ async def test_no_loop_is_blocked() -> None:
     await trio.to_thread.run_sync(run)
 
 
-async def test_a_thread_of_a_loop_may_block() -> None:
+async def test_blocking_checkpoint_works_in_to_thread() -> None:
     channel = FakeChannel()
     context = a_context(channel)
     async with trio.open_nursery() as nursery:
@@ -201,7 +201,7 @@ async def test_a_thread_of_a_loop_may_block() -> None:
 
 
 @pytest.mark.parametrize("channel", [None, FakeChannel()])
-def test_what_cannot_be_kept_is_refused_at_once(channel: FakeChannel | None) -> None:
+def test_invalid_data_is_rejected_immediately(channel: FakeChannel | None) -> None:
     context = a_context(channel)
     with pytest.raises(PayloadTooLarge, match="65,536"):
         context.checkpoint(bytes(limits.CHECKPOINT_BYTES_MAX + 1))
@@ -210,7 +210,7 @@ def test_what_cannot_be_kept_is_refused_at_once(channel: FakeChannel | None) -> 
     assert context.checkpoint_data is None
 
 
-def test_without_a_worker_it_stays_in_the_context() -> None:
+def test_checkpoint_without_a_worker_stays_in_the_context() -> None:
     context = a_context(None)
     context.progress(1)
     context.checkpoint(bytearray(b"d"))

@@ -1,4 +1,4 @@
-"""What an attempt has logged: bounded, and its last lines go with its error."""
+"""An attempt's log capture: the rate limit, and the last lines that are stored with its error."""
 
 from __future__ import annotations
 
@@ -23,54 +23,54 @@ NOON_MS = 12 * 3_600_000
 
 
 def lines_of(**values: Any) -> list[str]:
-    logged = LogCapture()
-    logged.add(NOON_MS + 4_005, {"level": "info", "event": "paid", **values})
-    return logged.lines()
+    capture = LogCapture()
+    capture.add(NOON_MS + 4_005, {"level": "info", "event": "paid", **values})
+    return capture.lines()
 
 
-def test_a_line_says_when_who_and_what() -> None:
+def test_line_has_time_level_logger_and_fields() -> None:
     assert lines_of() == ["12:00:04.005 info paid"]
     error = KeyError("k")
     values = {"logger": "shop", "order": 7, "to": "a b", "exc_info": (KeyError, error, None)}
     assert lines_of(**values) == ["12:00:04.005 info shop: paid order=7 to='a b' (KeyError: 'k')"]
 
 
-def test_secrets_of_ours_are_masked() -> None:
+def test_api_keys_are_masked() -> None:
     key = api_keys.new(RealRandom()).text
     assert key not in lines_of(key=key)[0]
 
 
-def test_who_logs_without_end_is_cut_short_and_told_so() -> None:
-    logged = LogCapture()
+def test_rate_limit_drops_and_counts_lines() -> None:
+    capture = LogCapture()
     values = {"event": "x"}
-    taken = [logged.add(NOON_MS, values) for _ in range(LINES_MAX + 5)]
-    assert (sum(taken), logged.dropped, len(logged.lines())) == (LINES_MAX, 5, LOG_LINES_MAX)
-    assert logged.add(NOON_MS + WINDOW_MS, values)
-    assert (logged.take_dropped(), logged.dropped) == (5, 0)
+    taken = [capture.add(NOON_MS, values) for _ in range(LINES_MAX + 5)]
+    assert (sum(taken), capture.dropped, len(capture.lines())) == (LINES_MAX, 5, LOG_LINES_MAX)
+    assert capture.add(NOON_MS + WINDOW_MS, values)
+    assert (capture.take_dropped(), capture.dropped) == (5, 0)
 
 
-def test_they_stand_above_the_traceback_and_come_off_again() -> None:
+def test_lines_are_prepended_to_the_traceback_and_can_be_split_off() -> None:
     trace = 'Traceback (most recent call last):\n  File "shop/mail.py", line 3, in send\nValueError: x\n'
     error = ["ValueError", "x", trace]
-    told = attach_log(error, ["one", 'two\n\n  File "other.py", line 1, in quoted'])
-    assert told[2] == (f'Last lines of its log:\n  one\n  two\n      File "other.py", line 1, in quoted\n\n{trace}')
-    assert error_location(told[2]) == "shop/mail.py:send"
-    assert split_log(told[2])[1] == trace
+    combined = attach_log(error, ["one", 'two\n\n  File "other.py", line 1, in quoted'])
+    assert combined[2] == (f'Last lines of its log:\n  one\n  two\n      File "other.py", line 1, in quoted\n\n{trace}')
+    assert error_location(combined[2]) == "shop/mail.py:send"
+    assert split_log(combined[2])[1] == trace
     assert split_log(trace) == ("", trace)
     assert attach_log(error, []) == error
 
 
 @pytest.mark.parametrize("trace", ["", "é" * 100_000])
-def test_the_last_lines_that_fit_are_kept_and_the_traceback_is_whole(trace: str) -> None:
+def test_lines_never_displace_the_traceback(trace: str) -> None:
     error = build_error("E", "m", trace)
-    told = attach_log(error, [f"{number} {'é' * 400}" for number in range(LOG_LINES_MAX)])
-    assert told[2].endswith(error[2])
-    assert sum(len(text.encode()) for text in told) <= limits.ERROR_TEXT_BYTES_MAX
-    assert len(told[2].encode()) - len(error[2].encode()) <= LOG_BYTES_MAX
-    assert (f"{LOG_LINES_MAX - 1} é" in told[2]) == (not trace), "none, where the traceback has taken all"
+    combined = attach_log(error, [f"{number} {'é' * 400}" for number in range(LOG_LINES_MAX)])
+    assert combined[2].endswith(error[2])
+    assert sum(len(text.encode()) for text in combined) <= limits.ERROR_TEXT_BYTES_MAX
+    assert len(combined[2].encode()) - len(error[2].encode()) <= LOG_BYTES_MAX
+    assert (f"{LOG_LINES_MAX - 1} é" in combined[2]) == (not trace), "none, where the traceback has taken all"
 
 
-def test_a_failure_has_them_and_a_success_has_none() -> None:
+def test_only_failures_include_the_lines() -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         admit_and_capture({"level": "info", "event": "paid"})
         if payload:
@@ -82,7 +82,7 @@ def test_a_failure_has_them_and_a_success_has_none() -> None:
     assert invoke(plain(handler), b"", create_context())[0] == COMPLETE
 
 
-def test_what_cannot_be_shown_costs_the_lines_alone() -> None:
+def test_unprintable_value_does_not_hide_the_error() -> None:
     class Odd:
         def __repr__(self) -> str:
             raise RuntimeError

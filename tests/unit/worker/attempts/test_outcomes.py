@@ -1,4 +1,4 @@
-"""What handlers return and raise, as it goes over the wire."""
+"""The conversion of handlers' results and exceptions into outcomes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def caught(error: BaseException, gives_up: Any = None) -> AttemptOutcome:
 
 
 @pytest.mark.parametrize("result", [b"abc", bytearray(b"abc"), memoryview(b"abc")])
-def test_bytes_of_any_kind_are_a_result(result: object) -> None:
+def test_bytes_like_values_are_results(result: object) -> None:
     assert outcome_of_result("text/plain", result) == (COMPLETE, ["text/plain", b"abc"])
 
 
@@ -35,26 +35,26 @@ def test_none_is_an_empty_result() -> None:
     assert outcome_of_result("text/plain", None) == (COMPLETE, ["text/plain", b""])
 
 
-def test_another_type_fails_for_good_and_says_what_it_was() -> None:
+def test_other_result_type_fails_permanently() -> None:
     outcome, (error, permanent, _after) = outcome_of_result("", {"a": 1})
     assert (outcome, permanent) == (FAIL, True)
     assert "returned dict" in error[1]
 
 
-def test_a_result_above_the_bound_fails_for_good() -> None:
+def test_oversized_result_fails_permanently() -> None:
     assert outcome_of_result("", bytes(limits.RESULT_BYTES_MAX))[0] == COMPLETE
     outcome, (error, permanent, _after) = outcome_of_result("", bytes(limits.RESULT_BYTES_MAX + 1))
     assert (outcome, error[0], permanent) == (FAIL, "ResultTooLarge", True)
 
 
-def test_an_exception_has_its_type_text_and_traceback() -> None:
+def test_exception_has_type_message_and_traceback() -> None:
     outcome, (error, permanent, after_ms) = caught(ValueError("bad input"))
     assert (outcome, permanent, after_ms) == (FAIL, False, None)
     assert error[:2] == ["ValueError", "bad input"]
     assert "raise error" in error[2]
 
 
-def test_first_frames_of_ours_are_left_out_and_no_later_ones() -> None:
+def test_only_leading_internal_frames_are_removed() -> None:
     """As the frame calls a handler; ``exec`` gives a function another module."""
     ours: dict[str, Any] = {"__name__": "tq.worker.executors.invoke"}
     text = (
@@ -70,7 +70,7 @@ def test_first_frames_of_ours_are_left_out_and_no_later_ones() -> None:
     assert trace.index("in handler") < trace.index("in inner")
 
 
-def test_who_says_that_an_error_is_for_good_is_believed_and_may_fail() -> None:
+def test_gives_up_is_obeyed_and_may_raise() -> None:
     assert caught(ValueError("x"), lambda error: str(error) == "x")[1][1] is True
     assert caught(RetryAfter(5), lambda error: True)[1][1:] == [False, 5_000], "a verdict means what it says"
     _outcome, (error, permanent, _after) = caught(ValueError("x"), lambda error: 1 / 0)
@@ -79,20 +79,20 @@ def test_who_says_that_an_error_is_for_good_is_believed_and_may_fail() -> None:
     assert "ZeroDivisionError: division by zero" in error[1]
 
 
-def test_a_class_of_a_module_is_named_with_it() -> None:
+def test_exception_class_is_qualified_by_its_module() -> None:
     class Odd(Exception):
         pass
 
     assert caught(Odd())[1][0][0].endswith("test_outcomes.test_a_class_of_a_module_is_named_with_it.<locals>.Odd")
 
 
-def test_the_verdicts() -> None:
+def test_verdicts_map_to_outcomes() -> None:
     assert caught(Snooze(1.5)) == (SNOOZE, 1_500)
     assert caught(RetryAfter(0.25, "later"))[1][2] == 250
     assert caught(Fatal("never"))[1][1] is True
 
 
-def test_a_group_of_one_is_told_as_that_one() -> None:
+def test_group_with_one_error_is_unwrapped() -> None:
     """So do nurseries and task groups raise whatever fails in them."""
     _outcome, (error, permanent, _after) = caught(ExceptionGroup("1 sub-exception", [ConnectionError("gone")]))
     assert (error[:2], permanent) == (["ConnectionError", "gone"], False)
@@ -101,14 +101,14 @@ def test_a_group_of_one_is_told_as_that_one() -> None:
     assert caught(ExceptionGroup("x", [RetryAfter(2), RetryAfter(3)]))[1][2] == 2_000
 
 
-def test_a_fatal_error_decides_in_a_group_and_another_verdict_does_not() -> None:
+def test_fatal_decides_in_a_group_but_other_verdicts_do_not() -> None:
     _outcome, (error, permanent, _after) = caught(ExceptionGroup("x", [ValueError("a"), Fatal("never")]))
     assert (error[:2], permanent) == (["tq.verdicts.Fatal", "never"], True)
     _outcome, (error, permanent, after_ms) = caught(ExceptionGroup("x", [ValueError("a"), Snooze(2)]))
     assert (error[0], permanent, after_ms) == ("ExceptionGroup", False, None)
 
 
-def test_an_exception_that_cannot_be_shown_is_told_all_the_same() -> None:
+def test_exception_with_a_broken_str_is_reported() -> None:
     class Mute(Exception):
         def __str__(self) -> str:
             raise KeyError("no words")
@@ -116,7 +116,7 @@ def test_an_exception_that_cannot_be_shown_is_told_all_the_same() -> None:
     assert "str() raised KeyError" in caught(Mute())[1][0][1]
 
 
-def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays() -> None:
+def test_long_errors_are_truncated_keeping_the_traceback_end() -> None:
     error = build_error("T" * 500, "é" * 100_000, "α" * 100_000 + "the last line")
     assert limits.ERROR_TEXT_BYTES_MAX - 10 <= sum(len(text.encode()) for text in error) <= limits.ERROR_TEXT_BYTES_MAX
     assert error[2].endswith("the last line")
@@ -126,20 +126,20 @@ def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays(
 
 @pytest.mark.parametrize("trace", ["", "short", "t" * 16_000])
 @pytest.mark.parametrize("length", [0, 5_000, 49_000, 60_000, 65_536, 10_000_000])
-def test_a_message_has_the_room_that_the_traceback_leaves(length: int, trace: str) -> None:
+def test_message_uses_the_space_left_by_the_traceback(length: int, trace: str) -> None:
     kind, message, traced = build_error("T", "e" * length, trace)
     assert len(f"{kind}{message}{traced}".encode()) <= limits.ERROR_TEXT_BYTES_MAX
     assert traced == trace
     assert message == "e" * length or len(f"{message}{trace}".encode()) >= limits.ERROR_TEXT_BYTES_MAX - 1
 
 
-def test_a_long_message_is_not_repeated_in_the_traceback() -> None:
+def test_long_message_is_not_repeated_in_the_traceback() -> None:
     message, trace = caught(ValueError("e" * 60_000))[1][0][1:]
     assert message == "e" * 60_000
     assert "in handler" in trace
 
 
-def test_lone_surrogates_do_not_reach_the_wire() -> None:
+def test_lone_surrogates_are_replaced() -> None:
     error = build_error("T", "a\ud800b", "c\udfffd")
     assert error[1:] == ["a?b", "c?d"]
 
@@ -176,7 +176,7 @@ def view_of_nothing() -> memoryview:
 
 
 @pytest.mark.parametrize("seconds", [1.8e9, 1e18, 10**400, float("nan"), float("inf"), -1, None])
-def test_a_time_that_cannot_be_is_a_failure_in_words_with_the_backoff_of_the_task(seconds: Any) -> None:
+def test_invalid_delay_is_a_retryable_failure(seconds: Any) -> None:
     for verdict in (timed(RetryAfter(1), seconds), timed(Snooze(1), seconds)):
         outcome, (error, permanent, after_ms) = caught(verdict)
         assert (outcome, permanent, after_ms) == (FAIL, False, None)
@@ -184,7 +184,7 @@ def test_a_time_that_cannot_be_is_a_failure_in_words_with_the_backoff_of_the_tas
 
 
 @pytest.mark.parametrize("make", [RetryAfter, Snooze])
-def test_a_number_that_no_float_can_hold_is_refused_as_others_are(make: Any) -> None:
+def test_delay_too_large_for_a_float_is_rejected(make: Any) -> None:
     with pytest.raises(ValueError, match="seconds must be a finite number"):
         make(10**400)
 
@@ -214,11 +214,11 @@ def test_a_number_that_no_float_can_hold_is_refused_as_others_are(make: Any) -> 
         caught(OSError(5, "x")),
     ],
 )
-def test_the_protocol_takes_what_we_make(said: AttemptOutcome) -> None:
+def test_every_outcome_can_be_encoded(said: AttemptOutcome) -> None:
     message = m.TaskResult(1, bytes(16), [[bytes(16), 5, said[0], said[1]]])
     frame = encode(message)
     assert decode(frame[4], frame[5:]) == message
 
 
-def test_a_crash_names_its_cause() -> None:
+def test_crash_includes_its_cause() -> None:
     assert outcome_of_crash("WorkerCrashed", "SIGSEGV")[1] == ["WorkerCrashed", "SIGSEGV", ""]

@@ -1,4 +1,4 @@
-"""What a worker has at hand beyond its slots: how much, in which order it begins, and when it goes back."""
+"""Prefetching: how many tasks, the order in which they start, and when they are released."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ class Busy(CoreRig):
                 self.said += message.items
                 self.hear(self.acknowledge(message))
 
-    def end(self, ms: int = 1, job: RunningAttempt | None = None) -> None:
+    def end(self, ms: int = 1, attempt: RunningAttempt | None = None) -> None:
         self.hear(self.advance(ms))
-        self.core.on_finished(self.started[-1] if job is None else job, DONE)
+        self.core.on_finished(self.started[-1] if attempt is None else attempt, DONE)
         self.hear(self.step())
 
     def work(self, tasks: int) -> None:
@@ -75,7 +75,7 @@ def busy(**more: Any) -> Busy:
     return rig
 
 
-def test_it_has_as_many_at_hand_as_it_ends_in_a_moment() -> None:
+def test_prefetch_count_follows_the_recent_rate() -> None:
     rig = busy()
     assert [claim.slots for claim in rig.claims[:3]] == [None, 1, 0]  # nothing is known yet
     seen = []
@@ -89,7 +89,7 @@ def test_it_has_as_many_at_hand_as_it_ends_in_a_moment() -> None:
     assert len(rig.claims) < 40, "a claim brings many tasks"
 
 
-def test_long_tasks_are_not_claimed_ahead() -> None:
+def test_long_tasks_are_not_prefetched() -> None:
     rig = Busy(concurrency=4)
     rig.feed()
     for _ in range(20):
@@ -99,14 +99,14 @@ def test_long_tasks_are_not_claimed_ahead() -> None:
     assert rig.at_hand == []
 
 
-def test_none_at_all_where_that_is_said_or_the_broker_does_not_know_it() -> None:
+def test_no_prefetch_if_disabled_or_unsupported() -> None:
     for rig in (Busy(prefetch_max=0), Busy(features=())):
         rig.feed()
         rig.work(50)
         assert {(claim.max_n, claim.slots) for claim in rig.claims} == {(1, None)}
 
 
-def test_what_waits_behind_a_long_task_goes_back() -> None:
+def test_tasks_behind_a_long_task_are_released() -> None:
     rig = busy()
     waiting = rig.at_hand
     rig.said.clear()
@@ -121,7 +121,7 @@ def test_what_waits_behind_a_long_task_goes_back() -> None:
     assert rig.claims[-1].slots is None, "it begins anew, with what it has a slot for"
 
 
-def test_the_highest_priority_begins_first_also_if_it_came_later() -> None:
+def test_highest_priority_starts_first() -> None:
     rig = busy()
     while rig.claims[-1].slots != 0 or len(rig.claims) < 3:
         rig.work(1)
@@ -133,10 +133,15 @@ def test_the_highest_priority_begins_first_also_if_it_came_later() -> None:
     begun = len(rig.started)
     for _ in range(len(waiting) + 3):
         rig.end()
-    assert [job.fence for job in rig.started[begun : begun + len(waiting) + 3]] == [9_002, 9_003, *waiting, 9_001]
+    assert [attempt.fence for attempt in rig.started[begun : begun + len(waiting) + 3]] == [
+        9_002,
+        9_003,
+        *waiting,
+        9_001,
+    ]
 
 
-def test_a_drain_gives_back_what_has_not_begun() -> None:
+def test_drain_releases_prefetched_tasks() -> None:
     rig = busy()
     waiting = rig.at_hand
     rig.said.clear()
@@ -148,14 +153,14 @@ def test_a_drain_gives_back_what_has_not_begun() -> None:
     assert rig.core.state is WorkerState.CLOSING
 
 
-def test_the_last_words_have_it_too() -> None:
+def test_final_messages_release_prefetched_tasks() -> None:
     rig = busy()
     waiting = rig.at_hand
     report = only_message(rig.core.final_messages(), m.TaskResult)
     assert [item[1] for item in report.items] == waiting
 
 
-def test_a_cancel_of_what_has_not_begun_is_answered_at_once() -> None:
+def test_prefetched_task_is_cancelled_immediately() -> None:
     rig = busy()
     fence = rig.at_hand[0]
     rig.said.clear()
@@ -165,16 +170,16 @@ def test_a_cancel_of_what_has_not_begun_is_answered_at_once() -> None:
     assert rig.said == [[task_id(fence), fence, CANCELLED, None]]
     assert rig.stopped == []
     rig.work(50)
-    assert fence not in [job.fence for job in rig.started]
+    assert fence not in [attempt.fence for attempt in rig.started]
 
 
-def test_what_was_lost_meanwhile_does_not_begin() -> None:
+def test_prefetched_task_with_a_lost_lease_does_not_start() -> None:
     rig = busy()
     lost, *_others = rig.at_hand
     assert rig.core.session is not None
     rig.core.on_heartbeat_reply(rig.core.session, m.HeartbeatReply(1, [], [[task_id(lost), lost]], False))
     rig.end()
-    assert lost not in [job.fence for job in rig.started]
+    assert lost not in [attempt.fence for attempt in rig.started]
     rig.core.on_session_lost(rig.core.session)
     assert rig.at_hand == []
     begun = len(rig.started)
@@ -183,7 +188,7 @@ def test_what_was_lost_meanwhile_does_not_begin() -> None:
     assert len(rig.started) == begun
 
 
-def test_a_leader_of_an_older_version_behind_the_broker_is_asked_for_free_slots() -> None:
+def test_older_leader_disables_prefetching() -> None:
     rig = Busy()
     rig.feed()
     rig.end()
@@ -194,7 +199,7 @@ def test_a_leader_of_an_older_version_behind_the_broker_is_asked_for_free_slots(
     assert (again.seq, again.max_n, again.slots, again.wait_ms) == (claim.seq, 1, None, limits.CLAIM_WAIT_MS_MAX)
 
 
-def test_what_a_thread_has_begun_by_itself_is_not_begun_again() -> None:
+def test_successor_started_by_an_executor_is_not_started_again() -> None:
     rig = busy()
     first, begun = rig.started[-1], len(rig.started)
     second = rig.core.attempts.take_successor(first)
@@ -210,7 +215,7 @@ def test_what_a_thread_has_begun_by_itself_is_not_begun_again() -> None:
     assert rig.started[begun:] == [third]
 
 
-def test_outcomes_gather_while_tasks_are_at_hand_and_leave_at_once_without() -> None:
+def test_outcomes_linger_only_while_tasks_are_prefetched() -> None:
     rig = busy()
     rig.hear(rig.advance(REPORT_LINGER_MS))
     rig.said.clear()
@@ -272,8 +277,8 @@ class Life:
         for message in messages:
             self._after(self._answer_ms, message)
         while self.rig.started:
-            job = self.rig.started.pop()
-            self._after(self._task_ms(job.fence), job)
+            attempt = self.rig.started.pop()
+            self._after(self._task_ms(attempt.fence), attempt)
         self.most_at_hand = max(self.most_at_hand, len(self.rig.core.prefetch))
 
     def _after(self, ms: int, event: Any) -> None:
@@ -281,16 +286,16 @@ class Life:
 
 
 @pytest.mark.parametrize(("answer_ms", "least"), [(1, 3_900), (3, 3_900), (10, 3_600), (20, 1_600), (50, 500)])
-def test_short_tasks_hardly_wait_for_the_broker(answer_ms: int, least: int) -> None:
+def test_short_tasks_rarely_wait_for_the_broker(answer_ms: int, least: int) -> None:
     """Four at a time of 1 ms could be 4,000 in a second; a claim for each four would let 80 to 2,000 end."""
-    life = Life(answer_ms, lambda _number: 1).run(1_000)
-    assert life.ended > least
-    assert life.most_at_hand <= 4 * RATE_WINDOW_MS
-    assert life.given_back == 0
+    simulation = Life(answer_ms, lambda _number: 1).run(1_000)
+    assert simulation.ended > least
+    assert simulation.most_at_hand <= 4 * RATE_WINDOW_MS
+    assert simulation.given_back == 0
 
 
-def test_tasks_of_all_lengths_keep_few_others_waiting() -> None:
+def test_mixed_durations_release_few_tasks() -> None:
     """Every hundredth takes a second, so that all slots are taken again and again."""
-    life = Life(3, lambda number: 1_000 if number % 100 == 0 else 1).run(20_000)
-    assert life.ended > 5_000
-    assert life.given_back < life.ended / 5
+    simulation = Life(3, lambda number: 1_000 if number % 100 == 0 else 1).run(20_000)
+    assert simulation.ended > 5_000
+    assert simulation.given_back < simulation.ended / 5

@@ -1,4 +1,4 @@
-"""Words and checkpoints on their way, through the core that sends them."""
+"""Progress reports and checkpoints, sent through the worker core."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def running(count: int = 1) -> tuple[CoreRig, list[RunningAttempt]]:
     return rig, rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, count + 1)])
 
 
-def save(rig: CoreRig, job: RunningAttempt, number: int, data: bytes | None, told: Told) -> None:
-    rig.core.side_channel.save_checkpoint(job.context, number, data, told)
+def save(rig: CoreRig, attempt: RunningAttempt, number: int, data: bytes | None, results: Told) -> None:
+    rig.core.side_channel.save_checkpoint(attempt.context, number, data, results)
 
 
 def only(messages: list[m.Message]) -> Any:
@@ -44,7 +44,7 @@ def only(messages: list[m.Message]) -> Any:
 # ---- progress ------------------------------------------------------------------------------------------
 
 
-def test_the_last_word_of_each_task_leaves_now_and_then() -> None:
+def test_latest_progress_of_each_task_is_sent_periodically() -> None:
     rig, (first, second) = running(2)
     first.context.progress(1, 10, "begins")
     first.context.progress(2, 10)
@@ -61,28 +61,28 @@ def test_the_last_word_of_each_task_leaves_now_and_then() -> None:
     assert not any(isinstance(message, m.Progress) for message in rig.advance(2_000))
 
 
-def test_a_loop_is_woken_once_for_many_words() -> None:
+def test_burst_of_progress_wakes_the_loop_once() -> None:
     wakes = []
-    asides = SideChannel(RealClock())
-    asides.wake = lambda: wakes.append(1)
-    contexts = [Context(task_id(n), "t", "q", 1, 0, n, None, {}, None, asides) for n in (1, 2)]
+    side_channel = SideChannel(RealClock())
+    side_channel.wake = lambda: wakes.append(1)
+    contexts = [Context(task_id(n), "t", "q", 1, 0, n, None, {}, None, side_channel) for n in (1, 2)]
     for done in range(50):
         for context in contexts:
             context.progress(done)
     assert len(wakes) == 1
-    asides.collect()
-    assert asides.wake_ms(500) == 500
-    asides.take_messages(lambda: 1, b"s" * 16, 500)
-    assert asides.wake_ms(500) is None
+    side_channel.collect()
+    assert side_channel.wake_ms(500) == 500
+    side_channel.take_messages(lambda: 1, b"s" * 16, 500)
+    assert side_channel.wake_ms(500) is None
     contexts[0].progress(51)
     assert len(wakes) == 2
-    assert asides.wake_ms(600) == 500 + limits.PROGRESS_MS
+    assert side_channel.wake_ms(600) == 500 + limits.PROGRESS_MS
 
 
-def test_a_new_connection_hears_the_last_word_of_all_that_run() -> None:
+def test_progress_is_resent_after_reconnecting() -> None:
     """It may be to a leader that was told nothing."""
-    rig, (job,) = running()
-    job.context.progress(7)
+    rig, (attempt,) = running()
+    attempt.context.progress(7)
     rig.step()
     rig.core.on_disconnected()
     rig.connect()
@@ -91,16 +91,16 @@ def test_a_new_connection_hears_the_last_word_of_all_that_run() -> None:
     ]
 
 
-def test_a_word_of_a_lost_lease_is_not_told() -> None:
-    rig, (job,) = running()
-    job.context.progress(7)
+def test_progress_of_a_lost_lease_is_dropped() -> None:
+    rig, (attempt,) = running()
+    attempt.context.progress(7)
     rig.core.on_heartbeat_reply(rig.core.session or b"", m.HeartbeatReply(1, [], [[task_id(1), 1]], False))
     assert rig.step() == []
 
 
-def test_a_refused_word_is_forgotten() -> None:
-    rig, (job,) = running()
-    job.context.progress(7)
+def test_rejected_progress_is_not_resent() -> None:
+    rig, (attempt,) = running()
+    attempt.context.progress(7)
     assert rig.reject(only(rig.step()).rid, SessionLost("gone")) == []
     assert rig.core.session is not None
 
@@ -108,39 +108,39 @@ def test_a_refused_word_is_forgotten() -> None:
 # ---- checkpoints ---------------------------------------------------------------------------------------
 
 
-def test_a_checkpoint_is_told_when_it_is_answered() -> None:
-    rig, (job,) = running()
-    told = Told()
-    save(rig, job, 5, b"half", told)
+def test_checkpoint_callback_runs_on_acknowledgement() -> None:
+    rig, (attempt,) = running()
+    results = Told()
+    save(rig, attempt, 5, b"half", results)
     message = only(rig.step())
     assert message == m.Checkpoint(message.rid, message.session, [[task_id(1), 1, 5, b"half"]])
-    assert told.errors == []
+    assert results.errors == []
     rig.core.on_message(m.CheckpointReply(message.rid, 9, [0]))
-    assert told.errors == [None]
-    save(rig, job, 6, None, told)
+    assert results.errors == [None]
+    save(rig, attempt, 6, None, results)
     message = only(rig.step())
     rig.core.on_message(m.CheckpointReply(message.rid, 9, [1]))  # a later one is kept, of another connection
-    assert told.errors == [None, None]
+    assert results.errors == [None, None]
 
 
-def test_a_stale_one_is_an_error() -> None:
+def test_stale_checkpoint_is_an_error() -> None:
     rig, jobs = running(2)
-    told = Told()
-    for job in jobs:
-        save(rig, job, 1, b"x", told)
+    results = Told()
+    for attempt in jobs:
+        save(rig, attempt, 1, b"x", results)
     message = only(rig.step())
     rig.core.on_message(m.CheckpointReply(message.rid, 9, [[2, 2], 0]))
-    assert isinstance(told.errors[0], StaleFence)
-    assert told.errors[1] is None
+    assert isinstance(results.errors[0], StaleFence)
+    assert results.errors[1] is None
 
 
-def test_it_is_sent_again_under_its_number_until_it_is_answered() -> None:
-    rig, (job,) = running()
-    told = Told()
-    save(rig, job, 5, b"half", told)
+def test_checkpoint_is_retransmitted_with_its_number() -> None:
+    rig, (attempt,) = running()
+    results = Told()
+    save(rig, attempt, 5, b"half", results)
     first = only(rig.step())
     rig.core.on_disconnected()
-    save(rig, job, 6, b"more", told)
+    save(rig, attempt, 6, b"more", results)
     assert rig.step() == []
     rig.connect()
     again = next(message for message in rig.step() if isinstance(message, m.Checkpoint))
@@ -150,30 +150,30 @@ def test_it_is_sent_again_under_its_number_until_it_is_answered() -> None:
     third = next(message for message in rig.advance(200) if isinstance(message, m.Checkpoint))
     assert third.items == again.items
     rig.core.on_message(m.CheckpointReply(third.rid, 9, [0, 0]))
-    assert told.errors == [None, None]
+    assert results.errors == [None, None]
 
 
-def test_one_of_a_lost_lease_is_answered_without_a_connection() -> None:
-    rig, (job,) = running()
-    told = Told()
+def test_checkpoint_of_a_lost_lease_fails_while_disconnected() -> None:
+    rig, (attempt,) = running()
+    results = Told()
     rig.core.on_disconnected()
-    save(rig, job, 5, b"half", told)
+    save(rig, attempt, 5, b"half", results)
     rig.step()
     rig.core.on_session_lost(rig.core.session or b"")
     rig.step()
-    assert [type(error) for error in told.errors] == [StaleFence]
+    assert [type(error) for error in results.errors] == [StaleFence]
 
 
-def test_a_refusal_for_good_is_told() -> None:
-    rig, (job,) = running()
-    told = Told()
-    save(rig, job, 5, b"half", told)
+def test_permanent_rejection_reaches_the_handler() -> None:
+    rig, (attempt,) = running()
+    results = Told()
+    save(rig, attempt, 5, b"half", results)
     rig.reject(only(rig.step()).rid, InvalidRequest("no"))
-    assert [type(error) for error in told.errors] == [InvalidRequest]
+    assert [type(error) for error in results.errors] == [InvalidRequest]
     assert rig.core.failure is None
 
 
-def test_what_the_broker_always_fails_at_is_told_to_the_handler_and_costs_others_nothing() -> None:
+def test_repeated_internal_error_fails_only_that_checkpoint() -> None:
     rig, (first, second) = running(2)
     one, other = Told(), Told()
     save(rig, first, 5, b"bad", one)
@@ -190,11 +190,11 @@ def test_what_the_broker_always_fails_at_is_told_to_the_handler_and_costs_others
     assert [type(error) for error in one.errors] == [InternalError]
 
 
-def test_many_leave_in_messages_that_the_broker_takes() -> None:
-    rig, (job,) = running()
-    told = Told()
+def test_checkpoints_are_batched_within_limits() -> None:
+    rig, (attempt,) = running()
+    results = Told()
     for number in range(400):
-        save(rig, job, number, bytes(limits.CHECKPOINT_BYTES_MAX), told)
+        save(rig, attempt, number, bytes(limits.CHECKPOINT_BYTES_MAX), results)
     seen = 0
     while seen < 400:
         messages = rig.step()
@@ -205,30 +205,30 @@ def test_many_leave_in_messages_that_the_broker_takes() -> None:
             assert [item[2] for item in message.items] == list(range(seen, seen + len(message.items)))
             seen += len(message.items)
             rig.core.on_message(m.CheckpointReply(message.rid, 9, [0] * len(message.items)))
-    assert told.errors == [None] * 400
+    assert results.errors == [None] * 400
 
 
-def test_a_grant_may_bring_what_was_kept() -> None:
+def test_grant_can_include_a_checkpoint() -> None:
     rig = CoreRig(concurrency=2)
     claim = rig.open()
     first, second = rig.reply_with_grants(claim, [*create_grant(1), b"kept"], create_grant(2))
     assert (first.context.checkpoint_data, second.context.checkpoint_data) == (b"kept", None)
 
 
-def test_what_comes_while_it_drains_still_leaves() -> None:
-    rig, (job,) = running()
-    told = Told()
+def test_checkpoints_are_sent_while_draining() -> None:
+    rig, (attempt,) = running()
+    results = Told()
     rig.core.drain()
     rig.step()
-    save(rig, job, 5, b"half", told)
+    save(rig, attempt, 5, b"half", results)
     assert isinstance(only(rig.step()), m.Checkpoint)
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_broker_that_leaves_is_waited_for(is_answered: bool) -> None:
-    rig, (job,) = running()
-    told = Told()
-    save(rig, job, 5, b"half", told)
+def test_goaway_waits_for_checkpoints_in_flight(is_answered: bool) -> None:
+    rig, (attempt,) = running()
+    results = Told()
+    save(rig, attempt, 5, b"half", results)
     message = only(rig.step())
     rig.core.on_message(m.GoAway("stops"))
     rig.step()

@@ -1,4 +1,4 @@
-"""``async def`` handlers on asyncio: a real loop on its thread, and the worker's loop turned by the test."""
+"""The asyncio executor, with a real asyncio loop and a fake worker loop that the test runs."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ class Rig:
     def start(self, function: Callable[[bytes, Context], Any], number: int = 1, payload: bytes = b"") -> RunningAttempt:
         name = f"{function.__qualname__}-{number}"
         self.handlers.register(name, function, executor="asyncio")
-        job = create_attempt(self.handlers, name, payload, number)
-        self.asyncio.start(job)
-        return job
+        attempt = create_attempt(self.handlers, name, payload, number)
+        self.asyncio.start(attempt)
+        return attempt
 
     def until_entered(self) -> None:
         assert self.entered.acquire(timeout=20)
@@ -61,7 +61,7 @@ def rig() -> Iterator[Rig]:
     rig.asyncio.close()
 
 
-def test_handlers_wait_side_by_side_on_one_thread_that_is_not_ours(rig: Rig) -> None:
+def test_handlers_run_concurrently_on_the_asyncio_thread(rig: Rig) -> None:
     threads = set()
     gate: list[asyncio.Event] = []
 
@@ -81,7 +81,7 @@ def test_handlers_wait_side_by_side_on_one_thread_that_is_not_ours(rig: Rig) -> 
     assert threads == {"tq-asyncio"}
 
 
-def test_a_burst_wakes_each_side_once(rig: Rig) -> None:
+def test_burst_wakes_each_thread_once(rig: Rig) -> None:
     held = threading.Event()
 
     async def block(payload: bytes, ctx: Context) -> None:
@@ -100,7 +100,7 @@ def test_a_burst_wakes_each_side_once(rig: Rig) -> None:
     assert rig.loop.wakes == 1
 
 
-def test_what_a_handler_raises_is_its_outcome_and_the_loop_goes_on(rig: Rig) -> None:
+def test_exception_becomes_the_outcome_and_the_loop_survives(rig: Rig) -> None:
     async def bad(payload: bytes, ctx: Context) -> None:
         await asyncio.sleep(0)
         raise SystemExit("not even this")
@@ -114,7 +114,7 @@ def test_what_a_handler_raises_is_its_outcome_and_the_loop_goes_on(rig: Rig) -> 
     assert rig.ends.outcome_of(2) == (COMPLETE, ["application/octet-stream", b"on"])
 
 
-def test_a_cancel_ends_the_handler_where_it_waits(rig: Rig) -> None:
+def test_stop_cancels_the_handler_at_its_await(rig: Rig) -> None:
     cleaned = []
 
     async def cleans(payload: bytes, ctx: Context) -> None:
@@ -124,19 +124,19 @@ def test_a_cancel_ends_the_handler_where_it_waits(rig: Rig) -> None:
             await asyncio.sleep(0)  # asyncio cancels once: what cleans up may wait
             cleaned.append(ctx.cancelled)
 
-    job = rig.start(cleans)
+    attempt = rig.start(cleans)
     rig.until_entered()
-    request_stop(job)
-    rig.asyncio.stop(job)
+    request_stop(attempt)
+    rig.asyncio.stop(attempt)
     rig.until_ended(1)
     assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert cleaned == [True]
-    rig.asyncio.stop(job)  # late: it hits nobody
+    rig.asyncio.stop(attempt)  # late: it hits nobody
     rig.start(rig.quick, 2)
     rig.until_ended(2)
 
 
-def test_one_that_catches_the_cancel_is_cancelled_again_after_its_grace(rig: Rig) -> None:
+def test_kill_cancels_a_handler_again(rig: Rig) -> None:
     async def stubborn(payload: bytes, ctx: Context) -> None:
         for _ in range(2):
             try:
@@ -145,18 +145,18 @@ def test_one_that_catches_the_cancel_is_cancelled_again_after_its_grace(rig: Rig
                 if ctx.fence == 0:
                     raise
 
-    job = rig.start(stubborn)
+    attempt = rig.start(stubborn)
     rig.until_entered()
-    request_stop(job)
-    rig.asyncio.stop(job)
+    request_stop(attempt)
+    rig.asyncio.stop(attempt)
     rig.until_entered()
     assert rig.ends.outcomes == []
-    rig.asyncio.kill(job)
+    rig.asyncio.kill(attempt)
     rig.until_ended(1)
     assert rig.ends.outcome_of(1)[0] == COMPLETE, "it returned, in spite of all"
 
 
-def test_a_job_stopped_before_it_begins_is_not_run(rig: Rig) -> None:
+def test_attempt_stopped_before_starting_does_not_run(rig: Rig) -> None:
     held, ran = threading.Event(), []
 
     async def block(payload: bytes, ctx: Context) -> None:
@@ -177,7 +177,7 @@ def test_a_job_stopped_before_it_begins_is_not_run(rig: Rig) -> None:
     assert ran == []
 
 
-def test_a_task_cancelled_before_its_first_step_ends(rig: Rig) -> None:
+def test_task_cancelled_before_its_first_step_finishes(rig: Rig) -> None:
     """The stop is done in the same turn as the start, behind it; nothing of the handler runs."""
     held, ran = threading.Event(), []
 
@@ -190,15 +190,15 @@ def test_a_task_cancelled_before_its_first_step_ends(rig: Rig) -> None:
 
     rig.start(block, 1)
     rig.until_entered()
-    job = rig.start(runs, 2)
-    rig.asyncio.stop(job)  # the context says nothing yet
+    attempt = rig.start(runs, 2)
+    rig.asyncio.stop(attempt)  # the context says nothing yet
     held.set()
     rig.until_ended(2)
     assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
     assert ran == []
 
 
-def test_cancelled_by_somebody_else_is_a_failure(rig: Rig) -> None:
+def test_unrequested_cancellation_is_a_failure(rig: Rig) -> None:
     async def other() -> None:
         await asyncio.Event().wait()
 
@@ -220,7 +220,7 @@ def test_cancelled_by_somebody_else_is_a_failure(rig: Rig) -> None:
     assert rig.ends.outcome_of(2)[1][0][0] == "ValueError"  # what is left without the CancelledError
 
 
-def test_current_goes_with_the_handler_and_its_tasks(rig: Rig) -> None:
+def test_current_works_in_child_tasks_and_threads(rig: Rig) -> None:
     async def child(ctx: Context) -> bool:
         await asyncio.sleep(0)
         return current() is ctx
@@ -228,8 +228,8 @@ def test_current_goes_with_the_handler_and_its_tasks(rig: Rig) -> None:
     async def handler(payload: bytes, ctx: Context) -> bytes:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(child(ctx))
-        found = [current() is ctx, task.result(), await asyncio.to_thread(lambda: current() is ctx)]
-        return repr(found).encode()
+        checks = [current() is ctx, task.result(), await asyncio.to_thread(lambda: current() is ctx)]
+        return repr(checks).encode()
 
     for number in (1, 2):
         rig.start(handler, number)
@@ -237,7 +237,7 @@ def test_current_goes_with_the_handler_and_its_tasks(rig: Rig) -> None:
     assert {rig.ends.outcome_of(number)[1][1] for number in (1, 2)} == {b"[True, True, True]"}
 
 
-def test_what_nobody_looked_at_is_logged(rig: Rig) -> None:
+def test_unretrieved_exception_is_logged(rig: Rig) -> None:
     async def leaves(payload: bytes, ctx: Context) -> None:
         async def bad() -> None:
             raise ValueError("left behind")
@@ -258,7 +258,7 @@ def test_what_nobody_looked_at_is_logged(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("way", [b"exits", b"interrupts", b"stops", b"cancels"])
-def test_a_handler_that_ends_the_loop_ends_nothing_else(rig: Rig, way: bytes) -> None:
+def test_handler_that_stops_the_loop_affects_no_other(rig: Rig, way: bytes) -> None:
     async def poison(payload: bytes, ctx: Context) -> bytes:
         async def ends() -> None:
             raise SystemExit(3) if way == b"exits" else KeyboardInterrupt
@@ -285,7 +285,7 @@ def test_a_handler_that_ends_the_loop_ends_nothing_else(rig: Rig, way: bytes) ->
     assert all(task.exception() for task in left)
 
 
-def test_closing_cancels_what_still_runs() -> None:
+def test_close_cancels_running_handlers() -> None:
     rig = Rig()
     rig.asyncio.open({})
     ended = []
@@ -307,7 +307,7 @@ def test_closing_cancels_what_still_runs() -> None:
 # ---- resources -------------------------------------------------------------------------------------------
 
 
-def test_resources_live_on_the_loop_and_go_after_the_handlers() -> None:
+def test_resources_close_on_the_loop_after_the_handlers() -> None:
     rig = Rig()
     log: list[Any] = []
 
@@ -332,7 +332,7 @@ def test_resources_live_on_the_loop_and_go_after_the_handlers() -> None:
     assert log[1:] == ["handler ended", "pool closed"]
 
 
-def test_one_that_ends_the_loop_is_told_where_the_worker_begins() -> None:
+def test_resource_that_crashes_the_loop_fails_startup() -> None:
     rig = Rig()
 
     async def exits() -> int:
@@ -343,7 +343,7 @@ def test_one_that_ends_the_loop_is_told_where_the_worker_begins() -> None:
     rig.asyncio.close()
 
 
-def test_one_that_cannot_be_made_is_raised_where_the_worker_begins() -> None:
+def test_failing_resource_fails_startup() -> None:
     rig = Rig()
     closed = []
 
@@ -361,19 +361,19 @@ def test_one_that_cannot_be_made_is_raised_where_the_worker_begins() -> None:
     assert rig.died == []
 
 
-def test_the_loop_goes_on_with_what_is_at_hand(rig: Rig) -> None:
-    at_hand: list[RunningAttempt] = []
+def test_executor_starts_prefetched_successors(rig: Rig) -> None:
+    prefetched: list[RunningAttempt] = []
 
-    def follow(job: RunningAttempt) -> RunningAttempt | None:
-        job.successor = at_hand.pop(0) if at_hand else None
-        return job.successor
+    def follow(attempt: RunningAttempt) -> RunningAttempt | None:
+        attempt.successor = prefetched.pop(0) if prefetched else None
+        return attempt.successor
 
     rig.asyncio._take_successor = follow
     rig.handlers.register("a", rig.quick, executor="asyncio")
     rig.handlers.register("t", lambda payload, ctx: payload)
-    at_hand += [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("aat", 2)]
-    others = at_hand[:]
+    prefetched += [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("aat", 2)]
+    others = prefetched[:]
     rig.start(rig.quick)
     rig.until_ended(3)
     assert [number for number, _said in rig.ends.outcomes] == [1, 2, 3]
-    assert [job.is_started_by_executor for job in others] == [True, True, False]
+    assert [attempt.is_started_by_executor for attempt in others] == [True, True, False]

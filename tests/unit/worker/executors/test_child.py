@@ -1,4 +1,4 @@
-"""A child process seen from its pipe."""
+"""A real child process, tested through its pipe."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def until_exists(path: Path, process: subprocess.Popen[bytes]) -> None:
             continue
 
 
-def test_it_says_when_it_is_ready_and_what_became_of_jobs(wire: Wire) -> None:
+def test_child_reports_readiness_and_outcomes(wire: Wire) -> None:
     assert wire.receive() == [pipe_protocol.READY, None]
     for _ in range(2):
         wire.job("pid")
@@ -118,7 +118,7 @@ def test_it_says_when_it_is_ready_and_what_became_of_jobs(wire: Wire) -> None:
         ]
 
 
-def test_a_stop_for_a_job_that_is_over_hits_no_later_one(wire: Wire) -> None:
+def test_late_stop_does_not_affect_the_next_attempt(wire: Wire) -> None:
     wire.receive()
     for _ in range(200):
         wire.job("pid")
@@ -128,7 +128,7 @@ def test_a_stop_for_a_job_that_is_over_hits_no_later_one(wire: Wire) -> None:
     assert wire.receive()[2] == COMPLETE
 
 
-def test_a_stop_right_behind_the_job_ends_it_or_finds_it_done(wire: Wire) -> None:
+def test_immediate_stop_stops_or_finds_the_attempt_finished(wire: Wire) -> None:
     wire.receive()
     for _ in range(200):
         wire.job("pid")
@@ -136,7 +136,7 @@ def test_a_stop_right_behind_the_job_ends_it_or_finds_it_done(wire: Wire) -> Non
         assert wire.receive()[2] in (COMPLETE, STOPPED)
 
 
-def test_what_a_handler_says_on_the_way(wire: Wire) -> None:
+def test_child_sends_progress_and_checkpoints(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new", b"old")
     kind, fence, number, data = wire.receive_but_words()
@@ -154,7 +154,7 @@ def test_what_a_handler_says_on_the_way(wire: Wire) -> None:
     ]
 
 
-def test_a_checkpoint_that_is_refused_is_an_error_of_the_handler(wire: Wire) -> None:
+def test_rejected_checkpoint_raises_in_the_handler(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
     number = wire.receive_but_words()[2]
@@ -164,7 +164,7 @@ def test_a_checkpoint_that_is_refused_is_an_error_of_the_handler(wire: Wire) -> 
     assert frame[3][0][:2] == ["tq.errors.StaleFence", "gone"]
 
 
-def test_a_handler_that_waits_for_its_checkpoint_is_stopped(wire: Wire) -> None:
+def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
     number = wire.receive_but_words()[2]
@@ -175,7 +175,7 @@ def test_a_handler_that_waits_for_its_checkpoint_is_stopped(wire: Wire) -> None:
     assert wire.receive_but_words()[2] == COMPLETE
 
 
-def test_what_became_of_a_step_of_an_earlier_job_is_not_taken_for_that_of_this_one(wire: Wire) -> None:
+def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
     wire.receive()
     wire.job("pays", b"700")
     kind, fence, number, _rows = wire.receive()
@@ -185,7 +185,7 @@ def test_what_became_of_a_step_of_an_earlier_job_is_not_taken_for_that_of_this_o
     assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
 
 
-def test_words_leave_one_at_a_time_the_last_one_last() -> None:
+def test_progress_sender_coalesces_reports_in_order() -> None:
     sent: list[list[Any]] = []
     came = threading.Semaphore(0)
 
@@ -193,37 +193,37 @@ def test_words_leave_one_at_a_time_the_last_one_last() -> None:
         sent.append(fields)
         came.release()
 
-    teller = ProgressSender(send, 0.001)
+    sender = ProgressSender(send, 0.001)
     context = create_context()
-    context.channel = teller  # type: ignore[assignment]  # it is all of one that is used
-    teller.start()
+    context.channel = sender  # type: ignore[assignment]  # it is all of one that is used
+    sender.start()
     for done in range(1, 1_000):
         context.progress(done)
     while not sent or sent[-1][2] != 999:
         assert came.acquire(timeout=20)
     assert len(sent) < 999
     assert [fields[2] for fields in sent] == sorted({fields[2] for fields in sent})
-    teller.stop()
-    teller.join(20)
-    assert not teller.is_alive()
+    sender.stop()
+    sender.join(20)
+    assert not sender.is_alive()
 
 
-def test_after_a_word_none_leaves_for_a_while() -> None:
+def test_progress_sender_waits_between_reports() -> None:
     sent = threading.Semaphore(0)
-    teller = ProgressSender(lambda _fields: sent.release(), 3_600)
+    sender = ProgressSender(lambda _fields: sent.release(), 3_600)
     context = create_context()
-    context.channel = teller  # type: ignore[assignment]
-    teller.start()
+    context.channel = sender  # type: ignore[assignment]
+    sender.start()
     context.progress(1)
     assert sent.acquire(timeout=20)
     context.progress(2)
     assert not sent.acquire(timeout=0.1)
-    teller.stop()
-    teller.join(20)
-    assert not teller.is_alive()
+    sender.stop()
+    sender.join(20)
+    assert not sender.is_alive()
 
 
-def test_it_ends_with_its_pipe_even_in_a_handler(wire: Wire, tmp_path: Path) -> None:
+def test_child_exits_mid_handler_when_the_pipe_closes(wire: Wire, tmp_path: Path) -> None:
     wire.receive()
     wire.job("stubborn", str(tmp_path / "begun").encode())
     until_exists(tmp_path / "begun", wire.process)
@@ -231,9 +231,7 @@ def test_it_ends_with_its_pipe_even_in_a_handler(wire: Wire, tmp_path: Path) -> 
     assert wire.process.wait(60) == 1
 
 
-def test_one_without_a_job_closes_its_resources_when_the_pipe_ends(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_child_closes_resources_when_the_pipe_closes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "with_resource.py").write_text(
         "from pathlib import Path\n"
         "from tq.worker.handlers import Handlers\n"
@@ -260,7 +258,7 @@ def test_one_without_a_job_closes_its_resources_when_the_pipe_ends(
         wire.end()
 
 
-def test_it_does_not_begin_when_its_worker_is_gone() -> None:
+def test_child_exits_if_the_worker_is_already_dead() -> None:
     wire = Wire(parent=1 << 22)
     try:
         assert wire.process.wait(60) == 1
@@ -269,7 +267,7 @@ def test_it_does_not_begin_when_its_worker_is_gone() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's word for it is Linux's own")
-def test_the_kernel_ends_it_with_its_worker_whatever_it_does(tmp_path: Path) -> None:
+def test_kernel_kills_the_child_with_its_worker(tmp_path: Path) -> None:
     """The worker is killed; no thread of the child can notice, since its handler holds the interpreter."""
     begun = tmp_path / "begun"
     program = f"""

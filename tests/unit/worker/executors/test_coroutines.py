@@ -1,4 +1,4 @@
-"""``async def`` handlers on a virtual clock."""
+"""The trio executor, with a virtual clock."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class Rig:
         self.handlers = Handlers()
 
     def start(self, type: str, number: int, payload: bytes = b"") -> Any:
-        job = create_attempt(self.handlers, type, payload, number)
-        self.coroutines.start(job)
-        return job
+        attempt = create_attempt(self.handlers, type, payload, number)
+        self.coroutines.start(attempt)
+        return attempt
 
 
 async def sleeper(payload: bytes, ctx: Context) -> bytes:
@@ -40,7 +40,7 @@ async def at_once(payload: bytes, ctx: Context) -> bytes:
     return payload
 
 
-async def test_handlers_wait_side_by_side(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_handlers_wait_concurrently(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
     rig.handlers.register("sleep", sleeper)
     begun = trio.current_time()
@@ -54,7 +54,7 @@ async def test_handlers_wait_side_by_side(autojump_clock: trio.testing.MockClock
     assert rig.ends.outcome_of(7) == (COMPLETE, ["application/octet-stream", b"slept 10"])
 
 
-async def test_one_that_waits_holds_up_none_that_come_later(
+async def test_waiting_handler_does_not_block_later_ones(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     rig = Rig(nursery)
@@ -69,7 +69,7 @@ async def test_one_that_waits_holds_up_none_that_come_later(
     assert [number for number, _ in rig.ends.outcomes] == [2, 3, 4]
 
 
-async def test_runners_are_used_again(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_runners_are_reused(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
     rig.handlers.register("now", at_once)
     for number in range(1, 301):
@@ -80,15 +80,15 @@ async def test_runners_are_used_again(autojump_clock: trio.testing.MockClock, nu
     assert len(nursery.child_tasks) <= 3
 
 
-async def test_a_cancel_ends_the_handler_where_it_waits(
+async def test_stop_cancels_the_handler_at_its_await(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     rig = Rig(nursery)
     rig.handlers.register("sleep", sleeper)
-    job, other = rig.start("sleep", 1, b"1000"), rig.start("sleep", 2, b"5")
+    attempt, other = rig.start("sleep", 1, b"1000"), rig.start("sleep", 2, b"5")
     await trio.testing.wait_all_tasks_blocked()
-    request_stop(job)
-    rig.coroutines.stop(job)
+    request_stop(attempt)
+    rig.coroutines.stop(attempt)
     await trio.testing.wait_all_tasks_blocked()
     assert rig.ends.outcomes == [(1, STOPPED_OUTCOME)]
     await trio.sleep(6)
@@ -96,7 +96,7 @@ async def test_a_cancel_ends_the_handler_where_it_waits(
     assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
-async def test_a_cancel_that_the_handler_outruns_changes_nothing(
+async def test_shielded_handler_completes_despite_a_stop(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     async def shielded(payload: bytes, ctx: Context) -> bytes:
@@ -106,16 +106,16 @@ async def test_a_cancel_that_the_handler_outruns_changes_nothing(
 
     rig = Rig(nursery)
     rig.handlers.register("shielded", shielded)
-    job = rig.start("shielded", 1)
+    attempt = rig.start("shielded", 1)
     await trio.testing.wait_all_tasks_blocked()
-    request_stop(job)
-    rig.coroutines.stop(job)
+    request_stop(attempt)
+    rig.coroutines.stop(attempt)
     await trio.sleep(11)
     assert rig.ends.outcome_of(1) == (COMPLETE, ["application/octet-stream", b"finished"])
-    rig.coroutines.stop(job)  # late: it hits nobody
+    rig.coroutines.stop(attempt)  # late: it hits nobody
 
 
-async def test_the_next_job_of_a_runner_is_not_met_by_a_cancel_of_the_last(
+async def test_stop_does_not_affect_the_runners_next_attempt(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     rig = Rig(nursery)
@@ -143,17 +143,17 @@ async def test_the_next_job_of_a_runner_is_not_met_by_a_cancel_of_the_last(
     for payload in (b"catches", b"shields"):
         runners.clear()
         rig.ends.outcomes.clear()
-        job = rig.start("stays", 1, payload)
+        attempt = rig.start("stays", 1, payload)
         await trio.testing.wait_all_tasks_blocked()
-        request_stop(job)
-        rig.coroutines.stop(job)
+        request_stop(attempt)
+        rig.coroutines.stop(attempt)
         await trio.sleep(30)
         assert runners[0] is runners[1]
         assert rig.ends.outcome_of(1)[0] == COMPLETE
         assert rig.ends.outcome_of(2) == (COMPLETE, ["application/octet-stream", b"slept"])
 
 
-async def test_what_fails_while_a_handler_is_cancelled_is_its_outcome_and_ends_no_other(
+async def test_error_during_cancellation_is_the_outcome(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     async def fails() -> None:
@@ -170,11 +170,11 @@ async def test_what_fails_while_a_handler_is_cancelled_is_its_outcome_and_ends_n
     rig = Rig(nursery)
     rig.handlers.register("t", handler)
     rig.handlers.register("sleep", sleeper)
-    job = rig.start("t", 1)
+    attempt = rig.start("t", 1)
     rig.start("sleep", 2, b"10")
     await trio.testing.wait_all_tasks_blocked()
-    request_stop(job)
-    rig.coroutines.stop(job)
+    request_stop(attempt)
+    rig.coroutines.stop(attempt)
     await trio.sleep(20)
     outcome, body = rig.ends.outcome_of(1)
     assert outcome == FAIL
@@ -182,7 +182,7 @@ async def test_what_fails_while_a_handler_is_cancelled_is_its_outcome_and_ends_n
     assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
-async def test_a_job_cancelled_before_it_begins_is_not_run(
+async def test_attempt_cancelled_before_starting_does_not_run(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     rig = Rig(nursery)
@@ -192,15 +192,15 @@ async def test_a_job_cancelled_before_it_begins_is_not_run(
         ran.append(1)
 
     rig.handlers.register("t", handler)
-    job = rig.start("t", 1)
-    request_stop(job)
-    rig.coroutines.stop(job)
+    attempt = rig.start("t", 1)
+    request_stop(attempt)
+    rig.coroutines.stop(attempt)
     await trio.testing.wait_all_tasks_blocked()
     assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert not ran
 
 
-async def test_the_network_has_its_turn_within_a_long_batch(nursery: trio.Nursery) -> None:
+async def test_long_batch_yields_to_other_tasks(nursery: trio.Nursery) -> None:
     """On the real clock: handlers that never wait, for much longer than a slice; somebody else runs in between."""
     rig = Rig(nursery)
 
@@ -219,9 +219,7 @@ async def test_the_network_has_its_turn_within_a_long_batch(nursery: trio.Nurser
     assert turns >= 5
 
 
-async def test_what_a_handler_raises_is_its_outcome(
-    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
-) -> None:
+async def test_exception_becomes_the_outcome(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     async def bad(payload: bytes, ctx: Context) -> None:
         await trio.sleep(1)
         raise ValueError("x")
@@ -238,7 +236,7 @@ async def test_what_a_handler_raises_is_its_outcome(
 COLOUR: ContextVar[Any] = ContextVar("colour", default="none")
 
 
-async def test_what_a_handler_sets_ends_with_it(nursery: trio.Nursery) -> None:
+async def test_context_variables_do_not_leak_between_attempts(nursery: trio.Nursery) -> None:
     """Side by side, step by step in turns; and one after the other, more than there are runners."""
     rig = Rig(nursery)
 
@@ -273,7 +271,7 @@ async def test_what_a_handler_sets_ends_with_it(nursery: trio.Nursery) -> None:
         assert rig.ends.outcome_of(number)[1][1] == b"none"
 
 
-async def test_steps_leave_nothing_for_the_next_function_of_their_runner(nursery: trio.Nursery) -> None:
+async def test_step_state_does_not_leak_between_attempts(nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
     seen = []
 
@@ -286,7 +284,7 @@ async def test_steps_leave_nothing_for_the_next_function_of_their_runner(nursery
     for number in (1, 2):
         rig.start("t", number)
         await trio.testing.wait_all_tasks_blocked()
-    assert [number for number, said in rig.ends.outcomes if said[0] == COMPLETE] == [1, 2]
+    assert [number for number, outcome in rig.ends.outcomes if outcome[0] == COMPLETE] == [1, 2]
     assert seen[0] == seen[1], "of a new runner, or known by what the last function did"
 
 
@@ -294,7 +292,7 @@ async def test_steps_leave_nothing_for_the_next_function_of_their_runner(nursery
 async def a_step() -> None: ...
 
 
-async def test_a_runner_begins_with_the_workers_variables_whoever_starts_it(nursery: trio.Nursery) -> None:
+async def test_runner_starts_with_the_workers_variables(nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
 
     async def look(payload: bytes, ctx: Context) -> bytes:
@@ -312,7 +310,7 @@ async def test_a_runner_begins_with_the_workers_variables_whoever_starts_it(nurs
     assert rig.ends.outcome_of(2)[1][1] == b"none"
 
 
-async def test_values_that_cannot_be_compared_do_no_harm(nursery: trio.Nursery) -> None:
+async def test_incomparable_context_values_are_tolerated(nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
 
     class Odd:
@@ -335,10 +333,10 @@ async def test_values_that_cannot_be_compared_do_no_harm(nursery: trio.Nursery) 
     for number in (1, 2):
         rig.start("t", number)
         await trio.testing.wait_all_tasks_blocked()
-    assert [said[1][1] for _number, said in rig.ends.outcomes] == [b"True", b"True"]
+    assert [outcome[1][1] for _number, outcome in rig.ends.outcomes] == [b"True", b"True"]
 
 
-async def test_tasks_that_a_handler_starts_know_it(nursery: trio.Nursery) -> None:
+async def test_current_works_in_child_tasks(nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
     seen: list[Context] = []
 
@@ -351,12 +349,12 @@ async def test_tasks_that_a_handler_starts_know_it(nursery: trio.Nursery) -> Non
             inner.start_soon(child)
 
     rig.handlers.register("t", handler)
-    job = rig.start("t", 1)
+    attempt = rig.start("t", 1)
     await trio.testing.wait_all_tasks_blocked()
-    assert seen == [job.context]
+    assert seen == [attempt.context]
 
 
-async def test_handlers_that_set_nothing_share_a_runner(nursery: trio.Nursery) -> None:
+async def test_handlers_that_set_no_variables_share_a_runner(nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
     rig.handlers.register("t", at_once)
     for number in range(1, 11):
@@ -377,7 +375,7 @@ async def leaves_nursery(payload: bytes, ctx: Context) -> bytes:
     return b"done"
 
 
-async def test_a_scope_or_a_nursery_that_is_left_open_costs_no_other_task(
+async def test_leaked_scope_or_nursery_affects_no_other_task(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     rig = Rig(nursery)
@@ -396,7 +394,7 @@ async def test_a_scope_or_a_nursery_that_is_left_open_costs_no_other_task(
     assert {entry["event"] for entry in logs} == {LEAK_EVENT}
 
 
-async def test_who_cancels_what_is_not_his_fails_and_ends_no_other(
+async def test_cancelling_the_runners_nursery_fails_only_that_task(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     async def cancels(payload: bytes, ctx: Context) -> None:

@@ -1,4 +1,4 @@
-"""Raising Stopped in another thread."""
+"""Raising ``Stopped`` in another thread."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.verdicts import Stopped
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt
 
 
-def test_a_thread_in_python_code_is_interrupted() -> None:
+def test_thread_in_python_code_is_interrupted() -> None:
     entered = threading.Event()
     seen = []
 
@@ -37,7 +37,7 @@ def test_a_thread_in_python_code_is_interrupted() -> None:
     assert len(seen) == 1
 
 
-def test_what_was_not_raised_yet_can_be_taken_back() -> None:
+def test_pending_interrupt_can_be_cancelled() -> None:
     entered, go_on = threading.Event(), threading.Lock()
     go_on.acquire()
     seen = []
@@ -59,7 +59,7 @@ def test_what_was_not_raised_yet_can_be_taken_back() -> None:
     assert seen == ["went on"]
 
 
-def test_a_thread_that_has_ended_is_left_alone() -> None:
+def test_interrupting_an_exited_thread_is_harmless() -> None:
     thread = threading.Thread(target=lambda: None)
     thread.start()
     thread.join(20)
@@ -69,7 +69,7 @@ def test_a_thread_that_has_ended_is_left_alone() -> None:
 
 
 @pytest.mark.timeout(20)
-def test_a_program_can_be_traced_after_an_order_was_taken_back() -> None:
+def test_tracing_works_after_a_cancelled_interrupt() -> None:
     """By a debugger, or for coverage."""
     events = []
 
@@ -90,7 +90,7 @@ def _called() -> None:
     pass
 
 
-def test_who_waits_for_a_lock_of_all_does_not_keep_it_for_ever() -> None:
+def test_interrupt_does_not_leak_the_logging_lock() -> None:
     """As ``logging.getLogger`` takes it up to Python 3.12, so it is played by its file."""
     lock, asks = threading.Lock(), threading.Event()
     source = "def log(lock, asks):\n    asks.set()\n    lock.acquire()\n    try:\n        pass\n    finally:\n        lock.release()\n"
@@ -116,7 +116,7 @@ def test_who_waits_for_a_lock_of_all_does_not_keep_it_for_ever() -> None:
     assert lock.acquire(timeout=0), "it was interrupted while it held the lock"
 
 
-def test_who_starts_a_thread_does_not_wait_for_it_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "tq.worker.executors.interrupt.POLLS_MAX", 100_000
     )  # a busy machine may take longer than the others wait for

@@ -1,4 +1,4 @@
-"""Whatever a handler does, an outcome comes out; and each job has its context."""
+"""Calling a handler: every result becomes an outcome, and each attempt has its own context variables."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def on_trio(
     return await ainvoke(plain(function), b"in", context or create_context(), trio.Cancelled)
 
 
-def test_a_plain_handler_gets_payload_and_context() -> None:
+def test_sync_handler_receives_payload_and_context() -> None:
     context = create_context()
     seen = []
 
@@ -44,17 +44,17 @@ def test_a_plain_handler_gets_payload_and_context() -> None:
 
 
 @pytest.mark.parametrize("error", [ValueError("x"), SystemExit(3), KeyboardInterrupt(), GeneratorExit(), MemoryError()])
-def test_everything_that_is_raised_is_an_outcome(error: BaseException) -> None:
+def test_every_exception_becomes_a_failure(error: BaseException) -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         raise error
 
-    outcome, (told, _permanent, _after) = invoke(plain(handler), b"", create_context())
+    outcome, (details, _permanent, _after) = invoke(plain(handler), b"", create_context())
     assert outcome == FAIL
-    assert "in handler" in told[2]
-    assert "/invoke.py" not in told[2], "our own frames are none of the reader's business"
+    assert "in handler" in details[2]
+    assert "/invoke.py" not in details[2], "our own frames are none of the reader's business"
 
 
-def test_our_own_stop_is_told_apart_from_one_that_the_handler_made_up() -> None:
+def test_only_a_requested_stop_is_a_stop() -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         raise Stopped
 
@@ -68,7 +68,7 @@ def test_our_own_stop_is_told_apart_from_one_that_the_handler_made_up() -> None:
     assert invoke(plain(in_group), b"", context) == STOPPED_OUTCOME
 
 
-async def test_an_async_handler_too() -> None:
+async def test_async_handler_results_and_exceptions_become_outcomes() -> None:
     async def good(payload: bytes, ctx: Context) -> bytes:
         await trio.lowlevel.checkpoint()
         return payload
@@ -80,14 +80,14 @@ async def test_an_async_handler_too() -> None:
         raise ExceptionGroup("several", [ValueError("x"), KeyError("y")])
 
     assert await on_trio(good) == (COMPLETE, ["text/plain", b"in"])
-    outcome, (told, _permanent, _after) = await on_trio(bad)
+    outcome, (details, _permanent, _after) = await on_trio(bad)
     assert outcome == FAIL
-    assert "in bad" in told[2]
-    assert "/invoke.py" not in told[2]
+    assert "in bad" in details[2]
+    assert "/invoke.py" not in details[2]
     assert (await on_trio(group))[1][0][0] == "ExceptionGroup"
 
 
-async def test_a_cancel_passes_through_alone_and_in_a_group() -> None:
+async def test_cancellation_propagates_alone_or_in_a_group() -> None:
     async def alone(payload: bytes, ctx: Context) -> None:
         await trio.sleep_forever()
 
@@ -103,7 +103,7 @@ async def test_a_cancel_passes_through_alone_and_in_a_group() -> None:
         assert scope.cancelled_caught
 
 
-async def test_what_fails_beside_a_cancel_is_told_and_the_cancel_ends_here() -> None:
+async def test_error_alongside_cancellation_is_the_outcome() -> None:
     async def fails() -> None:
         try:
             await trio.sleep_forever()
@@ -125,12 +125,12 @@ async def test_what_fails_beside_a_cancel_is_told_and_the_cancel_ends_here() -> 
 
 
 @pytest.mark.parametrize(("error", "permanent"), [(ValueError("x"), True), (KeyError("x"), False)])
-def test_a_handler_says_which_errors_are_for_good(error: Exception, permanent: bool) -> None:
+def test_gives_up_decides_which_errors_are_permanent(error: Exception, permanent: bool) -> None:
     def handler(payload: bytes, ctx: Context) -> None:
         raise error
 
-    told = invoke(plain(handler, lambda error: isinstance(error, ValueError)), b"", create_context())
-    assert told[1][1] is permanent
+    details = invoke(plain(handler, lambda error: isinstance(error, ValueError)), b"", create_context())
+    assert details[1][1] is permanent
 
 
 # ---- current() and other variables ---------------------------------------------------------------------
@@ -138,7 +138,7 @@ def test_a_handler_says_which_errors_are_for_good(error: Exception, permanent: b
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
 
-def test_current_is_the_context_of_the_handler_and_of_nobody_else() -> None:
+def test_current_is_specific_to_each_handler() -> None:
     context, inner = create_context(1), create_context(2)
     seen = []
 
@@ -151,7 +151,7 @@ def test_current_is_the_context_of_the_handler_and_of_nobody_else() -> None:
     assert seen == [context, inner, context]
 
 
-def test_what_a_handler_sets_ends_with_it() -> None:
+def test_context_variables_end_with_the_handler() -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         before = COLOUR.get()
         COLOUR.set(payload.decode())

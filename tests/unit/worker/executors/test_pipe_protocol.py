@@ -10,17 +10,17 @@ from tq.worker.executors import pipe_protocol
 FRAMES = [[pipe_protocol.READY, None], [pipe_protocol.OUTCOME, 0, ["", b"x" * 5_000]], [pipe_protocol.STOP, True]]
 
 
-def test_frames_come_out_as_they_went_in_however_they_are_split() -> None:
+def test_frames_survive_any_split() -> None:
     data = b"".join(map(pipe_protocol.pack, FRAMES))
     for step in (1, 3, 4, 1_000, len(data)):
         unpacker = pipe_protocol.Unpacker()
-        found = []
+        frames = []
         for start in range(0, len(data), step):
-            found += unpacker.feed(data[start : start + step])
-        assert found == FRAMES, f"in pieces of {step}"
+            frames += unpacker.feed(data[start : start + step])
+        assert frames == FRAMES, f"in pieces of {step}"
 
 
-def test_a_tail_waits() -> None:
+def test_incomplete_frame_is_buffered() -> None:
     unpacker = pipe_protocol.Unpacker()
     assert unpacker.feed(pipe_protocol.pack(FRAMES[0]) + pipe_protocol.pack(FRAMES[1])[:-1]) == FRAMES[:1]
     assert unpacker.feed(pipe_protocol.pack(FRAMES[1])[-1:]) == FRAMES[1:2]
@@ -36,6 +36,6 @@ def test_a_tail_waits() -> None:
         b"\0\0\0\2" + cbor.dumps([7, 1])[:2],
     ],
 )  # type: ignore[arg-type]
-def test_what_is_no_frame_is_a_value_error(data: bytes) -> None:
+def test_invalid_frame_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"frame|CBOR"):
         pipe_protocol.Unpacker().feed(data)

@@ -1,4 +1,4 @@
-"""Handlers in real child processes."""
+"""The process executor, with real child processes."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ class Rig:
         self.processes = ProcessExecutor(self.ends, nursery, target, recycling, SeededRandom(7))
 
     def start(self, type: str, payload: bytes = b"", number: int = 1) -> RunningAttempt:
-        job = create_attempt(HANDLERS, type, payload, number)
-        self.processes.start(job)
-        return job
+        attempt = create_attempt(HANDLERS, type, payload, number)
+        self.processes.start(attempt)
+        return attempt
 
     async def until_ended(self, count: int) -> None:
         await until(lambda: len(self.ends.outcomes) >= count)
@@ -72,7 +72,7 @@ async def a_rig(target: str = MODULE, recycling: RecyclingLimits = NO_RECYCLING)
             processes.close()  # once its tasks are over, as the worker does
 
 
-async def test_a_child_runs_one_job_after_the_other() -> None:
+async def test_child_is_reused() -> None:
     async with a_rig() as rig:
         first = await rig.result("pid", number=1)
         second = await rig.result("pid", number=2)
@@ -99,13 +99,13 @@ class FakeChannel:
         done(self._error)
 
 
-async def test_what_a_handler_says_on_the_way_goes_through_the_channel_of_its_job() -> None:
+async def test_progress_and_checkpoints_use_the_attempts_channel() -> None:
     async with a_rig() as rig:
         channel = FakeChannel()
         for number, kept in ((1, None), (2, b"old")):
-            job = create_attempt(HANDLERS, "keeps", b"new", number)
-            job.context.channel, job.context.checkpoint_data = channel, kept
-            rig.processes.start(job)
+            attempt = create_attempt(HANDLERS, "keeps", b"new", number)
+            attempt.context.channel, attempt.context.checkpoint_data = channel, kept
+            rig.processes.start(attempt)
             await rig.until_ended(number)
         assert [rig.ends.outcome_of(number)[1][1] for number in (1, 2)] == [b"nothing new", b"old new"]
         assert channel.saves == [(1_001, b"new"), (1_002, b"new")]
@@ -113,20 +113,20 @@ async def test_what_a_handler_says_on_the_way_goes_through_the_channel_of_its_jo
         assert {word[:2] for word in channel.words} <= {(1, 2), (2, 2)}
 
 
-async def test_what_is_said_of_a_job_that_is_over_is_not_taken_for_the_next_one() -> None:
+async def test_frames_of_a_finished_attempt_are_not_attributed_to_the_next() -> None:
     async with a_rig() as rig:
         channel = FakeChannel()
         for number, type_ in ((1, "keeps"), (2, "talks-of-the-last")):
-            job = create_attempt(HANDLERS, type_, b"new", number)
-            job.context.channel = channel
-            rig.processes.start(job)
+            attempt = create_attempt(HANDLERS, type_, b"new", number)
+            attempt.context.channel = channel
+            rig.processes.start(attempt)
             await rig.until_ended(number)
         assert rig.ends.outcome_of(2)[1][1] == b"StaleFence"
         assert channel.saves == [(1_001, b"new")]
         assert 99 not in [word[0] for word in channel.words]
 
 
-async def test_what_a_handler_remembers_goes_through_the_channel_and_comes_with_the_next_attempt() -> None:
+async def test_steps_are_stored_and_replayed() -> None:
     rows: list[list[Any]] = []
 
     class Remembering(FakeChannel):
@@ -142,12 +142,12 @@ async def test_what_a_handler_remembers_goes_through_the_channel_and_comes_with_
 
     async with a_rig() as rig:
         for number in (1, 2, 3):
-            job = create_attempt(HANDLERS, "pays", b"500", number)
-            job.context.id_bytes = bytes(16)
-            job.context.channel = Remembering()
+            attempt = create_attempt(HANDLERS, "pays", b"500", number)
+            attempt.context.id_bytes = bytes(16)
+            attempt.context.channel = Remembering()
             if rows:
-                job.context.memory = StepLog(job.context, [7, rows, None])
-            rig.processes.start(job)
+                attempt.context.memory = StepLog(attempt.context, [7, rows, None])
+            rig.processes.start(attempt)
             await rig.until_ended(number)
         first, second, third = (rig.ends.outcome_of(number)[1][1] for number in (1, 2, 3))
         assert first.startswith(b"500 by ")
@@ -155,17 +155,17 @@ async def test_what_a_handler_remembers_goes_through_the_channel_and_comes_with_
         assert len(rows) == 1
 
 
-async def test_a_refused_checkpoint_fails_the_attempt() -> None:
+async def test_rejected_checkpoint_fails_the_attempt() -> None:
     async with a_rig() as rig:
-        job = create_attempt(HANDLERS, "keeps", b"new")
-        job.context.channel = FakeChannel(StaleFence("gone"))
-        rig.processes.start(job)
+        attempt = create_attempt(HANDLERS, "keeps", b"new")
+        attempt.context.channel = FakeChannel(StaleFence("gone"))
+        rig.processes.start(attempt)
         await rig.until_ended(1)
         outcome, body = rig.ends.outcome_of(1)
         assert (outcome, body[0][:2]) == (FAIL, ["tq.errors.StaleFence", "gone"])
 
 
-async def test_results_of_others_that_did_not_come_with_the_grant_are_asked_for() -> None:
+async def test_remaining_dependency_results_are_fetched() -> None:
     large = b"x" * 3_000_000  # more than the pipe takes at once
 
     class More(FakeChannel):
@@ -180,16 +180,16 @@ async def test_results_of_others_that_did_not_come_with_the_grant_are_asked_for(
 
     async with a_rig() as rig:
         for number in (1, 2):
-            job = create_attempt(HANDLERS, "takes", number=number)
-            job.context.channel = More(None)
-            job.context.inputs = Inputs([[""], [[0, bytes(16), "completed", "text/plain", b"0", None]], b"\1"])
-            rig.processes.start(job)
+            attempt = create_attempt(HANDLERS, "takes", number=number)
+            attempt.context.channel = More(None)
+            attempt.context.inputs = Inputs([[""], [[0, bytes(16), "completed", "text/plain", b"0", None]], b"\1"])
+            rig.processes.start(attempt)
         await rig.until_ended(2)
         assert rig.ends.outcome_of(1)[1][1] == b"x" * 19 + b"3"
         assert rig.ends.outcome_of(2)[1][0][:2] == ["tq.errors.StaleFence", "gone"]
 
 
-async def test_jobs_run_side_by_side_in_children_of_their_own() -> None:
+async def test_concurrent_attempts_use_separate_children() -> None:
     async with a_rig() as rig:
         for number in (1, 2):
             rig.start("pid", number=number)
@@ -197,13 +197,13 @@ async def test_jobs_run_side_by_side_in_children_of_their_own() -> None:
         assert len({rig.ends.outcome_of(number)[1][1] for number in (1, 2)}) == 2
 
 
-async def test_the_context_goes_with_the_job() -> None:
+async def test_context_reaches_the_child() -> None:
     async with a_rig() as rig:
-        said = await rig.result("context")
-        assert said == b"('00000000-0000-0000-0000-000000000001', 'context', 'default', 2, 1, 1001, None, {})"
+        outcome = await rig.result("context")
+        assert outcome == b"('00000000-0000-0000-0000-000000000001', 'context', 'default', 2, 1, 1001, None, {})"
 
 
-async def test_a_large_payload_arrives() -> None:
+async def test_large_payload_reaches_the_child() -> None:
     async with a_rig() as rig:
         rig.start("fail", b"x" * 10_000_000)
         await rig.until_ended(1)
@@ -216,9 +216,7 @@ async def test_a_large_payload_arrives() -> None:
     ("type_", "payload", "cause"),
     [("exit", b"3", "exit code 3"), ("segfault", b"", "SIGSEGV"), ("exit", b"0", "exit code 0")],
 )
-async def test_a_child_that_ends_crashes_its_attempt_alone(
-    type_: str, payload: bytes, cause: str, tmp_path: Path
-) -> None:
+async def test_child_exit_crashes_only_its_attempt(type_: str, payload: bytes, cause: str, tmp_path: Path) -> None:
     async with a_rig() as rig:
         other = rig.start("spin", str(tmp_path / "other").encode(), number=2)
         await until((tmp_path / "other").exists)
@@ -232,7 +230,7 @@ async def test_a_child_that_ends_crashes_its_attempt_alone(
         assert not other.context.cancelled
 
 
-async def test_a_child_killed_from_outside_is_a_crash() -> None:
+async def test_killed_child_is_a_crash() -> None:
     async with a_rig() as rig:
         pid = int(await rig.result("pid"))
         await trio.sleep(0)
@@ -243,7 +241,7 @@ async def test_a_child_killed_from_outside_is_a_crash() -> None:
         assert rig.ends.outcome_of(2)[0] == CRASHED
 
 
-async def test_a_child_may_end_itself_with_an_outcome() -> None:
+async def test_child_can_exit_with_an_outcome() -> None:
     async with a_rig() as rig:
         rig.start("abandon")
         await rig.until_ended(1)
@@ -251,7 +249,7 @@ async def test_a_child_may_end_itself_with_an_outcome() -> None:
         assert int(await rig.result("pid", number=2)) > 0
 
 
-async def test_a_child_that_died_while_idle_costs_nobody_an_attempt() -> None:
+async def test_idle_child_death_costs_no_attempt() -> None:
     async with a_rig() as rig:
         pid = int(await rig.result("pid"))
         os.kill(pid, signal.SIGKILL)
@@ -260,99 +258,99 @@ async def test_a_child_that_died_while_idle_costs_nobody_an_attempt() -> None:
         assert int(await rig.result("pid", number=2)) != pid
 
 
-async def test_a_running_handler_is_told_to_stop_and_its_child_lives(tmp_path: Path) -> None:
+async def test_stopped_handler_leaves_its_child_alive(tmp_path: Path) -> None:
     path = tmp_path / "spin"
     async with a_rig() as rig:
         pid = int(await rig.result("pid"))
-        job = rig.start("spin", str(path).encode(), number=2)
+        attempt = rig.start("spin", str(path).encode(), number=2)
         await until(path.exists)
-        request_stop(job, StopReason.LOST)
-        rig.processes.stop(job)
+        request_stop(attempt, StopReason.LOST)
+        rig.processes.stop(attempt)
         await rig.until_ended(2)
         assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
         assert path.read_text() == "stopped cancelled=True lost=True"
         assert int(await rig.result("pid", number=3)) == pid
 
 
-async def test_one_that_is_stopped_names_what_it_waits_for(tmp_path: Path) -> None:
+async def test_stopped_handler_reports_its_child_tasks(tmp_path: Path) -> None:
     path = tmp_path / "spin"
     async with a_rig() as rig:
-        job = rig.start("awaits", str(path).encode())
+        attempt = rig.start("awaits", str(path).encode())
         await until(path.exists)
-        request_stop(job)
-        rig.processes.stop(job)
+        request_stop(attempt)
+        rig.processes.stop(attempt)
         await rig.until_ended(1)
         assert rig.ends.outcome_of(1) == (STOPPED, [[[bytes(16), True]], None, False])
 
 
-async def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
+async def test_unresponsive_handler_is_killed(tmp_path: Path) -> None:
     path = tmp_path / "stubborn"
     async with a_rig() as rig:
-        job = rig.start("stubborn", str(path).encode())
+        attempt = rig.start("stubborn", str(path).encode())
         await until(path.exists)
-        request_stop(job)
-        rig.processes.stop(job)
-        rig.processes.kill(job)
+        request_stop(attempt)
+        rig.processes.stop(attempt)
+        rig.processes.kill(attempt)
         await rig.until_ended(1)
         assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
         assert rig.processes.pids == []
 
 
-async def test_a_job_stopped_before_its_child_has_begun() -> None:
+async def test_attempt_stopped_during_import_keeps_the_child() -> None:
     async with a_rig() as rig:
-        job = rig.start("stubborn", b"/dev/null")
-        request_stop(job)
-        rig.processes.stop(job)
+        attempt = rig.start("stubborn", b"/dev/null")
+        request_stop(attempt)
+        rig.processes.stop(attempt)
         await rig.until_ended(1)
         assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
         (pid,) = rig.processes.pids
         assert int(await rig.result("pid", number=2)) == pid, "what it has imported so far is not lost"
 
 
-async def test_a_job_whose_time_is_shorter_than_the_import_comes_again() -> None:
+async def test_attempt_with_a_timeout_shorter_than_the_import_is_released() -> None:
     async with a_rig() as rig:
         for number in (1, 2):
-            job = create_attempt(HANDLERS, "pid", number=number)
-            job.timeout_ms = 4
-            rig.processes.start(job)
+            attempt = create_attempt(HANDLERS, "pid", number=number)
+            attempt.timeout_ms = 4
+            rig.processes.start(attempt)
             await rig.until_ended(number)
             assert rig.ends.outcome_of(number) == (UNSTARTED, None), "no attempt is counted"
         (pid,) = rig.processes.pids
         assert int(await rig.result("pid", number=3)) == pid
 
 
-async def test_a_child_that_hangs_in_its_import_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_child_with_a_hung_import_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tq.worker.executors.processes.IMPORT_TIMEOUT_S", 0)
     async with a_rig() as rig:
-        job = rig.start("pid")
+        attempt = rig.start("pid")
         (pid,) = rig.processes.pids
-        request_stop(job)
-        rig.processes.stop(job)
+        request_stop(attempt)
+        rig.processes.stop(attempt)
         await rig.until_ended(1)
         assert int(await rig.result("pid", number=2)) != pid
 
 
-async def test_a_handler_that_closes_all_descriptors_has_its_time_and_its_result() -> None:
+async def test_handler_that_closes_all_descriptors_still_reports() -> None:
     async with a_rig() as rig:
         assert await rig.result("close", b"0.1") == b"closed"
-        job = rig.start("close", b"600", 2)
+        attempt = rig.start("close", b"600", 2)
         await until(lambda: len(rig.processes.pids) == 1)
-        request_stop(job)
-        rig.processes.stop(job)
-        rig.processes.kill(job)
+        request_stop(attempt)
+        rig.processes.stop(attempt)
+        rig.processes.kill(attempt)
         await rig.until_ended(2)
         assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
 
 
 @pytest.mark.parametrize("way", [b"returns", b"raises", b"exits", b"keeps", b"in a pool"])
-async def test_a_copy_made_by_fork_answers_nothing(way: bytes) -> None:
+async def test_forked_process_reports_nothing(way: bytes) -> None:
     async with a_rig() as rig:
         assert await rig.result("fork", way) == way
         assert [await rig.result("fork", b"%d" % number, number) for number in (2, 3)] == [b"2", b"3"]
         assert len(rig.processes.pids) == 1
 
 
-async def test_a_copy_does_not_leave_the_last_word_of_its_original_either() -> None:
+async def test_forked_process_does_not_write_to_spare_memory() -> None:
     async with a_rig() as rig:
         rig.start("fork", b"is stopped")
         await rig.until_ended(1)
@@ -360,7 +358,7 @@ async def test_a_copy_does_not_leave_the_last_word_of_its_original_either() -> N
 
 
 @pytest.mark.parametrize("what", [b"threads", b"descriptors"])
-async def test_a_child_in_which_too_much_was_left_is_replaced(what: bytes) -> None:
+async def test_child_with_too_many_leaks_is_replaced(what: bytes) -> None:
     if what == b"descriptors" and os.sysconf("SC_OPEN_MAX") > 1 << 16:
         pytest.skip("too many to open them all")
     async with a_rig() as rig:
@@ -369,7 +367,7 @@ async def test_a_child_in_which_too_much_was_left_is_replaced(what: bytes) -> No
         assert await rig.result("pid", b"", 3) != first
 
 
-async def test_what_a_handler_changes_in_its_process_is_put_back() -> None:
+async def test_process_state_is_restored_between_tasks() -> None:
     async with a_rig() as rig:
         before = await rig.result("surroundings", b"0", 1)
         assert await rig.result("spoil", b"", 2) == b""
@@ -377,12 +375,12 @@ async def test_what_a_handler_changes_in_its_process_is_put_back() -> None:
         assert len(rig.processes.pids) == 1
 
 
-async def test_a_child_does_not_heed_the_signals_of_the_terminal() -> None:
+async def test_child_ignores_terminal_signals() -> None:
     async with a_rig() as rig:
         assert await rig.result("signals") == b"lives"
 
 
-async def test_a_module_that_a_child_cannot_import_fails_the_attempt_and_says_why() -> None:
+async def test_import_error_in_the_child_fails_the_attempt() -> None:
     async with a_rig("tests.unit.worker.broken_handlers") as rig:
         rig.start("pid")
         await rig.until_ended(1)
@@ -392,14 +390,14 @@ async def test_a_module_that_a_child_cannot_import_fails_the_attempt_and_says_wh
         assert rig.processes.pids == []
 
 
-async def test_a_child_without_the_handler_says_so() -> None:
+async def test_missing_handler_in_the_child_is_reported() -> None:
     async with a_rig("tq.samples") as rig:
         rig.start("pid")
         await rig.until_ended(1)
         assert "no handler for 'pid'" in rig.ends.outcome_of(1)[1][0][1]
 
 
-async def test_closing_ends_idle_and_busy_children() -> None:
+async def test_close_stops_idle_and_busy_children() -> None:
     async with a_rig() as rig:
         await rig.result("pid")
         rig.start("stubborn", b"/dev/null", number=2)
@@ -412,9 +410,7 @@ async def test_closing_ends_idle_and_busy_children() -> None:
 @pytest.mark.parametrize(
     ("recycling", "lives"), [(RecyclingLimits(tasks_max=2), [2, 2, 1]), (RecyclingLimits(memory_bytes_max=1), [1] * 5)]
 )
-async def test_a_child_that_has_lived_long_enough_ends_between_two_jobs(
-    recycling: RecyclingLimits, lives: list[int]
-) -> None:
+async def test_child_is_recycled_between_attempts(recycling: RecyclingLimits, lives: list[int]) -> None:
     async with a_rig(recycling=recycling) as rig:
         pids = [await rig.result("pid", number=number) for number in range(1, 6)]
         assert [len(list(group)) for _pid, group in groupby(pids)] == lives
@@ -424,14 +420,14 @@ async def test_a_child_that_has_lived_long_enough_ends_between_two_jobs(
         assert not any(Path(f"/proc/{pid}").exists() for pid in ended), "nobody waited for it"
 
 
-async def test_a_first_child_is_there_before_any_job() -> None:
+async def test_prestart_starts_a_child() -> None:
     async with a_rig() as rig:
         assert await rig.processes.prestart() is None
         (pid,) = rig.processes.pids
         assert int(await rig.result("pid")) == pid
 
 
-async def test_a_first_child_that_does_not_get_ready_says_why() -> None:
+async def test_prestart_reports_a_startup_error() -> None:
     async with a_rig("tests.unit.worker.broken_handlers") as rig:
         failure = await rig.processes.prestart()
         assert isinstance(failure, ResourceFailed)
@@ -439,7 +435,7 @@ async def test_a_first_child_that_does_not_get_ready_says_why() -> None:
         assert rig.processes.pids == []
 
 
-async def test_no_child_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_spawn_failure_is_a_retryable_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.executable", "/nowhere/python")
     async with a_rig() as rig:
         rig.start("pid")

@@ -1,4 +1,4 @@
-"""Handlers in threads, with a loop that the test turns: ``Loop.until`` runs what the threads asked it to run."""
+"""The thread executor, with a fake event loop. ``Loop.until`` runs the calls that the threads schedule."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def spin(rig: Rig) -> Callable[[bytes, Context], bytes]:
     return handler
 
 
-def test_a_thread_runs_one_job_after_the_other(rig: Rig) -> None:
+def test_thread_is_reused(rig: Rig) -> None:
     names = set()
 
     def handler(payload: bytes, ctx: Context) -> bytes:
@@ -82,7 +82,7 @@ def test_a_thread_runs_one_job_after_the_other(rig: Rig) -> None:
     assert len(names) == 1
 
 
-def test_jobs_run_side_by_side(rig: Rig) -> None:
+def test_attempts_run_concurrently(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
     for number in (1, 2, 3):
         rig.threads.start(create_attempt(rig.handlers, "t", number=number))
@@ -90,10 +90,10 @@ def test_jobs_run_side_by_side(rig: Rig) -> None:
         assert rig.entered.acquire(timeout=20)
     rig.go_on.set()
     rig.until_ended(3)
-    assert {said[0] for _, said in rig.ends.outcomes} == {COMPLETE}
+    assert {outcome[0] for _, outcome in rig.ends.outcomes} == {COMPLETE}
 
 
-def test_a_burst_of_ends_wakes_the_loop_once(rig: Rig) -> None:
+def test_burst_of_completions_wakes_the_loop_once(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
     for number in (1, 2, 3):
         rig.threads.start(create_attempt(rig.handlers, "t", number=number))
@@ -106,7 +106,7 @@ def test_a_burst_of_ends_wakes_the_loop_once(rig: Rig) -> None:
     assert rig.loop.wakes == 1
 
 
-def test_what_a_handler_raises_is_its_outcome(rig: Rig) -> None:
+def test_exception_becomes_the_outcome(rig: Rig) -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         raise SystemExit("not even this ends the thread")
 
@@ -119,13 +119,13 @@ def test_what_a_handler_raises_is_its_outcome(rig: Rig) -> None:
         assert "test_threads.py" in error[2]
 
 
-def test_a_running_handler_is_interrupted_and_its_thread_goes_on(rig: Rig) -> None:
+def test_interrupted_thread_is_reused(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
-    job = create_attempt(rig.handlers, "t")
-    rig.threads.start(job)
+    attempt = create_attempt(rig.handlers, "t")
+    rig.threads.start(attempt)
     assert rig.entered.acquire(timeout=20)
-    request_stop(job)
-    rig.threads.stop(job)
+    request_stop(attempt)
+    rig.threads.stop(attempt)
     rig.until_ended(1)
     assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     rig.go_on.set()
@@ -135,7 +135,7 @@ def test_a_running_handler_is_interrupted_and_its_thread_goes_on(rig: Rig) -> No
     assert rig.threads._thread_count == 1
 
 
-def test_a_handler_may_clean_up_when_it_is_stopped(rig: Rig) -> None:
+def test_stopped_handler_can_clean_up(rig: Rig) -> None:
     cleaned = []
 
     def handler(payload: bytes, ctx: Context) -> bytes:
@@ -147,17 +147,17 @@ def test_a_handler_may_clean_up_when_it_is_stopped(rig: Rig) -> None:
         return b""
 
     rig.handlers.register("t", handler)
-    job = create_attempt(rig.handlers, "t")
-    rig.threads.start(job)
+    attempt = create_attempt(rig.handlers, "t")
+    rig.threads.start(attempt)
     assert rig.entered.acquire(timeout=20)
-    request_stop(job)
-    rig.threads.stop(job)
-    rig.threads.stop(job)
+    request_stop(attempt)
+    rig.threads.stop(attempt)
+    rig.threads.stop(attempt)
     rig.until_ended(1)
     assert cleaned == [True]
 
 
-def test_except_exception_does_not_catch_the_stop(rig: Rig) -> None:
+def test_except_exception_does_not_catch_stopped(rig: Rig) -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         try:
             return spin(rig)(payload, ctx)
@@ -165,44 +165,44 @@ def test_except_exception_does_not_catch_the_stop(rig: Rig) -> None:
             return b"swallowed"
 
     rig.handlers.register("t", handler)
-    job = create_attempt(rig.handlers, "t")
-    rig.threads.start(job)
+    attempt = create_attempt(rig.handlers, "t")
+    rig.threads.start(attempt)
     assert rig.entered.acquire(timeout=20)
-    request_stop(job)
-    rig.threads.stop(job)
+    request_stop(attempt)
+    rig.threads.stop(attempt)
     rig.until_ended(1)
     assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
 
 
-def test_a_job_that_is_cancelled_before_it_begins_is_not_run(rig: Rig) -> None:
+def test_attempt_cancelled_before_starting_does_not_run(rig: Rig) -> None:
     ran = []
     rig.handlers.register("t", lambda payload, ctx: ran.append(1))
-    job = create_attempt(rig.handlers, "t")
-    request_stop(job)
-    rig.threads.start(job)
-    rig.threads.stop(job)
+    attempt = create_attempt(rig.handlers, "t")
+    request_stop(attempt)
+    rig.threads.start(attempt)
+    rig.threads.stop(attempt)
     rig.until_ended(1)
     assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert ran == []
 
 
-def test_a_stop_that_comes_late_hits_nobody(rig: Rig) -> None:
+def test_late_stop_affects_nothing(rig: Rig) -> None:
     rig.handlers.register("t", lambda payload, ctx: payload)
-    job = create_attempt(rig.handlers, "t")
-    rig.threads.start(job)
+    attempt = create_attempt(rig.handlers, "t")
+    rig.threads.start(attempt)
     while not rig.threads.completions.snapshot():
         threading.Event().wait(0.001)
-    request_stop(job)
-    rig.threads.stop(job)  # the handler is over, the loop does not know yet
+    request_stop(attempt)
+    rig.threads.stop(attempt)  # the handler is over, the loop does not know yet
     rig.until_ended(1)
     assert rig.ends.outcome_of(1)[0] == COMPLETE
-    rig.threads.stop(job)
+    rig.threads.stop(attempt)
     rig.threads.start(create_attempt(rig.handlers, "t", number=2))
     rig.until_ended(2)
     assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
-def test_stops_at_any_moment_lose_no_job_and_no_thread(rig: Rig) -> None:
+def test_stop_at_any_moment_loses_no_attempt_or_thread(rig: Rig) -> None:
     """Short handlers, each interrupted about when it ends: all end once, and the same thread runs them all."""
 
     def handler(payload: bytes, ctx: Context) -> bytes:
@@ -216,23 +216,23 @@ def test_stops_at_any_moment_lose_no_job_and_no_thread(rig: Rig) -> None:
     sys.setswitchinterval(1e-6)
     try:
         for number in range(1, count + 1):
-            job = create_attempt(rig.handlers, "t", number=number)
-            rig.threads.start(job)
+            attempt = create_attempt(rig.handlers, "t", number=number)
+            rig.threads.start(attempt)
             for _ in range(number % 100 * 10):
                 pass  # shift the moment
-            request_stop(job)
-            rig.threads.stop(job)
+            request_stop(attempt)
+            rig.threads.stop(attempt)
             rig.until_ended(number)
     finally:
         sys.setswitchinterval(interval)
-    outcomes = Counter(said[0] for _, said in rig.ends.outcomes)
+    outcomes = Counter(outcome[0] for _, outcome in rig.ends.outcomes)
     assert outcomes.keys() == {COMPLETE, STOPPED_OUTCOME[0]}, "the moments were not mixed"
     assert outcomes.total() == count
     assert rig.threads._thread_count == 1
     assert all(thread.is_alive() for thread in rig.threads._idle)
 
 
-def test_closing_ends_the_idle_threads(rig: Rig) -> None:
+def test_close_stops_idle_threads(rig: Rig) -> None:
     rig.handlers.register("t", lambda payload, ctx: payload)
     rig.threads.start(create_attempt(rig.handlers, "t"))
     rig.until_ended(1)
@@ -242,7 +242,7 @@ def test_closing_ends_the_idle_threads(rig: Rig) -> None:
     assert not thread.is_alive()
 
 
-def test_without_a_thread_the_attempt_fails_and_the_next_one_may_run(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_start_failure_fails_only_that_attempt(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     rig.handlers.register("t", lambda payload, ctx: payload)
 
     def fails(_thread: threading.Thread) -> None:
@@ -258,15 +258,15 @@ def test_without_a_thread_the_attempt_fails_and_the_next_one_may_run(rig: Rig, m
     assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
-def test_a_thread_goes_on_with_what_is_at_hand_without_the_loop(rig: Rig) -> None:
+def test_thread_starts_prefetched_successors_without_the_loop(rig: Rig) -> None:
     """And leaves to the loop what is not for threads."""
     rig.handlers.register("t", lambda payload, ctx: payload)
     rig.handlers.register("p", lambda payload, ctx: payload, executor="process")
-    at_hand = [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("tttp", 2)]
+    prefetched = [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("tttp", 2)]
 
-    def follow(job: RunningAttempt) -> RunningAttempt | None:
-        job.successor = at_hand.pop(0) if at_hand else None
-        return job.successor
+    def follow(attempt: RunningAttempt) -> RunningAttempt | None:
+        attempt.successor = prefetched.pop(0) if prefetched else None
+        return attempt.successor
 
     threads = ThreadExecutor(rig.ends, rig.loop.soon, follow)
     first = create_attempt(rig.handlers, "t")
@@ -277,7 +277,7 @@ def test_a_thread_goes_on_with_what_is_at_hand_without_the_loop(rig: Rig) -> Non
     assert [number for number, _said in rig.ends.outcomes] == [1, 2, 3, 4]
     assert first.successor is not None
     assert first.successor.is_started_by_executor
-    assert not at_hand
+    assert not prefetched
     threads.start(create_attempt(rig.handlers, "t", number=9))
     rig.until_ended(5)
     assert threads._thread_count == 1, "it was idle once, after the last one"

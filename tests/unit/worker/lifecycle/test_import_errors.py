@@ -1,4 +1,4 @@
-"""What is told of a user's module that cannot be loaded."""
+"""The error for a user's module that cannot be imported."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tq.worker.lifecycle.import_errors import load_or_explain
         ("raise SystemExit('set DATABASE_URL')\n", "SystemExit: set DATABASE_URL"),
     ],
 )
-def test_it_is_told_from_its_own_lines_on(
+def test_traceback_starts_in_the_users_module(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, last: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -27,21 +27,21 @@ def test_it_is_told_from_its_own_lines_on(
     (tmp_path / "fails_to_load.py").write_text(text)
     with pytest.raises(ConfigError) as caught:
         load_or_explain("fails_to_load:app")
-    told = caught.value.message.splitlines()
-    assert told[0] == "cannot import module 'fails_to_load':"
-    assert told[-1].startswith(last)
-    assert [line for line in told if "importlib" in line or "handlers.py" in line] == []
+    lines = caught.value.message.splitlines()
+    assert lines[0] == "cannot import module 'fails_to_load':"
+    assert lines[-1].startswith(last)
+    assert [line for line in lines if "importlib" in line or "handlers.py" in line] == []
     assert f'File "{tmp_path}/fails_to_load.py", line 1' in caught.value.message
 
 
-def test_what_we_say_ourselves_needs_no_traceback() -> None:
+def test_config_error_has_no_traceback() -> None:
     with pytest.raises(ConfigError) as caught:
         load_or_explain("nowhere_at_all")
     assert caught.value.message.startswith("cannot find module 'nowhere_at_all'")
 
 
 @pytest.mark.parametrize("text", ["from queue import RULES\n", "import queue\nqueue.RULES\n"])
-def test_a_module_that_is_named_like_one_of_pythons_is_pointed_out(
+def test_module_shadowed_by_the_standard_library_is_explained(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

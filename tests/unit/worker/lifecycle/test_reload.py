@@ -1,4 +1,4 @@
-"""When the user's code changes: which files are looked at, and what is waited for when it cannot be loaded."""
+"""``--reload``: which files are watched, and waiting for a change when the code cannot be loaded."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ NOW_MS = 4_000_000_000_000  # later than any file is written
 
 
 def module(name: str, file: object) -> types.ModuleType:
-    made = types.ModuleType(name)
-    made.__file__ = file  # type: ignore[assignment]
-    return made
+    created = types.ModuleType(name)
+    created.__file__ = file  # type: ignore[assignment]
+    return created
 
 
 def write(path: Path, text: str, mtime_ns: int) -> None:
@@ -38,7 +38,7 @@ def write(path: Path, text: str, mtime_ns: int) -> None:
     os.utime(path, ns=(mtime_ns, mtime_ns))
 
 
-def test_users_files_are_those_of_their_modules_alone() -> None:
+def test_only_user_modules_are_watched() -> None:
     mine = module("mine", "/home/me/app/mine.py")
     others = [
         module("of_debian", "/usr/lib/python3/dist-packages/yaml.py"),
@@ -54,54 +54,54 @@ def test_users_files_are_those_of_their_modules_alone() -> None:
     assert __file__ in user_module_files(), "of all that is imported"
 
 
-def test_a_change_is_one_of_time_or_size_or_that_it_went(tmp_path: Path) -> None:
+def test_change_in_mtime_size_or_existence_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "a.py"
     for text, mtime_ns in (("x = 1", 2), ("x = 10", 1)):
         write(path, "x = 1", 1)
-        watch = ChangeDetector(NOW_MS, lambda: {str(path)})
-        assert watch.poll() is None
+        detector = ChangeDetector(NOW_MS, lambda: {str(path)})
+        assert detector.poll() is None
         write(path, text, mtime_ns)
-        assert watch.poll() == str(path)
-    watch = ChangeDetector(NOW_MS, lambda: {str(path)})
+        assert detector.poll() == str(path)
+    detector = ChangeDetector(NOW_MS, lambda: {str(path)})
     path.unlink()
-    assert watch.poll() == str(path)
+    assert detector.poll() == str(path)
 
 
-def test_modules_that_are_imported_later_are_watched_from_then_on(tmp_path: Path) -> None:
+def test_modules_imported_later_are_watched(tmp_path: Path) -> None:
     path = tmp_path / "a.py"
     files: set[str] = set()
-    watch = ChangeDetector(NOW_MS, lambda: files)
+    detector = ChangeDetector(NOW_MS, lambda: files)
     write(path, "x = 1", 1)
     files.add(str(path))
-    assert watch.poll() is None
+    assert detector.poll() is None
     write(path, "x = 2", 2)
     files.clear()  # nor is one forgotten whose module went
-    assert watch.poll() == str(path)
+    assert detector.poll() == str(path)
 
 
-def test_what_was_saved_while_the_code_was_loaded_has_changed(tmp_path: Path) -> None:
+def test_file_saved_during_loading_counts_as_changed(tmp_path: Path) -> None:
     path = tmp_path / "a.py"
     write(path, "x = 1", 5_000_000)
     assert ChangeDetector(5, lambda: {str(path)}).poll() is None
-    watch = ChangeDetector(4, lambda: {str(path)})
-    assert [watch.poll(), watch.poll()] == [str(path)] * 2
+    detector = ChangeDetector(4, lambda: {str(path)})
+    assert [detector.poll(), detector.poll()] == [str(path)] * 2
     assert ChangeDetector(4, lambda: {str(path)}, now_ms=lambda: 4).poll() is None, "written in the future"
 
 
-def test_the_watcher_tells_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watcher_reports_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tq.worker.lifecycle.reload.POLL_S", 0.001)
     path = tmp_path / "a.py"
     write(path, "x = 1", 1)
     monkeypatch.setitem(sys.modules, "a_module_of_mine", module("a_module_of_mine", str(path)))
-    told = []
-    watcher = FileWatcher(NOW_MS, told.append)
+    changed = []
+    watcher = FileWatcher(NOW_MS, changed.append)
     watcher.start()
     write(path, "x = 2", 2)
     watcher.join(20)
-    assert told == [str(path)]
+    assert changed == [str(path)]
 
 
-def test_a_watcher_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watcher_can_be_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     watcher = FileWatcher(NOW_MS, lambda path: None)
     watcher.stop()
     watcher.start()
@@ -118,7 +118,7 @@ def failure(text: str, path: Path) -> Exception:
     raise AssertionError("it can be loaded")
 
 
-def test_a_failure_names_its_files(tmp_path: Path) -> None:
+def test_traceback_files_include_causes_and_syntax_errors(tmp_path: Path) -> None:
     assert str(tmp_path / "a.py") in traceback_files(failure("x = (", tmp_path / "a.py"))
     inner = failure("1 / 0", tmp_path / "b.py")
     outer = ConfigError("it cannot be loaded")
@@ -135,9 +135,7 @@ MENDS = {
 
 
 @pytest.mark.parametrize("name", MENDS.values(), ids=MENDS)
-def test_code_that_cannot_be_loaded_is_told_and_the_next_change_waited_for(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_load_error_is_logged_and_a_change_awaited(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write(tmp_path / "b.py", "", 1)
     waits = []
@@ -163,7 +161,7 @@ def test_code_that_cannot_be_loaded_is_told_and_the_next_change_waited_for(
     assert not any(file.endswith("tq/worker/lifecycle/reload.py") for file in files), "our own frames are left out"
 
 
-def test_what_is_no_matter_of_the_code_is_raised() -> None:
+def test_broker_rejection_is_raised() -> None:
     def refused() -> int:
         raise Unsupported("speaks another version")
 
@@ -176,7 +174,7 @@ def test_what_is_no_matter_of_the_code_is_raised() -> None:
 
 
 @pytest.mark.parametrize("error", [ConfigError("no handlers"), ResourceFailed("no database")])
-def test_what_a_change_may_mend_is_waited_for(
+def test_fixable_startup_errors_wait_for_a_change(
     error: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

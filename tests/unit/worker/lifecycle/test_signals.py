@@ -1,4 +1,4 @@
-"""Signals, and the last resort."""
+"""Shutdown signals and the exit timer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 
 
 @pytest.mark.parametrize("numbers", [(signal.SIGTERM, signal.SIGTERM), (signal.SIGINT, signal.SIGTERM)])
-def test_the_first_signal_drains_and_each_later_one_quits(numbers: tuple[signal.Signals, ...]) -> None:
+def test_first_signal_drains_and_later_ones_quit(numbers: tuple[signal.Signals, ...]) -> None:
     calls: list[str] = []
     former = signal.getsignal(signal.SIGTERM)
     with ShutdownSignals(lambda: calls.append("drain"), lambda: calls.append("quit")):
@@ -25,7 +25,7 @@ def test_the_first_signal_drains_and_each_later_one_quits(numbers: tuple[signal.
     assert signal.getsignal(signal.SIGTERM) is former
 
 
-def test_a_closed_terminal_drains_however_often_it_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_sighup_only_drains(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         signals, "SHUTDOWN_SIGNALS", (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
     )  # also where nohup runs the tests
@@ -36,7 +36,7 @@ def test_a_closed_terminal_drains_however_often_it_is_said(monkeypatch: pytest.M
     assert calls == ["drain", "quit"]
 
 
-def test_what_a_handler_does_to_signals_is_seen_and_undone() -> None:
+def test_replaced_signal_handlers_are_detected_and_reinstalled() -> None:
     calls: list[str] = []
     former = signal.signal(signal.SIGALRM, signal.SIG_DFL)
     with ShutdownSignals(lambda: calls.append("drain"), lambda: None) as taken:
@@ -50,20 +50,20 @@ def test_what_a_handler_does_to_signals_is_seen_and_undone() -> None:
     assert signal.signal(signal.SIGALRM, former) == signal.SIG_DFL
 
 
-def test_the_last_resort_ends_the_process_with_the_first_code() -> None:
+def test_exit_timer_uses_the_first_code() -> None:
     codes: queue.SimpleQueue[int] = queue.SimpleQueue()
-    resort = ExitTimer(0.001, codes.put)
-    resort.arm(130)
-    resort.arm(0)
+    timer = ExitTimer(0.001, codes.put)
+    timer.arm(130)
+    timer.arm(0)
     assert codes.get(timeout=20) == 130
     assert codes.empty()
 
 
-def test_it_does_nothing_to_a_process_that_ends_by_itself() -> None:
+def test_disarmed_exit_timer_does_nothing() -> None:
     codes: queue.SimpleQueue[int] = queue.SimpleQueue()
-    resort = ExitTimer(20, codes.put)
-    resort.disarm()
-    resort.arm(1)
+    timer = ExitTimer(20, codes.put)
+    timer.disarm()
+    timer.arm(1)
     for thread in threading.enumerate():
         if thread.name == "tq-last-resort":
             thread.join(20)

@@ -1,4 +1,4 @@
-"""Slots that are held by handlers which will not end by themselves."""
+"""The detection of slots that are occupied by stuck or waiting handlers."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def jobs(*numbers: int) -> list[RunningAttempt]:
     return [create_attempt(HANDLERS, "t", number=number) for number in numbers]
 
 
-def test_there_is_no_hope_when_none_stops_for_long() -> None:
+def test_restart_is_due_when_all_slots_stay_stuck() -> None:
     clock = VirtualClock()
     slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
-    for job in running:
+    for attempt in running:
         assert not slots.poll(running)
         clock.advance_ms(STUCK_RESTART_MS)
         assert not slots.poll(running), "one may end yet"
-        job.is_abandoned = True
+        attempt.is_abandoned = True
     assert not slots.poll(running)
     clock.advance_ms(STUCK_RESTART_MS - 1)
     assert not slots.poll(running)
@@ -40,7 +40,7 @@ def test_there_is_no_hope_when_none_stops_for_long() -> None:
     assert slots.poll(running)
 
 
-def test_handlers_that_all_wait_for_other_tasks_are_told_once() -> None:
+def test_all_slots_waiting_is_logged_once() -> None:
     clock = VirtualClock()
     slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
 
@@ -59,7 +59,7 @@ def test_handlers_that_all_wait_for_other_tasks_are_told_once() -> None:
 
 
 @pytest.mark.parametrize("runtime", [None, "trio", "asyncio"])
-def test_a_handler_that_waits_says_so(runtime: Any) -> None:
+def test_waiting_handler_is_counted(runtime: Any) -> None:
     app, seen = App(), []
 
     @app.task(name="leaf")

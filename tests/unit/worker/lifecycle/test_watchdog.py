@@ -1,4 +1,4 @@
-"""Loops that do not turn, and whose handler it is."""
+"""The detection of blocked event loops and of the handlers that block them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Rig:
         return self.watch.poll()
 
 
-def test_a_loop_that_is_held_is_said_once_and_when_it_goes_on() -> None:
+def test_blocked_loop_is_logged_once_and_on_recovery() -> None:
     rig = Rig()
     with structlog.testing.capture_logs() as logs:
         for _ in range(3):
@@ -55,14 +55,14 @@ def test_a_loop_that_is_held_is_said_once_and_when_it_goes_on() -> None:
         assert logs[-1]["event"] == "event loop is no longer blocked"
 
 
-def test_a_loop_without_coroutines_is_left_asleep() -> None:
+def test_loop_without_coroutines_is_not_pinged() -> None:
     rig = Rig()
     rig.is_busy = False
     rig.after(BLOCKED_WARNING_MS)
     assert rig.posted == []
 
 
-def test_the_end_of_a_drain_ends_what_does_not_turn_and_nothing_else() -> None:
+def test_exit_is_forced_only_if_blocked_after_the_drain() -> None:
     rig = Rig()
     rig.watch.drain(2_000)
     rig.watch.stop()
@@ -76,18 +76,18 @@ def test_the_end_of_a_drain_ends_what_does_not_turn_and_nothing_else() -> None:
     assert rig.calls == ["drain", "end"]
 
 
-def test_it_finds_the_task_and_the_line_that_hold_a_thread() -> None:
-    found: list[dict[str, Any]] = []
+def test_describe_blocker_finds_the_task_and_line() -> None:
+    results: list[dict[str, Any]] = []
 
     async def blocks(payload: bytes, ctx: Context) -> None:
-        looker = threading.Thread(target=lambda: found.append(describe_blocker(ident)))
+        looker = threading.Thread(target=lambda: results.append(describe_blocker(ident)))
         looker.start()
         looker.join()
 
     ident = threading.get_ident()
     trio.run(ainvoke, Handler("shop.t", blocks, "async", ""), b"", create_context(7, "shop.t"), trio.Cancelled)
-    (said,) = found
-    assert (said["type"], said["id"]) == ("shop.t", create_context(7).id)
-    assert "test_watchdog.py" in said["at"]
-    assert " in blocks: looker." in said["at"]
-    assert "await" in said["hint"]
+    (fields,) = results
+    assert (fields["type"], fields["id"]) == ("shop.t", create_context(7).id)
+    assert "test_watchdog.py" in fields["at"]
+    assert " in blocks: looker." in fields["at"]
+    assert "await" in fields["hint"]

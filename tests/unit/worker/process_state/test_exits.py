@@ -1,4 +1,4 @@
-"""Calls that would end the worker around all that runs there."""
+"""The guard against calls that would terminate the worker."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tq.worker.process_state import exits
         (lambda: os.execle("/true", "true", {}), "execve"),
     ],
 )
-def test_handlers_are_refused_them(monkeypatch: pytest.MonkeyPatch, call: Any, name: str) -> None:
+def test_exit_functions_raise_in_handlers(monkeypatch: pytest.MonkeyPatch, call: Any, name: str) -> None:
     called: list[str] = []
     monkeypatch.setattr(os, name, lambda *_arguments: called.append(name))
     variables = copy_context()

@@ -1,4 +1,4 @@
-"""Limits that a handler has lowered for all."""
+"""The restoration of limits that a handler has lowered."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def put_back() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, files)
 
 
-def test_what_was_lowered_is_raised_again_and_what_was_raised_stays() -> None:
+def test_lowered_limits_are_restored_and_raised_ones_kept() -> None:
     depth, (soft, hard) = sys.getrecursionlimit(), resource.getrlimit(resource.RLIMIT_NOFILE)
     limits = SavedLimits()
     assert limits.restore() == []
@@ -50,7 +50,7 @@ class System:
         self.limits[kind] = limits
 
 
-def test_a_limit_that_cannot_be_raised_again_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lowered_hard_limit_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     system = System()
     monkeypatch.setattr(rlimits, "resource", system)
     limits = SavedLimits()

@@ -1,4 +1,4 @@
-"""What heartbeats say of the worker."""
+"""The statistics in a worker's heartbeats."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.protocol.codec import decode, encode
 from tq.worker.process_state.usage import UsageReporter
 
 
-def test_it_counts_the_worker_and_its_children() -> None:
+def test_usage_includes_child_processes() -> None:
     rig = CoreRig()
     rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
@@ -41,7 +41,7 @@ def test_it_counts_the_worker_and_its_children() -> None:
     assert usage()["processes"] == 1
 
 
-def test_one_that_drains_says_so_and_no_other() -> None:
+def test_draining_is_reported_only_while_draining() -> None:
     rig = CoreRig()
     assert "draining" not in UsageReporter(rig.core, 4, list, lambda: False, rig.clock)()
     assert UsageReporter(rig.core, 4, list, lambda: True, rig.clock)()["draining"] == 1
@@ -49,7 +49,7 @@ def test_one_that_drains_says_so_and_no_other() -> None:
     assert UsageReporter(rig.core, 4, list, lambda: False, rig.clock)()["draining"] == 1
 
 
-def test_it_says_what_it_can_where_no_descriptor_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measurement_errors_are_tolerated(monkeypatch: pytest.MonkeyPatch) -> None:
     """The thread that keeps the leases asks for it."""
 
     def fails(_process: object) -> None:
@@ -58,5 +58,5 @@ def test_it_says_what_it_can_where_no_descriptor_is_left(monkeypatch: pytest.Mon
     rig = CoreRig()
     usage = UsageReporter(rig.core, 4, list, lambda: True, rig.clock)
     monkeypatch.setattr(psutil.Process, "cpu_percent", fails)
-    said = usage()
-    assert (said["draining"], said["slots"], said["rss_bytes"]) == (1, 4, 0)
+    stats = usage()
+    assert (stats["draining"], stats["slots"], stats["rss_bytes"]) == (1, 4, 0)

@@ -1,4 +1,4 @@
-"""The worker's socket, against a broker of threads on the loopback."""
+"""The worker's main connection, against a fake broker on the loopback interface."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pong(request: Any) -> m.Message:
     return m.PingReply(request.rid, 7)
 
 
-async def test_it_says_hello_and_gets_answers() -> None:
+async def test_connection_handshakes_and_receives_replies() -> None:
     with FakeBroker(pong) as broker:
         connection = await connect(parse_one(broker.address), ConnectionOptions(broker.address), CachingResolver())
         hello = await connection.handshake("w")
@@ -38,7 +38,7 @@ async def test_it_says_hello_and_gets_answers() -> None:
         connection.close()
 
 
-async def test_a_message_that_cannot_be_encoded_keeps_no_other_from_leaving() -> None:
+async def test_unencodable_message_does_not_block_others() -> None:
     with FakeBroker(pong) as broker:
         connection = await connect(parse_one(broker.address), ConnectionOptions(broker.address), CachingResolver())
         await connection.handshake("w")
@@ -46,21 +46,21 @@ async def test_a_message_that_cannot_be_encoded_keeps_no_other_from_leaving() ->
             m.Progress(1, bytes(16), [[bytes(16), 1, 0, None, "\udce9"]]),
             m.TaskResult(2, bytes(16), [[bytes(16), 1, 0, ["", bytes(limits.FRAME_BYTES_MAX)]]]),
         ]
-        unfit = connection.send([*wrong, m.Ping(4)])
-        assert [message for message, _error in unfit] == wrong
-        assert {type(error) for _message, error in unfit} == {InvalidRequest, PayloadTooLarge}
+        unencodable = connection.send([*wrong, m.Ping(4)])
+        assert [message for message, _error in unencodable] == wrong
+        assert {type(error) for _message, error in unencodable} == {InvalidRequest, PayloadTooLarge}
         assert await connection.read() == [m.PingReply(4, 7)]
         connection.close()
 
 
-async def test_nobody_listens() -> None:
+async def test_connect_fails_without_a_listener() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address: Address = listener.getsockname()
     with pytest.raises(ConnectionLost, match=r"[Rr]efused"):
         await connect(address, ConnectionOptions("here"), CachingResolver())
 
 
-async def test_the_end_of_the_connection_comes_out_of_read() -> None:
+async def test_read_reports_a_closed_connection() -> None:
     with FakeBroker(lambda _request: CLOSE) as broker:
         connection = await connect(parse_one(broker.address), ConnectionOptions(broker.address), CachingResolver())
         await connection.handshake("w")
@@ -101,7 +101,7 @@ class Peer:
         self.connection.close()
 
 
-async def test_a_refusal_of_hello_is_raised() -> None:
+async def test_handshake_raises_the_brokers_error() -> None:
     peer = Peer()
     peer.connection.send([])
 
@@ -116,7 +116,7 @@ async def test_a_refusal_of_hello_is_raised() -> None:
     peer.close()
 
 
-async def test_a_broker_that_stops_before_hello_is_no_connection() -> None:
+async def test_goaway_before_hello_fails_the_handshake() -> None:
     peer = Peer()
     peer.say(m.GoAway("stopping"))
     with pytest.raises(ConnectionLost):
@@ -124,14 +124,14 @@ async def test_a_broker_that_stops_before_hello_is_no_connection() -> None:
     peer.close()
 
 
-async def test_a_hello_that_is_not_answered_has_an_end(autojump_clock: trio.abc.Clock) -> None:
+async def test_unanswered_handshake_times_out(autojump_clock: trio.abc.Clock) -> None:
     peer = Peer()
     with pytest.raises(ConnectionLost, match="handshake"):
         await peer.connection.handshake("w")
     peer.close()
 
 
-async def test_what_the_kernel_does_not_take_at_once_leaves_in_order() -> None:
+async def test_buffered_output_is_sent_in_order() -> None:
     peer = Peer()
     await peer.open()
     connection = peer.connection
@@ -150,7 +150,7 @@ async def test_what_the_kernel_does_not_take_at_once_leaves_in_order() -> None:
     peer.close()
 
 
-async def test_after_goaway_nothing_is_sent() -> None:
+async def test_nothing_is_sent_after_goaway() -> None:
     peer = Peer()
     await peer.open()
     peer.say(m.GoAway("stopping"))
@@ -162,7 +162,7 @@ async def test_after_goaway_nothing_is_sent() -> None:
     peer.close()
 
 
-async def test_messages_before_the_end_are_read_first() -> None:
+async def test_messages_before_eof_are_returned_first() -> None:
     peer = Peer()
     await peer.open()
     peer.connection.send([m.Ping(1)])
@@ -175,7 +175,7 @@ async def test_messages_before_the_end_are_read_first() -> None:
     peer.connection.close()
 
 
-async def test_another_protocol_is_told_as_such() -> None:
+async def test_other_protocol_is_reported() -> None:
     peer = Peer()
     peer.socket.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
     with pytest.raises(ConnectionLost, match="tq protocol"):

@@ -1,4 +1,4 @@
-"""Heartbeats against a broker whose answers the test gives; real threads and sockets on the loopback."""
+"""The heartbeat thread, against a fake broker on the loopback interface."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def start() -> Any:
     rigs = []
 
     def start(brokers: str, beat: SessionSnapshot | None = GOOD) -> Rig:
-        said: queue.SimpleQueue[tuple[bytes, Any]] = queue.SimpleQueue()
+        replies: queue.SimpleQueue[tuple[bytes, Any]] = queue.SimpleQueue()
         clock, beats = VirtualClock(), [beat]
         heartbeats = HeartbeatThread(
             ConnectionOptions(brokers),
@@ -54,10 +54,10 @@ def start() -> Any:
             clock,
             SeededRandom(7),
             lambda: beats[-1],
-            lambda session, answer: said.put((session, answer)),
+            lambda session, answer: replies.put((session, answer)),
             lambda: {"slots": 4},
         )
-        rigs.append(Rig(heartbeats, said, clock, beats))
+        rigs.append(Rig(heartbeats, replies, clock, beats))
         heartbeats.start()
         return rigs[-1]
 
@@ -72,7 +72,7 @@ def fine(request: m.Heartbeat) -> m.HeartbeatReply:
     return m.HeartbeatReply(request.rid, [[b"T" * 16, 5, 100]], [], False)
 
 
-def test_it_names_the_leases_and_takes_the_answer_to_the_loop(start: Start) -> None:
+def test_heartbeat_lists_leases_and_passes_on_the_reply(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(broker.address)
         session, answer = rig.next_said()
@@ -81,7 +81,7 @@ def test_it_names_the_leases_and_takes_the_answer_to_the_loop(start: Start) -> N
         assert (request.session, request.tasks, request.stats) == (SESSION, [[b"T" * 16, 5]], {"slots": 4})
 
 
-def test_it_goes_on_beating_on_one_connection(start: Start) -> None:
+def test_heartbeats_reuse_one_connection(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(broker.address, SessionSnapshot(SESSION, 30_000, 1, [], []))
         for _ in range(5):
@@ -89,7 +89,7 @@ def test_it_goes_on_beating_on_one_connection(start: Start) -> None:
         assert broker.connections == 1
 
 
-def test_it_waits_for_a_session_and_begins_with_it_at_once(start: Start) -> None:
+def test_first_heartbeat_follows_the_session_immediately(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(broker.address, None)
         rig.beats.append(GOOD)
@@ -100,7 +100,7 @@ def test_it_waits_for_a_session_and_begins_with_it_at_once(start: Start) -> None
         assert broker.connections == 1
 
 
-def test_what_the_loop_cannot_give_back_leaves_before_the_next_beat(start: Start) -> None:
+def test_releases_are_sent_before_the_next_heartbeat(start: Start) -> None:
     """Again, if its connection is lost."""
     item = [b"T" * 16, 5, UNSTARTED, None]
     answers = [CLOSE, None]
@@ -120,14 +120,14 @@ def test_what_the_loop_cannot_give_back_leaves_before_the_next_beat(start: Start
         assert isinstance(beat, m.Heartbeat)
 
 
-def test_a_lost_session_is_told(start: Start) -> None:
+def test_lost_session_is_passed_on(start: Start) -> None:
     with FakeBroker(lambda request: m.ErrorReply(request.rid, to_wire(SessionLost("ended")))) as broker:
         session, answer = start(broker.address).next_said()
         assert session == SESSION
         assert isinstance(answer, SessionLost)
 
 
-def test_a_follower_names_the_leader_which_is_then_asked(start: Start) -> None:
+def test_not_leader_redirects_to_the_leader(start: Start) -> None:
     with FakeBroker(fine) as leader:
         no = NotLeader("no", leader=leader.address)
         with FakeBroker(lambda request: m.ErrorReply(request.rid, to_wire(no))) as follower:
@@ -147,14 +147,14 @@ def test_heartbeats_never_go_to_another_cluster(start: Start) -> None:
         assert (other.connections, other.requests) == (1, [])
 
 
-def test_a_connection_that_is_lost_is_replaced_and_the_beat_sent_again(start: Start) -> None:
+def test_heartbeat_is_repeated_on_a_new_connection(start: Start) -> None:
     answers = [CLOSE, BrokerUnavailable("starting"), CLOSE, None]
 
     def answer(request: m.Heartbeat) -> Any:
-        said = answers.pop(0)
-        if isinstance(said, BrokerUnavailable):
-            return m.ErrorReply(request.rid, to_wire(said))
-        return fine(request) if said is None else said
+        replies = answers.pop(0)
+        if isinstance(replies, BrokerUnavailable):
+            return m.ErrorReply(request.rid, to_wire(replies))
+        return fine(request) if replies is None else replies
 
     with structlog.testing.capture_logs() as logs, FakeBroker(answer) as broker:
         start(broker.address).next_said()
@@ -164,7 +164,7 @@ def test_a_connection_that_is_lost_is_replaced_and_the_beat_sent_again(start: St
     assert events.count("heartbeat failed") == 1
 
 
-def test_goaway_moves_it_to_another_connection(start: Start) -> None:
+def test_goaway_causes_a_reconnect(start: Start) -> None:
     def answer(request: m.Heartbeat) -> Any:
         return [m.GoAway("stopping"), fine(request)]
 
@@ -176,13 +176,13 @@ def test_goaway_moves_it_to_another_connection(start: Start) -> None:
         assert broker.connections == 2
 
 
-def test_a_broker_that_is_not_there_is_tried_until_it_is(start: Start) -> None:
+def test_unreachable_broker_is_skipped(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(f"127.0.0.1:1,{broker.address}")
         assert rig.next_said()[0] == SESSION
 
 
-def test_a_late_heartbeat_names_who_ran() -> None:
+def test_late_heartbeat_logs_the_running_types() -> None:
     """Without its thread: the time it was due is long past."""
     beat = SessionSnapshot(SESSION, 30_000, 15_000, [], ["resize", "scan"])
     clock = VirtualClock()
@@ -200,9 +200,7 @@ def test_a_late_heartbeat_names_who_ran() -> None:
 
 @pytest.mark.parametrize("addresses", [1, 3, 5, 7])
 @pytest.mark.parametrize(("lease_ms", "heartbeat_ms"), [(30_000, 15_000), (6_000, 2_000), (1_500, 400)])
-def test_a_beat_that_is_due_finds_a_broker_in_time_though_others_are_dead(
-    addresses: int, lease_ms: int, heartbeat_ms: int
-) -> None:
+def test_request_timeout_allows_trying_every_address(addresses: int, lease_ms: int, heartbeat_ms: int) -> None:
     """The old connection and every other address say nothing, each to the end of its time."""
     answer_s = request_timeout_s(SessionSnapshot(SESSION, lease_ms, heartbeat_ms, [], []), addresses)
     if lease_ms == 30_000 or addresses <= 3:
@@ -210,7 +208,7 @@ def test_a_beat_that_is_due_finds_a_broker_in_time_though_others_are_dead(
     assert 0.2 < answer_s <= REQUEST_TIMEOUT_S_MAX
 
 
-def test_a_dead_address_among_three_costs_a_part_of_the_lease_alone(start: Start) -> None:
+def test_unresponsive_brokers_use_only_part_of_the_lease(start: Start) -> None:
     """Two brokers take the connection and say nothing, as one does that stands still."""
     with (
         FakeBroker(lambda request: None) as first,

@@ -1,4 +1,4 @@
-"""Queues that nobody but the command line names."""
+"""Warnings about misspelled names in ``--queues``."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ NEAR = "Did you mean 'mail'?"
 
 def said(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[str, bool]]:
     """Each queue that is said, and whether with the near name."""
-    doubts = QueueNameChecker(typed, known)
-    if not doubts:
+    checker = QueueNameChecker(typed, known)
+    if not checker:
         return []
-    reply = m.QueuesReply(doubts.create_request(7).rid, 1, [{"name": name} for name in theirs])
-    return [(values["queue"], NEAR in values["hint"]) for values in doubts.on_reply(reply)]
+    reply = m.QueuesReply(checker.create_request(7).rid, 1, [{"name": name} for name in theirs])
+    return [(values["queue"], NEAR in values["hint"]) for values in checker.on_reply(reply)]
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def said(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[st
         ([], ["mail"], ["x"], []),
     ],
 )
-def test_a_name_that_neither_the_app_nor_the_cluster_knows_is_said(
+def test_queue_unknown_to_app_and_cluster_is_reported(
     typed: list[str], known: list[str], theirs: list[str], wanted: list[tuple[str, bool]]
 ) -> None:
     assert said(typed, known, theirs) == wanted
@@ -49,11 +49,11 @@ def opened(**settings: Any) -> tuple[CoreRig, list[m.Message]]:
     return rig, rig.step()
 
 
-def test_it_is_asked_with_the_registration_and_said_once() -> None:
+def test_check_is_sent_with_the_registration_and_warns_once() -> None:
     rig, sent = opened(explicit_queues=("mial",), app_queues=("mail",))
     only_message(sent, m.RegisterWorker)
-    asked = only_message(sent, m.Queues)
-    rig.core.on_message(m.QueuesReply(asked.rid, 1, [{"name": "mail"}]))
+    request = only_message(sent, m.Queues)
+    rig.core.on_message(m.QueuesReply(request.rid, 1, [{"name": "mail"}]))
     rig.step()
     assert [event for event in rig.events() if event == UNKNOWN_QUEUE_EVENT] == [UNKNOWN_QUEUE_EVENT]
     rig.core.on_disconnected()
@@ -61,7 +61,7 @@ def test_it_is_asked_with_the_registration_and_said_once() -> None:
     assert [type(message) for message in rig.step()] == [m.RegisterWorker]
 
 
-def test_an_answer_that_was_lost_or_refused_is_asked_for_again() -> None:
+def test_lost_or_rejected_check_is_repeated() -> None:
     rig, sent = opened(explicit_queues=("mial",))
     assert rig.reject(only_message(sent, m.Queues).rid, Backpressure("not now")) == []
     rig.core.on_disconnected()
@@ -71,5 +71,5 @@ def test_an_answer_that_was_lost_or_refused_is_asked_for_again() -> None:
     only_message(sent, m.Queues)
 
 
-def test_who_types_no_queue_asks_nothing() -> None:
+def test_no_check_without_explicit_queues() -> None:
     assert [type(message) for message in opened(app_queues=("mail",))[1]] == [m.RegisterWorker]

@@ -1,4 +1,4 @@
-"""What no broker can take is refused before the worker connects."""
+"""The validation of a worker's settings before it connects."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.worker.session.registration import validate_settings
 GOOD = WorkerSettings("w", ["default"], 4, 1_000, {"host": "caf\udce9", "pid": 1})
 
 
-def test_what_fits_can_be_sent() -> None:
+def test_valid_settings_can_be_encoded() -> None:
     settings = validate_settings(GOOD, ["t"])
     message = m.RegisterWorker(1, bytes(16), settings.name, ["t"], settings.queues, settings.info)
     frame = encode(message)
@@ -43,12 +43,12 @@ def test_what_fits_can_be_sent() -> None:
         ({}, ["\ud800"], "task type '.ud800' .*UTF-8"),
     ],
 )
-def test_what_does_not_is_named_with_a_way_out(change: dict[str, Any], types: list[str], words: str) -> None:
+def test_invalid_settings_are_rejected_with_advice(change: dict[str, Any], types: list[str], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         validate_settings(attrs.evolve(GOOD, **change), types)
 
 
 @pytest.mark.parametrize("content_type", ["x" * 129, "\ud800", None])
-def test_a_content_type_is_judged_where_it_is_declared(content_type: Any) -> None:
+def test_content_type_is_validated_at_registration(content_type: Any) -> None:
     with pytest.raises(ConfigError, match=r"content_type=.*at most 128 characters"):
         Handlers().register("t", lambda payload, ctx: None, content_type=content_type)

@@ -1,4 +1,4 @@
-"""What is on its way to the broker, and what becomes of the one that is refused."""
+"""The retransmit queue: batching, ordering and rejected items."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def outbox() -> Outcomes:
     return Outcomes()
 
 
-def test_what_waits_leaves_together_and_in_order(outbox: Outcomes) -> None:
+def test_unsent_items_are_batched_in_order(outbox: Outcomes) -> None:
     for number in range(3):
         outbox.add(item(number))
     ((rid, items),) = outbox.sent()
@@ -50,7 +50,7 @@ def test_what_waits_leaves_together_and_in_order(outbox: Outcomes) -> None:
     assert outbox.acknowledge(rid) == []
 
 
-def test_so_many_are_under_way_and_no_more(outbox: Outcomes) -> None:
+def test_requests_in_flight_are_limited(outbox: Outcomes) -> None:
     sent = []
     for number in range(IN_FLIGHT_MAX + 3):
         outbox.add(item(number))
@@ -60,7 +60,7 @@ def test_so_many_are_under_way_and_no_more(outbox: Outcomes) -> None:
     assert fences(outbox.sent()) == [[IN_FLIGHT_MAX, IN_FLIGHT_MAX + 1, IN_FLIGHT_MAX + 2]]
 
 
-def test_what_was_not_taken_or_lost_goes_first_next_time_in_its_order(outbox: Outcomes) -> None:
+def test_requeued_items_are_sent_first_in_order(outbox: Outcomes) -> None:
     sent = []
     for number in range(3):
         outbox.add(item(number))
@@ -72,7 +72,7 @@ def test_what_was_not_taken_or_lost_goes_first_next_time_in_its_order(outbox: Ou
     assert not any(rid in outbox for rid, _items in sent)
 
 
-def test_a_refused_item_is_found_and_dropped_and_batches_come_back(outbox: Outcomes) -> None:
+def test_rejected_item_is_isolated_and_dropped(outbox: Outcomes) -> None:
     for number in range(3):
         outbox.add(item(number))
     ((rid, _items),) = outbox.sent()
@@ -85,7 +85,7 @@ def test_a_refused_item_is_found_and_dropped_and_batches_come_back(outbox: Outco
     assert fences(outbox.sent()) == [[4, 5]]
 
 
-def test_who_is_refused_again_and_again_waits_longer_each_time_and_holds_up_nobody(outbox: Outcomes) -> None:
+def test_repeatedly_rejected_item_backs_off_without_blocking_others(outbox: Outcomes) -> None:
     outbox.add(item(0, b"large"))
     now_ms, waits = 0, []
     for number in range(1, 10):
@@ -109,7 +109,7 @@ def test_who_is_refused_again_and_again_waits_longer_each_time_and_holds_up_nobo
     assert (len(outbox), outbox.wake_ms()) == (0, None)
 
 
-def test_what_is_over_need_not_be_sent(outbox: Outcomes) -> None:
+def test_obsolete_items_can_be_dropped(outbox: Outcomes) -> None:
     outbox.add(item(0))
     outbox.on_rejected(outbox.sent()[0][0], 0, 50, 2)
     outbox.add(item(1))
@@ -118,7 +118,7 @@ def test_what_is_over_need_not_be_sent(outbox: Outcomes) -> None:
     assert not outbox.has_unsent
 
 
-def test_messages_stay_within_their_bounds(outbox: Outcomes) -> None:
+def test_messages_stay_within_the_size_limits(outbox: Outcomes) -> None:
     for number in range(2 * limits.BATCH_TASKS_MAX):
         outbox.add([bytes(16), number, RELEASE, None])
     for number in range(3):

@@ -1,4 +1,4 @@
-"""A worker says which schedules its app has: once a session, and again where that did not help yet."""
+"""The declaration of an app's schedules, once per session and with retries."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def opened(rig: CoreRig) -> m.DeclareCrons:
     return request
 
 
-def test_each_session_declares_all(rig: CoreRig) -> None:
+def test_each_session_declares_all_schedules(rig: CoreRig) -> None:
     request = opened(rig)
     assert request.session == rig.core.session
     assert request.crons == [list(cron) for cron in CRONS]
@@ -52,7 +52,7 @@ def test_each_session_declares_all(rig: CoreRig) -> None:
     assert declared(rig.step())
 
 
-def test_brokers_that_do_not_know_schedules_yet_are_asked_again(rig: CoreRig) -> None:
+def test_unsupported_declaration_is_retried_later(rig: CoreRig) -> None:
     request = opened(rig)
     out = rig.reject(request.rid, Unsupported("upgrade n2"))
     assert declared(out) == []
@@ -65,7 +65,7 @@ def test_brokers_that_do_not_know_schedules_yet_are_asked_again(rig: CoreRig) ->
     assert rig.core.session is not None, "it works on meanwhile"
 
 
-def test_what_may_pass_is_tried_again_and_what_will_not_is_told(rig: CoreRig) -> None:
+def test_temporary_error_is_retried_and_permanent_one_logged(rig: CoreRig) -> None:
     request = opened(rig)
     rig.reject(request.rid, BrokerUnavailable("not now"))
     (again,) = declared(lived(rig, 1_500))
@@ -75,14 +75,14 @@ def test_what_may_pass_is_tried_again_and_what_will_not_is_told(rig: CoreRig) ->
     assert rig.core.session is not None
 
 
-def test_what_was_not_answered_is_said_to_the_next_broker(rig: CoreRig) -> None:
+def test_unanswered_declaration_is_resent_after_reconnecting(rig: CoreRig) -> None:
     opened(rig)
     rig.core.on_disconnected()
     rig.connect()
     assert declared(rig.step())
 
 
-def test_an_app_without_schedules_says_nothing() -> None:
+def test_app_without_schedules_declares_nothing() -> None:
     rig = CoreRig()
     rig.connect()
     rig.register()

@@ -1,4 +1,4 @@
-"""What the handlers of a process share."""
+"""The state that the handlers of the worker's main process share."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import pytest
 from tq.worker.process_state.restore import WorkerProcessState
 
 
-def test_a_closed_stream_is_there_again_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    shared = WorkerProcessState()
-    assert shared.restore() == []
+def test_closed_standard_stream_is_reopened(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = WorkerProcessState()
+    assert state.restore() == []
     closed = io.StringIO()
     closed.close()
     monkeypatch.setattr(sys, "stdout", closed)
     monkeypatch.setattr(sys, "stdin", closed)
-    assert shared.restore() == ["sys.stdin", "sys.stdout"]
+    assert state.restore() == ["sys.stdin", "sys.stdout"]
     print(end="", flush=True)
     assert sys.stdin.readable()
     mine = io.StringIO()
     monkeypatch.setattr(sys, "stdout", mine)
-    assert shared.restore() == []
+    assert state.restore() == []
     assert sys.stdout is mine, "who redirects it may be at work"
