@@ -1,4 +1,4 @@
-"""An app whose broker is the real state machine, and a worker that is one call: it runs what waits, here and now."""
+"""Test support: a broker backed by the real state machine, and a worker that runs ready tasks on demand."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def broker() -> Iterator[FakeBroker]:
 
 
 class Worker:
-    """Runs the handlers of an app by the frame of the real worker, and reports as it does."""
+    """Runs an app's handlers through the real worker's invocation code, and reports their outcomes."""
 
     def __init__(self, app: App) -> None:
         self.app = app
 
     def run(self) -> list[AttemptOutcome]:
-        """All tasks that are ready; what was said of each."""
+        """Run all ready tasks, and return their outcomes."""
         handlers = self.app.handlers
         said = []
         with self.app.client.register_worker(handlers.types, ["default", "mail", "q"]) as session:
@@ -53,7 +53,7 @@ class Worker:
                         outcome = trio.run(ainvoke, handler, grant.payload, context, trio.Cancelled)
                     else:
                         outcome = invoke(handler, grant.payload, context)
-                    if outcome[0] == MISMATCHED:  # what a worker says when no other one has come
+                    if outcome[0] == MISMATCHED:  # A worker fails the task if no matching worker takes it in time.
                         outcome = (FAIL, outcome[1])
                     said.append(outcome)
                     session.report_many([[grant.raw_id, grant.fence, *outcome]])
@@ -61,14 +61,14 @@ class Worker:
 
 
 def completed(said: AttemptOutcome) -> tuple[str, bytes]:
-    """(content type, result)."""
+    """Assert that an outcome is a completion, and return its content type and result."""
     assert said[0] == COMPLETE, said
     content_type, data = said[1]
     return content_type, data
 
 
 def failed(said: AttemptOutcome) -> tuple[str, str, bool]:
-    """(type, message, whether for good)."""
+    """Assert that an outcome is a failure, and return its error type, message and whether it is permanent."""
     assert said[0] == FAIL, said
     error, permanent, _after_ms = said[1]
     return error[0], error[1], permanent

@@ -1,4 +1,4 @@
-"""Types as users have them, in a module that postpones its annotations."""
+"""Typical user types, in a module with postponed annotations."""
 
 from __future__ import annotations
 

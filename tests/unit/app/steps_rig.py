@@ -1,4 +1,4 @@
-"""Functions with steps, run again and again as by a worker whose broker keeps what they remember in a list."""
+"""Test support: runs a durable task repeatedly, with its step log kept in a list instead of a broker."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ TASK_ID = bytes(15) + b"t"
 
 
 class DurableTaskRig:
-    """Of one task.
+    """Plays the worker and the broker for one durable task.
 
     Attributes:
-        dies: asked at each write: "before" it is stored, or "after" that, the worker dies; "": it does not.
-        is_dead: the worker of this run is.
+        crash_point: Called at each write. It returns "before" or "after" to crash the worker before or after the write
+            is stored, or "" to continue.
+        is_dead: Whether the worker of the current run has crashed.
     """
 
     def __init__(self, function: Callable[..., Any], *args: Any, loop: Loop = "trio") -> None:
@@ -75,13 +76,13 @@ class DurableTaskRig:
             done((self.now, [0] * len(rows)))
 
     def _crash(self, context: Context, done: WriteCallback) -> None:
-        """As a function sees it that the worker could still stop."""
+        """Simulate a crash by stopping the function as if its lease were lost."""
         self.is_dead = True
         context.cancel(lost=True)
         done(StaleFence("gone"))
 
     def run(self) -> AttemptOutcome:
-        """Once."""
+        """Run one attempt, and return its outcome."""
         self.attempt += 1
         self.is_dead = False
         context = self.context = Context(
@@ -101,7 +102,7 @@ class DurableTaskRig:
         return said
 
     def result(self) -> Any:
-        """Of a run that must complete."""
+        """Run one attempt that must complete, and return its result."""
         outcome, body = self.run()
         assert outcome == COMPLETE, body
         return self.definition.decode_result(body[1], body[0])

@@ -1,4 +1,4 @@
-"""An app opens nothing until it is used, is shared by threads, and has a client a process."""
+"""``App`` connects on first use, shares its client between threads, and has one client per process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def one() -> int:
     return 1
 
 
-def test_making_one_opens_nothing() -> None:
+def test_creating_an_app_opens_no_connection() -> None:
     app = App("127.0.0.1:1")
     app.task(one)
     app.close()
@@ -42,7 +42,7 @@ def test_brokers_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> N
         app.task(one).submit()
 
 
-def test_it_goes_to_the_brokers_as_a_client_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_access_settings_reach_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidRequest, match="malformed"):
         _ = App("127.0.0.1:1", api_key="k").client
     monkeypatch.setenv("TQ_API_KEY", "k")
@@ -66,7 +66,7 @@ def test_threads_share_one_client(app: App) -> None:
     assert len({id(client) for client in found}) == 1
 
 
-def test_it_connects_again_after_a_close(app: App) -> None:
+def test_app_reconnects_after_close(app: App) -> None:
     task = app.task(one)
     task.submit()
     first = app.client
@@ -76,8 +76,8 @@ def test_it_connects_again_after_a_close(app: App) -> None:
     assert len(app.client.list().tasks) == 2
 
 
-def test_the_last_of_several_blocks_closes_it() -> None:
-    """Each thread of a web server may have one round its submits."""
+def test_last_with_block_closes_the_client() -> None:
+    """Each thread of a web server may have its own block."""
     with broker() as fake:
         app = App(fake.address)
         with app:
@@ -91,7 +91,7 @@ def test_the_last_of_several_blocks_closes_it() -> None:
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_child_has_a_client_of_its_own(app: App) -> None:
+def test_forked_child_gets_its_own_client(app: App) -> None:
     task = app.task(one)
     task.submit()
     child = os.fork()
@@ -109,8 +109,8 @@ def test_a_child_has_a_client_of_its_own(app: App) -> None:
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_child_waits_for_no_lock_of_its_parent(app: App) -> None:
-    """Another thread makes the app's client when the process forks."""
+def test_forked_child_does_not_wait_for_the_parents_lock(app: App) -> None:
+    """Another thread is creating the app's client during the fork."""
     task = app.task(one)
     task.submit()
     inside, over = threading.Event(), threading.Event()
@@ -144,7 +144,7 @@ def test_a_child_waits_for_no_lock_of_its_parent(app: App) -> None:
     assert len(app.client.list().tasks) == 2
 
 
-def test_middleware_of_the_client(app: App) -> None:
+def test_client_middleware_is_applied(app: App) -> None:
     seen: list[str] = []
 
     class Seen(ClientMiddleware):
@@ -156,7 +156,7 @@ def test_middleware_of_the_client(app: App) -> None:
     assert seen == ["t"]
 
 
-def test_another_client_for_tests(app: App) -> None:
+def test_use_replaces_the_client(app: App) -> None:
     class Elsewhere:
         def submit_spec(self, spec: Any) -> Any:
             return ("elsewhere", spec.type)
@@ -171,10 +171,10 @@ def test_another_client_for_tests(app: App) -> None:
     assert task.submit().outcome == "created"
 
 
-# ---- declarations ----------------------------------------------------------------------------------------
+# ---- Declarations ------------------------------------------------------------------------------------
 
 
-def test_how_tasks_run(app: App) -> None:
+def test_executor_is_chosen_from_the_options(app: App) -> None:
     async def fetch() -> int:
         return 2
 
@@ -218,7 +218,7 @@ async def async_generator() -> AsyncIterator[int]:
         (one, {"retry_on": 5}, "5 in `retry_on=`"),
     ],
 )
-def test_what_cannot_be_a_task(app: App, function: Any, options: dict[str, Any], text: str) -> None:
+def test_invalid_declaration_is_rejected(app: App, function: Any, options: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         app.task(**options)(function)
     assert not app.tasks
@@ -241,8 +241,8 @@ def test_what_cannot_be_a_task(app: App, function: Any, options: dict[str, Any],
         ({"headers": {"a": "b" * 9_000}}, "headers has"),
     ],
 )
-def test_options_are_judged_where_they_are_declared(app: App, options: dict[str, Any], text: str) -> None:
-    """Not at the first submit; by what the broker goes by."""
+def test_options_are_validated_at_declaration(app: App, options: dict[str, Any], text: str) -> None:
+    """They are checked with the broker's rules, before the first submission."""
     with pytest.raises(InvalidRequest) as caught:
         app.task(**options)(one)
     assert text in caught.value.message
@@ -250,19 +250,19 @@ def test_options_are_judged_where_they_are_declared(app: App, options: dict[str,
     assert not app.tasks
 
 
-def test_a_name_is_taken_once(app: App) -> None:
+def test_duplicate_task_name_is_rejected(app: App) -> None:
     app.task(name="t")(one)
     with pytest.raises(ConfigError, match="'t' is already registered"):
         app.task(name="t")(one)
 
 
-def test_an_option_that_is_none(app: App) -> None:
+def test_unknown_option_is_rejected(app: App) -> None:
     with pytest.raises(TypeError, match=r"@app\.task\(\) has no option 'que'.*'queue'"):
         app.task(que="a")(one)  # type: ignore[call-overload]
 
 
-def test_handlers_are_checked_when_a_worker_asks(app: App) -> None:
-    """What they name may be defined further down, until then."""
+def test_type_hints_are_checked_when_a_worker_loads_the_app(app: App) -> None:
+    """Until then, the names that they refer to may still be defined."""
 
     @app.task
     def wrong(a: Missing) -> None: ...  # type: ignore[name-defined]  # noqa: F821
@@ -271,7 +271,7 @@ def test_handlers_are_checked_when_a_worker_asks(app: App) -> None:
         _ = app.handlers
 
 
-def test_a_worker_finds_the_app_of_a_module(monkeypatch: pytest.MonkeyPatch, app: App) -> None:
+def test_worker_finds_the_app_in_a_module(monkeypatch: pytest.MonkeyPatch, app: App) -> None:
     app.task(name="t")(one)
     assert app.resource("db")(one) is one
     module = type(sys)("tq_test_module")
@@ -282,7 +282,7 @@ def test_a_worker_finds_the_app_of_a_module(monkeypatch: pytest.MonkeyPatch, app
     assert loaded.resources == {"db": one}
 
 
-# ---- verdicts --------------------------------------------------------------------------------------------
+# ---- Verdicts ----------------------------------------------------------------------------------------
 
 
 def decide(what: str) -> int:
@@ -297,7 +297,7 @@ def decide(what: str) -> int:
             raise ConnectionError(what)
 
 
-def test_verdicts(app: App, worker: Worker) -> None:
+def test_verdicts_become_outcomes(app: App, worker: Worker) -> None:
     task = app.task(name="t", retry_on=OSError)(decide)
     task.submit_many([("after",), ("snooze",), ("fatal",), ("refused",)])
     said = {str(one): one for one in worker.run()}
@@ -308,7 +308,7 @@ def test_verdicts(app: App, worker: Worker) -> None:
     assert failed(refused) == ("ConnectionError", "refused", False)
 
 
-def test_a_static_method_is_a_function(app: App, worker: Worker) -> None:
+def test_static_method_can_be_a_task(app: App, worker: Worker) -> None:
     class Shop:
         @app.task
         @staticmethod
@@ -322,7 +322,7 @@ def test_a_static_method_is_a_function(app: App, worker: Worker) -> None:
     assert handle.result(5) == "sold tea"
 
 
-def test_a_resource_is_no_argument(app: App) -> None:
+def test_resource_is_not_an_argument(app: App) -> None:
     @app.task
     def send(to: str, db: Any = resource("pool")) -> str:
         return to
@@ -331,7 +331,7 @@ def test_a_resource_is_no_argument(app: App) -> None:
     assert dict(app.handlers.get(send.name).asks) == {"db": "pool"}  # type: ignore[union-attr]
 
 
-def test_payloads_from_elsewhere(app: App, worker: Worker) -> None:
+def test_payloads_from_other_clients(app: App, worker: Worker) -> None:
     app.task(name="t", retry_on=())(decide)
     app.task(name="u")(len)
     client = app.client
@@ -343,12 +343,12 @@ def test_payloads_from_elsewhere(app: App, worker: Worker) -> None:
     assert failed(second)[2]
 
 
-def test_no_loop_no_client(app: App) -> None:
+def test_async_client_requires_async_with(app: App) -> None:
     with pytest.raises(InvalidState, match="async with app:"):
         _ = app.async_client
 
 
-def test_brokers_are_texts() -> None:
+def test_brokers_must_be_strings() -> None:
     for wrong in (7379, [7379]):
         with pytest.raises(InvalidRequest, match="or a list of"):
             App(wrong)  # type: ignore[arg-type]

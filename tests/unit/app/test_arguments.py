@@ -1,5 +1,4 @@
-"""Arguments are bound as a call would bind them, refused as it would refuse them, and
-reach the function as they were given."""
+"""Arguments are bound and rejected as in a Python call, and reach the function unchanged."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ def rest(a: int, b: int = 2, *more: int, flag: bool = False, **others: int) -> A
 
 
 def odd(self: int, args: int, /, *rest: int, kwargs: int = 0, **more: int) -> Any:
-    """Names that others use for their own."""
+    """Uses parameter names that could clash with tq's own."""
     return self, args, rest, kwargs, more
 
 
@@ -51,8 +50,8 @@ CALLS: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("function", "args", "kwargs"), CALLS)
-def test_as_python_does(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    """``inspect`` is the judge: of what is refused, and of what arrives."""
+def test_binding_matches_python(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """``inspect`` is the reference for what is rejected and for what the function receives."""
     parameters = Parameters(function, function.__name__)
     try:
         inspect.signature(function).bind(*args, **kwargs)
@@ -68,8 +67,8 @@ def test_as_python_does(function: Callable[..., Any], args: tuple[Any, ...], kwa
 def method(self: Any, to: str) -> None: ...
 
 
-def test_what_is_left_out_stays_out() -> None:
-    """So the default is the one of the code that runs the task."""
+def test_omitted_arguments_are_not_sent() -> None:
+    """The worker's version of the code therefore supplies the default."""
     assert Parameters(plain, "f").bind(("a",), {}) == {"to": "a"}
     assert Parameters(rest, "f").bind((1, 2, 3), {"x": 4}) == {"a": 1, "b": 2, "more": [3], "others": {"x": 4}}
 
@@ -87,7 +86,7 @@ def test_what_is_left_out_stays_out() -> None:
         (placed, (), {"a": 1}, "a", "f() takes argument 'a' as a positional argument only"),
     ],
 )
-def test_the_argument_is_named(
+def test_error_names_the_argument(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], field: str, text: str
 ) -> None:
     with pytest.raises(InvalidRequest) as caught:
@@ -96,9 +95,9 @@ def test_the_argument_is_named(
     assert caught.value.detail["field"] == field
 
 
-def test_another_version_of_the_code() -> None:
+def test_payload_from_another_code_version() -> None:
     parameters = Parameters(plain, "f")
-    assert parameters.unbind({"to": "a"}) == ([], {"to": "a"})  # a new argument with a default
+    assert parameters.unbind({"to": "a"}) == ([], {"to": "a"})  # A new parameter with a default is compatible.
     with pytest.raises(
         InvalidRequest, match=r"f\(\) has no argument 'cc' \(.*: to, body\): the task was submitted by another"
     ):
@@ -107,7 +106,7 @@ def test_another_version_of_the_code() -> None:
         parameters.unbind({"body": "b"})
 
 
-def test_what_the_worker_fills_is_no_argument() -> None:
+def test_injected_parameter_is_not_an_argument() -> None:
     parameters = Parameters(plain, "f", {"body"})
     assert parameters.names == ["to"]
     with pytest.raises(InvalidRequest, match=r"'body'.*the worker supplies"):

@@ -1,4 +1,4 @@
-"""Handles in the order in which their tasks end, for threads and for coroutines."""
+"""``as_completed`` yields handles in finishing order, for threads and coroutines."""
 
 from __future__ import annotations
 
@@ -50,22 +50,22 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-def test_as_they_end(broker: MemoryBroker) -> None:
+def test_handles_are_yielded_in_finishing_order(broker: MemoryBroker) -> None:
     handles = [nap.submit(seconds) for seconds in (3, 1, 2)]
     assert list(as_completed([*handles, handles[0]])) == [handles[1], handles[2], handles[0]]
     assert {*as_completed(handles)} == {*handles}, "they have ended already"
     assert list(as_completed([])) == []
 
 
-def test_groups_and_workflows_too(broker: MemoryBroker) -> None:
+def test_groups_and_workflows_are_supported(broker: MemoryBroker) -> None:
     both = group(nap.task(seconds) for seconds in (1, 3)).submit()
     then = nap.task(1).then(group([nap.task(3)])).submit()
     alone = nap.submit(2)
     assert list(as_completed([then, both, alone])) == [alone, both, then]
 
 
-def test_what_others_begin_is_not_sent(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a busy cluster all events are more than a client can read."""
+def test_only_final_events_are_subscribed(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy cluster has more events than a client can read."""
     events, kinds = broker.client.events, set()
 
     def asked(**only: Any) -> Any:
@@ -78,7 +78,7 @@ def test_what_others_begin_is_not_sent(broker: MemoryBroker, monkeypatch: pytest
     assert kinds.isdisjoint({"created", "started", "failed"})
 
 
-def test_what_ended_before_a_duplicate_was_submitted(broker: MemoryBroker) -> None:
+def test_duplicate_of_a_finished_task_is_yielded(broker: MemoryBroker) -> None:
     first = nap.options(idempotency_key="a").submit(1)
     first.result()
     again = nap.options(idempotency_key="a").submit(1)
@@ -86,7 +86,7 @@ def test_what_ended_before_a_duplicate_was_submitted(broker: MemoryBroker) -> No
     assert list(as_completed([again])) == [first]
 
 
-def test_a_time_out_is_for_all_of_them(broker: MemoryBroker) -> None:
+def test_timeout_applies_to_the_whole_iteration(broker: MemoryBroker) -> None:
     handles = [nap.submit(seconds) for seconds in (1, 1000, 3, 2000)]
     began = broker.now
     waiting = as_completed(handles, timeout=100)
@@ -97,7 +97,7 @@ def test_a_time_out_is_for_all_of_them(broker: MemoryBroker) -> None:
     assert [handle.result() for handle in as_completed(handles[1::2])] == [1000, 2000]
 
 
-def test_what_never_ends_or_is_gone(broker: MemoryBroker) -> None:
+def test_stuck_and_unknown_tasks(broker: MemoryBroker) -> None:
     lonely = nap.options(queue="nobody").submit(1)
     with pytest.raises(WaitTimeout, match="forever: 1 task"):
         list(as_completed([lonely]))
@@ -110,20 +110,20 @@ def test_what_never_ends_or_is_gone(broker: MemoryBroker) -> None:
         as_completed([lonely.id])  # type: ignore[list-item]
 
 
-async def test_in_a_coroutine(broker: MemoryBroker) -> None:
+async def test_iteration_in_a_coroutine(broker: MemoryBroker) -> None:
     handles = await nap.asubmit_many([(3,), (1,), (2,)])
     assert [handle async for handle in as_completed(handles)] == [handles[1], handles[2], handles[0]]
     with pytest.raises(WaitTimeout):
         [handle async for handle in as_completed([await nap.asubmit(50)], timeout=10)]
 
 
-def test_in_a_handler(broker: MemoryBroker) -> None:
+def test_iteration_in_a_handler(broker: MemoryBroker) -> None:
     assert gather.submit(2).result() == [3, 4, 5]
     with pytest.raises(TaskFailed, match=r"`await handle.aresult\(\)`"):
         gather.submit(1).result()
 
 
-def test_with_the_loop_of_others(broker: MemoryBroker) -> None:
+def test_blocking_iteration_on_an_event_loop_warns(broker: MemoryBroker) -> None:
     broker.client._operations.would_block_loop = lambda: True
     handle = nap.submit(1)
     with pytest.warns(RuntimeWarning, match=r"`async for` with `as_completed\(handles\)`") as told:
@@ -162,7 +162,7 @@ def takes_the_first_two_plainly(timeout: float | None) -> list[float]:
     found = []
     for handle in as_completed([ages.submit(seconds) for seconds in (900, 300, 600)], timeout=timeout):
         found.append(handle.result())
-        sleep(400)  # the third has ended, too, when the next run begins
+        sleep(400)  # The third task has also finished when the next run starts.
         if len(found) == 2:
             break
     return found
@@ -171,7 +171,7 @@ def takes_the_first_two_plainly(timeout: float | None) -> list[float]:
 @pytest.mark.parametrize(
     ("task", "timeout", "left"), [(takes_the_first_two, 500, 2), (takes_the_first_two_plainly, 200, 3)]
 )
-def test_a_function_that_remembers_takes_no_slot_and_keeps_their_order(
+def test_durable_task_frees_its_slot_and_replays_the_order(
     broker: MemoryBroker, task: Any, timeout: float, left: int
 ) -> None:
     handle = task.submit(None)

@@ -1,4 +1,4 @@
-"""From coroutines, on trio and on asyncio: by the loop's own client, or by a thread where there is none."""
+"""Requests from coroutines on trio and asyncio use the loop's own client, or a thread if there is none."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(backend: str, function: Any, *args: Any) -> Any:
 
 @pytest.mark.parametrize("is_open", [True, False], ids=["async with app", "threads"])
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_the_whole_way(app: App, worker: Worker, backend: str, is_open: bool) -> None:
+def test_submit_and_wait_from_a_coroutine(app: App, worker: Worker, backend: str, is_open: bool) -> None:
     task = app.task(name="t")(double)
     bad = app.task(name="f", give_up_on=Exception)(fails)
 
@@ -68,7 +68,7 @@ def test_the_whole_way(app: App, worker: Worker, backend: str, is_open: bool) ->
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_blocks_may_be_nested(app: App, backend: str) -> None:
+def test_async_with_blocks_can_be_nested(app: App, backend: str) -> None:
     async def nested() -> None:
         async with app:
             outer = app.async_client
@@ -81,8 +81,8 @@ def test_blocks_may_be_nested(app: App, backend: str) -> None:
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_two_tasks_of_a_loop_enter_and_leave_in_any_order(app: App, backend: str) -> None:
-    """Each leaves what it has entered, and requests go on as long as one is open."""
+def test_blocks_of_two_coroutines_can_overlap(app: App, backend: str) -> None:
+    """Each closes its own client, and requests work while either block is open."""
     task = app.task(name="t")(double)
 
     async def hold(entered: anyio.Event, until: anyio.Event, left: anyio.Event) -> None:
@@ -99,7 +99,7 @@ def test_two_tasks_of_a_loop_enter_and_leave_in_any_order(app: App, backend: str
                 for mine in events:
                     group.start_soon(hold, *mine)
                     await mine[0].wait()
-                for _, until, left in events:  # the first one leaves first
+                for _, until, left in events:  # The first to enter exits first.
                     until.set()
                     await left.wait()
         with pytest.raises(InvalidState):
@@ -108,8 +108,8 @@ def test_two_tasks_of_a_loop_enter_and_leave_in_any_order(app: App, backend: str
     run(backend, both)
 
 
-def test_on_asyncio_another_task_may_leave_it(app: App) -> None:
-    """A fixture of pytest-asyncio begins in one task and ends in another."""
+def test_another_asyncio_task_can_exit_the_block(app: App) -> None:
+    """A pytest-asyncio fixture starts in one task and ends in another."""
     task = app.task(name="t")(double)
 
     async def fixture() -> AsyncIterator[None]:
@@ -131,7 +131,7 @@ def test_on_asyncio_another_task_may_leave_it(app: App) -> None:
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_a_wait_takes_no_thread_that_others_need(app: App, worker: Worker, backend: str) -> None:
+def test_wait_does_not_use_the_shared_thread_limiter(app: App, worker: Worker, backend: str) -> None:
     task = app.task(name="t")(double)
 
     async def wait() -> None:
@@ -148,7 +148,7 @@ def test_a_wait_takes_no_thread_that_others_need(app: App, worker: Worker, backe
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_a_wait_that_is_cancelled_leaves_no_thread_behind(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancelled_wait_leaves_no_thread(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_driver, "CALLER_POLL_MS", 5)
 
     async def wait() -> None:
@@ -163,7 +163,7 @@ def test_a_wait_that_is_cancelled_leaves_no_thread_behind(backend: str, monkeypa
         run(backend, wait)
 
 
-def test_a_loop_in_another_thread_has_no_part_in_it(app: App) -> None:
+def test_loop_in_another_thread_does_not_share_the_client(app: App) -> None:
     async def outer() -> None:
         async with app:
             assert await anyio.to_thread.run_sync(is_open) is False
@@ -177,16 +177,16 @@ def test_a_loop_in_another_thread_has_no_part_in_it(app: App) -> None:
     run("trio", outer)
 
 
-# ---- blocking calls ------------------------------------------------------------------------------------------
+# ---- Blocking calls ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_who_waits_with_his_loop_is_told(app: App, worker: Worker, backend: str) -> None:
-    """It works, as in the first release, and nothing else does meanwhile."""
+def test_blocking_wait_on_an_event_loop_warns(app: App, worker: Worker, backend: str) -> None:
+    """It still works, as in release 0.1.0, but stalls the loop."""
     task = app.task(name="t")(double)
 
     async def endpoint() -> None:
-        handle = task.submit(21)  # is over soon
+        handle = task.submit(21)  # A submission is quick, so it does not warn.
         assert handle.status().state == "pending"
         with (
             pytest.warns(RuntimeWarning, match=r"blocks the event loop.* `await handle.aresult\(\)`") as told,
@@ -194,7 +194,8 @@ def test_who_waits_with_his_loop_is_told(app: App, worker: Worker, backend: str)
         ):
             handle.result(0.01)
         assert told[0].filename == __file__
-        with pytest.raises(RuntimeWarning, match="blocks the event loop"):  # an error, by our configuration
+        # The test configuration turns warnings into errors.
+        with pytest.raises(RuntimeWarning, match="blocks the event loop"):
             handle.result()
         assert handle.cancel(wait=5) == "cancelled", "at once: no word"
         done = task.submit(21)
@@ -206,8 +207,8 @@ def test_who_waits_with_his_loop_is_told(app: App, worker: Worker, backend: str)
 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
-def test_a_handler_stops_no_other_on_its_loop(runtime: Any) -> None:
-    """Not for a moment, and in tests as it will be later."""
+def test_blocking_wait_in_an_async_handler_is_rejected(runtime: Any) -> None:
+    """This applies even to short waits, and in tests as in production."""
     app = App()
     other = app.task(name="other")(double)
 
@@ -230,8 +231,8 @@ def test_a_handler_stops_no_other_on_its_loop(runtime: Any) -> None:
             parent.submit("events").result()
 
 
-def test_a_coroutine_of_a_test_may_wait(app: App) -> None:
-    """It lets the time go on by it."""
+def test_blocking_wait_is_allowed_in_a_test_coroutine(app: App) -> None:
+    """The wait advances virtual time."""
     task = app.task(name="t")(double)
 
     async def cell() -> int:
@@ -241,7 +242,7 @@ def test_a_coroutine_of_a_test_may_wait(app: App) -> None:
         assert run("trio", cell) == 42
 
 
-def test_a_notebook_waits(app: App, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_wait_is_allowed_in_a_notebook(app: App, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ipykernel", sys)
     handle = app.task(name="t")(double).submit(21)
 

@@ -1,4 +1,4 @@
-"""``@app.cron``: what is declared, who runs it, and which version of a program counts."""
+"""``@app.cron``: declaring schedules, running them, and changing them across deployments."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def at(*moment: int) -> float:
     return datetime(*moment, tzinfo=UTC).timestamp()  # type: ignore[arg-type, misc]
 
 
-def test_a_function_runs_by_time() -> None:
+def test_scheduled_task_runs_on_time() -> None:
     app = App()
     ran = []
 
@@ -41,7 +41,7 @@ def test_a_function_runs_by_time() -> None:
         assert (found.by, found.by_hand, found.queue, found.last_state) == ("worker-1", False, "night", "completed")
 
 
-def test_a_handler_that_nobody_scheduled_knows_no_time() -> None:
+def test_unscheduled_task_has_no_scheduled_time() -> None:
     app = App()
 
     @app.task
@@ -64,7 +64,7 @@ def version(expression: str) -> App:
     return app
 
 
-def test_a_deployment_and_its_rollback_both_take_effect() -> None:
+def test_deployment_and_rollback_both_update_the_schedule() -> None:
     with memory_broker() as broker:
 
         def in_force() -> str:
@@ -87,7 +87,7 @@ def test_a_deployment_and_its_rollback_both_take_effect() -> None:
         assert in_force() == "0 3 * * *"
 
 
-def test_schedules_outlive_the_death_of_leaders() -> None:
+def test_schedules_survive_leader_crashes() -> None:
     app = App()
     ran: list[float | None] = []
 
@@ -118,7 +118,7 @@ def test_schedules_outlive_the_death_of_leaders() -> None:
         ("@daily", {"overlap": "maybe"}, "overlap"),
     ],
 )
-def test_what_makes_no_sense_is_said_where_it_stands(expression: str, options: dict[str, Any], said: str) -> None:
+def test_invalid_schedule_is_rejected_at_declaration(expression: str, options: dict[str, Any], said: str) -> None:
     app = App()
 
     @app.task
@@ -138,9 +138,7 @@ def test_what_makes_no_sense_is_said_where_it_stands(expression: str, options: d
         ("@daily", {"misfire": "skip", "grace": 0}, "grace is 0: .*misfire"),
     ],
 )
-def test_a_program_with_a_schedule_that_does_not_do_what_it_says_runs_on(
-    expression: str, options: dict[str, Any], said: str
-) -> None:
+def test_misleading_schedule_warns_but_runs(expression: str, options: dict[str, Any], said: str) -> None:
     app = App()
 
     @app.task
@@ -157,7 +155,7 @@ def test_a_program_with_a_schedule_that_does_not_do_what_it_says_runs_on(
             broker.client.set_cron("by-hand", expression, "clean", **options)
 
 
-def test_each_schedule_has_a_name_and_stands_over_a_task() -> None:
+def test_schedule_needs_a_unique_name_and_a_task() -> None:
     app = App()
 
     @app.task(name="clean")
@@ -174,7 +172,7 @@ def test_each_schedule_has_a_name_and_stands_over_a_task() -> None:
     assert (spec.name, spec.expression, spec.task.type) == ("clean", "@daily", "clean")
 
 
-def test_an_argument_that_is_missing_is_found_at_once() -> None:
+def test_missing_argument_is_rejected_at_declaration() -> None:
     app = App()
 
     @app.task
@@ -186,7 +184,7 @@ def test_an_argument_that_is_missing_is_found_at_once() -> None:
     assert b"example.org" in app.crons[0].task.payload
 
 
-def test_who_waits_in_vain_is_told_though_schedules_go_on() -> None:
+def test_hopeless_wait_times_out_despite_schedules() -> None:
     app = App()
 
     @app.cron("@hourly")
@@ -201,7 +199,7 @@ def test_who_waits_in_vain_is_told_though_schedules_go_on() -> None:
             broker.client.wait(nobody_runs_it.id)
 
 
-def test_inline_runs_schedules_when_time_passes() -> None:
+def test_inline_runs_schedules_as_time_advances() -> None:
     app, ran = App(), []
 
     @app.cron("@every 1h")
@@ -218,7 +216,7 @@ def test_inline_runs_schedules_when_time_passes() -> None:
 
 @pytest.mark.parametrize("end", ["deadline", "expires_in"])
 @pytest.mark.parametrize("wait", [{"delay": 60}, {"unique": Debounce("k", 90, at_most=60)}])
-def test_a_task_that_could_never_run_is_not_put_on_a_schedule(end: str, wait: dict[str, Any]) -> None:
+def test_task_that_can_never_start_cannot_be_scheduled(end: str, wait: dict[str, Any]) -> None:
     app = App()
 
     @app.task
@@ -239,7 +237,7 @@ def test_a_task_that_could_never_run_is_not_put_on_a_schedule(end: str, wait: di
         ({"unique": Debounce("k", 60, at_most=5)}, "`debounce.seconds` .* 5 s"),
     ],
 )
-def test_options_that_make_no_sense_together_are_told(options: Any, said: str) -> None:
+def test_conflicting_options_are_reported(options: Any, said: str) -> None:
     with pytest.warns(RuntimeWarning, match=said) as warned:
         App().task(**options)(len)
     assert warned[0].filename == __file__
@@ -247,7 +245,7 @@ def test_options_that_make_no_sense_together_are_told(options: Any, said: str) -
         broker.client.set_cron("a", "@daily", "clean", **options)
 
 
-def test_a_schedule_that_an_older_version_took_runs_on_and_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedule_accepted_by_an_older_version_runs_and_reports_its_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     with memory_broker() as broker:
         with monkeypatch.context() as older:
             older.setattr("tq.model.cron.fault_of", lambda *_: None)

@@ -1,4 +1,4 @@
-"""From arguments to a payload, through the function, to the result and back."""
+"""The path from arguments to a payload, through the function, and back to a result."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def define(function: Any, codec: Any = None) -> Definition:
 
 
 def run(definition: Definition, *args: Any, **kwargs: Any) -> Any:
-    """All the way; what ``decode_result`` gives."""
+    """Encode a call, run the handler, and return the decoded result."""
     payload = definition.encode_call(args, kwargs)[1]
     handler = make_handler(definition)
     result = trio.run(handler, payload, CONTEXT) if definition.is_async else handler(payload, CONTEXT)
@@ -61,7 +61,7 @@ def maybe(value: int | None) -> int | None:
     return value
 
 
-def test_all_the_way() -> None:
+def test_call_round_trip() -> None:
     assert run(define(total), [Item("a", Decimal(2))], factor=3) == {"a": 6.0}
     assert run(define(twice), 1, 2) == (1, 2, 1, 2)
     assert run(define(echo), b"\x00\xff") == b"\x00\xff"
@@ -69,15 +69,15 @@ def test_all_the_way() -> None:
     assert run(define(default), b"") == b""
 
 
-def test_a_payload_of_another_kind_is_told_by_its_content_type() -> None:
-    """The codec was changed while tasks were waiting."""
+def test_foreign_content_type_is_reported() -> None:
+    """The codec was changed while tasks were queued."""
     context = Context(b"i" * 16, "f", "q", 1, 0, 5, None, {}, content_type="application/msgpack")
     with pytest.raises(BadArguments, match=r"the payload .*application/msgpack.*application/json"):
         make_handler(define(total))(b"\x80", context)
 
 
-def test_what_one_can_go_through_is_a_list() -> None:
-    """Type checkers take all of these for what is declared."""
+def test_iterables_are_sent_as_lists() -> None:
+    """Type checkers accept all of these values for the declared type."""
 
     def doubled(numbers: Iterable[int]) -> Iterable[int]:
         return (2 * number for number in numbers)
@@ -93,15 +93,15 @@ def test_what_one_can_go_through_is_a_list() -> None:
             run(define(doubled), value)
 
 
-def test_a_generator_that_fails_has_failed_as_the_function() -> None:
+def test_error_in_a_returned_generator_fails_the_attempt() -> None:
     def fails() -> Iterable[int]:
         return (1 // number for number in (1, 0))
 
-    with pytest.raises(ZeroDivisionError):  # and not BadResult, which is not tried again
+    with pytest.raises(ZeroDivisionError):  # BadResult would prevent a retry.
         run(define(fails))
 
 
-def test_an_object_that_is_called_like_an_async_function() -> None:
+def test_async_callable_object_is_supported() -> None:
     class Doubles:
         async def __call__(self, a: int) -> int:
             return 2 * a
@@ -110,7 +110,7 @@ def test_an_object_that_is_called_like_an_async_function() -> None:
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_plain_decorator_round_an_async_function_is_told() -> None:
+def test_sync_decorator_around_an_async_function_is_reported() -> None:
     with pytest.raises(BadResult, match=r"returned a coroutine.*decorator"):
         run(define(lambda: twice(1)))
 
@@ -118,7 +118,7 @@ def test_a_plain_decorator_round_an_async_function_is_told() -> None:
 @pytest.mark.parametrize(
     "value", [None, 0, "", [], {"a": [None]}, b"\x00", b"", Counter("aab"), {"a": defaultdict(list, b=[1])}]
 )
-def test_nothing_is_declared(value: Any) -> None:
+def test_function_without_type_hints(value: Any) -> None:
     if isinstance(value, bytes):
         handler = make_handler(define(lambda: value))
         assert handler(b"", CONTEXT) == Result("application/octet-stream", value)
@@ -126,8 +126,8 @@ def test_nothing_is_declared(value: Any) -> None:
     assert run(define(anything), value) == value
 
 
-def test_none_is_told_from_nothing() -> None:
-    assert make_handler(define(anything))(b'{"value":null}', CONTEXT) is None  # no bytes at all
+def test_none_is_distinguished_from_no_result() -> None:
+    assert make_handler(define(anything))(b'{"value":null}', CONTEXT) is None  # The result is empty.
     assert make_handler(define(maybe))(b'{"value":null}', CONTEXT) == Result("application/json", b"null")
     assert run(define(maybe), None) is None
 
@@ -144,19 +144,19 @@ def test_none_is_told_from_nothing() -> None:
         (b"[]", "the payload must be a JSON object"),
     ],
 )
-def test_a_payload_that_does_not_fit_is_fatal(payload: bytes, why: str) -> None:
+def test_mismatched_payload_is_fatal(payload: bytes, why: str) -> None:
     with pytest.raises(BadArguments) as caught:
         make_handler(define(total))(payload, CONTEXT)
     assert why in str(caught.value)
     assert isinstance(caught.value, Fatal)
 
 
-def test_a_result_that_cannot_be_carried_is_fatal() -> None:
+def test_unserializable_result_is_fatal() -> None:
     def wrong() -> int:
         return {1}  # type: ignore[return-value]
 
     def forgot() -> int:
-        """Without a return."""
+        """Has no return statement."""
 
     with pytest.raises(BadResult, match=r"f\(\) .*result: must be int, not a set"):
         make_handler(define(wrong))(b"", CONTEXT)
@@ -164,7 +164,7 @@ def test_a_result_that_cannot_be_carried_is_fatal() -> None:
         make_handler(define(forgot))(b"", CONTEXT)
 
 
-def test_what_the_function_raises_passes() -> None:
+def test_errors_of_the_function_propagate() -> None:
     def fails() -> None:
         raise InvalidRequest("of the user's own client")
 
@@ -172,7 +172,7 @@ def test_what_the_function_raises_passes() -> None:
         make_handler(define(fails))(b"", CONTEXT)
 
 
-def test_resources_are_filled_by_the_worker() -> None:
+def test_resources_are_supplied_by_the_worker() -> None:
     def send(to: str, db: Any = resource("pool"), log: Any = resource()) -> str:
         return f"{to} {db} {log}"
 
@@ -184,7 +184,7 @@ def test_resources_are_filled_by_the_worker() -> None:
         make_handler(definition)(b'{"to":"a","db":1}', CONTEXT)
 
 
-def test_a_worker_does_not_begin_with_types_that_cannot_be_carried() -> None:
+def test_check_rejects_unserializable_types() -> None:
     def wrong(a: type) -> None: ...
 
     def by_default(a: type = int) -> None: ...
@@ -200,8 +200,8 @@ def test_a_worker_does_not_begin_with_types_that_cannot_be_carried() -> None:
         define(returns).check()
 
 
-class Words:
-    """A codec of one's own, that looks at no types."""
+class ReprCodec:
+    """A custom codec that ignores type hints."""
 
     def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
         return "text/words", repr(value).encode()
@@ -211,11 +211,11 @@ class Words:
         return {"a": data.decode()} if isinstance(hint, dict) else data.decode()
 
 
-def test_a_codec_of_ones_own() -> None:
+def test_custom_codec() -> None:
     def task(a: type) -> type:
         return a
 
-    definition = define(task, Words())
+    definition = define(task, ReprCodec())
     definition.check()
     assert definition.encode_call((int,), {}) == ("text/words", b"{'a': <class 'int'>}")
     assert run(definition, int) == repr("{'a': <class 'int'>}")
@@ -224,7 +224,7 @@ def test_a_codec_of_ones_own() -> None:
 @pytest.mark.parametrize(
     "wait", [lambda: asyncio.sleep(0), lambda: asyncio.sleep(1)], ids=["yields", "asks for its loop"]
 )
-def test_asyncio_on_trio_is_told_what_to_write(wait: Any) -> None:
+def test_asyncio_code_on_trio_gets_a_hint(wait: Any) -> None:
     async def task() -> None:
         await wait()
 

@@ -1,4 +1,4 @@
-"""What one can do with a task that was submitted."""
+"""``TaskHandle``: results, errors, cancellation and timeouts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def works(n: int) -> list[int]:
     return list(range(n))
 
 
-def test_a_failure_arrives_with_its_traceback(app: App, worker: Worker) -> None:
+def test_failure_includes_the_remote_traceback(app: App, worker: Worker) -> None:
     handle = app.task(retry=Retry(max_attempts=1))(fails).submit("mailbox")
     worker.run()
     with pytest.raises(TaskFailed) as caught:
@@ -32,7 +32,7 @@ def test_a_failure_arrives_with_its_traceback(app: App, worker: Worker) -> None:
     assert "failed after 1 attempt" in text
     assert "ValueError: no such mailbox" in text
     assert 'raise ValueError(f"no such {word}")' in text
-    assert "tq/app/definition.py" not in text  # what stands between the worker and the function is of no use to anybody
+    assert "tq/app/definition.py" not in text  # tq's own frames are of no use to the reader.
     cause = caught.value.__cause__
     assert isinstance(cause, RemoteError)
     assert (cause.type, cause.message) == ("ValueError", "no such mailbox")
@@ -43,8 +43,8 @@ def test_a_failure_arrives_with_its_traceback(app: App, worker: Worker) -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_task_does_not_wait_for_itself(is_async: bool) -> None:
-    """Its unique key answers with the task that runs."""
+def test_task_cannot_wait_for_itself(is_async: bool) -> None:
+    """Its unique key makes the submission return the running task."""
     app = App()
     options: Any = {"name": "again", "unique": "one", "retry": Retry(max_attempts=1)}
     if is_async:
@@ -63,7 +63,7 @@ def test_a_task_does_not_wait_for_itself(is_async: bool) -> None:
         again.submit().result()
 
 
-def test_not_yet(app: App) -> None:
+def test_result_of_a_pending_task_times_out(app: App) -> None:
     handle = app.task(works).submit(3)
     with pytest.raises(WaitTimeout, match="pending"):
         handle.result(0)
@@ -80,7 +80,7 @@ def test_cancel(app: App, worker: Worker) -> None:
     assert worker.run() == []
 
 
-def test_come_back_later(app: App, worker: Worker) -> None:
+def test_handle_can_be_recreated_from_an_id(app: App, worker: Worker) -> None:
     task = app.task(works)
     id = task.submit(3).id
     bytes_task = app.client.submit("elsewhere", b"", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
@@ -103,19 +103,19 @@ def handle_of(app: App, **fields: Any) -> tuple[TaskHandle[Any], TaskInfo]:
     return app.handle(bytes(16)), info
 
 
-def test_a_result_that_is_gone(app: App) -> None:
+def test_expired_result_raises_not_found(app: App) -> None:
     handle, info = handle_of(app, state="completed", result=None)
     with pytest.raises(NotFound, match="result_ttl"):
         handle._extract_result(info)
 
 
-def test_ends_without_a_result(app: App) -> None:
+def test_expired_task_raises_task_expired(app: App) -> None:
     handle, info = handle_of(app, state="expired")
     with pytest.raises(TaskExpired):
         handle._extract_result(info)
 
 
-def test_results_of_tasks_that_this_app_does_not_have(app: App) -> None:
+def test_results_of_undeclared_tasks_are_decoded(app: App) -> None:
     for content_type, data, value in (
         ("application/json", b"[1]", [1]), ("application/octet-stream", b"\xff", b"\xff"), ("", b"", None),
     ):  # fmt: skip
@@ -123,7 +123,7 @@ def test_results_of_tasks_that_this_app_does_not_have(app: App) -> None:
         assert handle._extract_result(info) == value
 
 
-def test_a_refused_item_of_a_batch_has_no_task(app: App) -> None:
+def test_rejected_batch_item_raises_its_error(app: App) -> None:
     error = InvalidRequest("no")
     handle: TaskHandle[Any] = TaskHandle(app, Submitted(bytes(16), "invalid", None, error), lambda info: info)
     assert handle.error is error
@@ -132,7 +132,7 @@ def test_a_refused_item_of_a_batch_has_no_task(app: App) -> None:
             do()
 
 
-def test_the_errors_of_handlers_name_them(app: App, worker: Worker) -> None:
+def test_handler_error_keeps_its_type(app: App, worker: Worker) -> None:
     app.task(name="t", give_up_on=ValueError)(fails).submit("x")
     (said,) = worker.run()
     assert failed(said) == ("ValueError", "no such x", True)

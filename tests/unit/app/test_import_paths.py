@@ -1,4 +1,4 @@
-"""Apps, tasks and handles are themselves when they are copied, and in another process."""
+"""Apps, tasks and handles keep their identity when they are copied or sent to another process."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def sent(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("way", [copy.copy, copy.deepcopy, sent], ids=["copy", "deepcopy", "pickle"])
-def test_each_is_itself(way: Callable[[Any], Any]) -> None:
+def test_copies_are_the_same_object(way: Callable[[Any], Any]) -> None:
     for value in (app, first, second, Shop.sell, renamed):
         assert way(value) is value
         assert way([value])[0] is value
@@ -62,7 +62,7 @@ def test_each_is_itself(way: Callable[[Any], Any]) -> None:
     assert refused.error.message == "taken"
 
 
-def test_options_stay() -> None:
+def test_options_survive_pickling() -> None:
     bound = first.options(delay=60, priority=None, headers={"a": "b"})
     back = sent(bound)
     assert back.chosen == bound.chosen
@@ -72,7 +72,7 @@ def test_options_stay() -> None:
     assert sent(bound.handle(bytes(16))) == HANDLE
 
 
-def test_what_stands_in_no_module() -> None:
+def test_object_without_an_import_path_cannot_be_pickled() -> None:
     here = App()
     task = here.task(name="t")(plain)
     assert copy.deepcopy(task.handle(bytes(16)))._decode == task.decode
@@ -85,7 +85,7 @@ def in_another_process(handle: TaskHandle[Item], task: Any) -> tuple[str, bytes,
     return handle.id, task.options(delay=1).spec(Item("a", Decimal(1))).payload, handle
 
 
-def test_in_a_process_pool() -> None:
+def test_objects_work_in_a_process_pool() -> None:
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         id, payload, back = pool.submit(in_another_process, HANDLE, first).result(timeout=60)
     assert id == HANDLE.id
@@ -94,8 +94,8 @@ def test_in_a_process_pool() -> None:
     assert back._app is app
 
 
-def test_a_failure_goes_with_its_cause() -> None:
-    """A pool sends what was raised in it."""
+def test_task_failed_is_pickled_with_its_cause() -> None:
+    """A process pool pickles the exceptions of its workers."""
     error = TaskFailed("failed", detail={"id": "x"})
     error.remote = RemoteError("ValueError", "no", "Traceback ...")
     back = sent(error)

@@ -1,4 +1,4 @@
-"""Options are known by name, later ones win, and which errors are permanent is told by classes and tests."""
+"""Task options: checking their names, merging them, and deciding which errors are permanent."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.errors import ConfigError, InvalidRequest
 from tq.worker.middleware import MiddlewareFailed
 
 
-def test_each_option_is_a_field_of_the_task() -> None:
+def test_every_option_is_a_task_spec_field() -> None:
     known = {field.name for field in attrs.fields(TaskSpec)}
     elsewhere = {
         "type",
@@ -23,8 +23,8 @@ def test_each_option_is_a_field_of_the_task() -> None:
         "content_type",
         "promise",
         "kept_for",
-    }  # by the call, app.promise, a function that waits
-    assert (known - elsewhere) | {"undo"} == o.SUBMISSION_OPTIONS  # which is a task of its own
+    }  # These are set by the call, by app.promise, or by a waiting task.
+    assert (known - elsewhere) | {"undo"} == o.SUBMISSION_OPTIONS  # `undo` is a separate task.
     assert o.DECLARATION_OPTIONS - o.EXECUTION_OPTIONS < o.SUBMISSION_OPTIONS
     assert get_type_hints(o.Options).keys() == o.SUBMISSION_OPTIONS
     described = f"{o.Options.__doc__}{TaskSpec.__doc__}"
@@ -34,7 +34,7 @@ def test_each_option_is_a_field_of_the_task() -> None:
         assert f"    {name}: " in (o.TaskOptions.__doc__ or ""), name
 
 
-def test_an_unknown_name_is_refused_with_the_nearest() -> None:
+def test_unknown_option_suggests_the_closest_name() -> None:
     o.check_names("f.options()", ["queue", "delay"], o.SUBMISSION_OPTIONS)
     with pytest.raises(TypeError, match=r"f\.options\(\) has no option 'prioritty'\. Did you mean 'priority'\?"):
         o.check_names("f.options()", ["prioritty"], o.SUBMISSION_OPTIONS)
@@ -44,7 +44,7 @@ def test_an_unknown_name_is_refused_with_the_nearest() -> None:
         o.check_names("f.options()", ["executor"], o.SUBMISSION_OPTIONS)
 
 
-def test_later_ones_win() -> None:
+def test_later_options_override_earlier_ones() -> None:
     before = {"queue": "a", "timeout": 5, "headers": {"x": "1", "y": "1"}, "delay": 5}
     assert o.merge_options(before, {"timeout": None, "headers": {"y": "2"}}) == {
         "queue": "a", "timeout": None, "headers": {"x": "1", "y": "2"}, "delay": 5,
@@ -55,7 +55,7 @@ def test_later_ones_win() -> None:
     assert before["timeout"] == 5
 
 
-def test_fields_of_a_spec() -> None:
+def test_static_spec_fields() -> None:
     tags = iter(["a", "b"])
     retry = Retry(3)
     given = {"tags": tags, "timeout": None, "unique": "k", "retry": retry, "headers": {"a": "b"}}
@@ -97,7 +97,7 @@ ERRORS: list[BaseException] = [ConnectionError("x"), ValueError("x"), Status(404
         (Exception, ValueError, [False, True, False, False]),
     ],
 )
-def test_which_errors_are_permanent(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
+def test_matchers_decide_which_errors_are_permanent(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
     test = o.make_permanence_check(retry_on, give_up_on)
     assert test is not None
     assert [bool(test(error)) for error in ERRORS] == permanent
@@ -113,8 +113,8 @@ def test_which_errors_are_permanent(retry_on: Any, give_up_on: Any, permanent: l
         (Exception, ExceptionGroup, [True, True, True]),
     ],
 )
-def test_a_group_of_errors_is_what_it_holds(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
-    """As nurseries and task groups raise one error, and several."""
+def test_exception_group_is_judged_by_its_contents(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
+    """Nurseries and task groups wrap even a single error in a group."""
     refused = ConnectionError("x")
     groups = [
         ExceptionGroup("one", [ExceptionGroup("deeper", [refused])]),
@@ -126,8 +126,8 @@ def test_a_group_of_errors_is_what_it_holds(retry_on: Any, give_up_on: Any, perm
     assert [bool(test(error)) for error in groups] == permanent
 
 
-def test_the_error_of_a_middleware_is_its_cause() -> None:
-    """A database that is away for a moment must not cost a task that is to be tried again then."""
+def test_middleware_error_is_judged_by_its_cause() -> None:
+    """A brief database outage must not permanently fail a task that retries on that error."""
     error = MiddlewareFailed("Database.before() raised ConnectionError")
     error.__cause__ = ConnectionError()
     for retry_on, give_up_on, permanent in (
@@ -142,19 +142,19 @@ def test_the_error_of_a_middleware_is_its_cause() -> None:
         assert bool(test(error)) is permanent
 
 
-def test_nothing_is_asked_where_nothing_is_said() -> None:
+def test_no_check_without_matchers() -> None:
     assert o.make_permanence_check(None, None) is None
 
 
 @pytest.mark.parametrize("test", [5, "ValueError", int, (ValueError, 5)])
-def test_what_is_no_test(test: Any) -> None:
+def test_invalid_matcher_is_rejected(test: Any) -> None:
     with pytest.raises(ConfigError, match=r"`retry_on=`"):
         o.make_permanence_check(test, None)
     with pytest.raises(ConfigError, match="`give_up_on=`"):
         o.make_permanence_check(None, test)
 
 
-def test_who_gives_up_says_why() -> None:
+def test_permanent_error_gives_a_reason() -> None:
     named = o.make_permanence_check(None, [ConnectionError, ValueError])
     others = o.make_permanence_check(OSError, None)
     assert named is not None

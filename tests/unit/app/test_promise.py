@@ -1,4 +1,4 @@
-"""What somebody will say: asked, answered, and of its type on both sides."""
+"""Promises: creating, completing and failing them, with types checked on both sides."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-def test_a_question_is_answered_once() -> None:
+def test_promise_is_completed_once() -> None:
     asked = allowed.task("May I?").submit()
     info = asked.status()
     assert (info.state, info.queue, info.payload) == ("waiting", "support", b'{"question":"May I?"}')
@@ -57,7 +57,7 @@ def test_a_question_is_answered_once() -> None:
     assert allowed.task("May I?").submit() != asked
 
 
-def test_who_names_a_key_may_be_first_or_second() -> None:
+def test_keyed_promise_can_be_completed_before_or_after_the_wait() -> None:
     assert delivered.complete("order-1", ANA)
     assert delivered.task(key="order-1").submit().result() == ANA
     asked = delivered.task("By whom?", key="order-2").submit()
@@ -68,7 +68,7 @@ def test_who_names_a_key_may_be_first_or_second() -> None:
     assert app.handle(asked.id).result() == ANA
 
 
-def test_an_early_answer_that_does_not_fit_is_named(broker: MemoryBroker) -> None:
+def test_early_value_of_the_wrong_type_is_reported(broker: MemoryBroker) -> None:
     asked = delivered.handle(key="order-3")
     spec = delivered.question("order-3").spec()
     broker.client.complete(spec, b'{"name": "ana"}', content_type="application/json")
@@ -81,7 +81,7 @@ def waits_for_the_carrier(order: str) -> str:
     return delivered.task(key=order).result().signature
 
 
-def test_an_early_answer_that_does_not_fit_can_be_replaced(broker: MemoryBroker) -> None:
+def test_early_value_of_the_wrong_type_can_be_replaced(broker: MemoryBroker) -> None:
     broker.client.complete(delivered.question("order-4").spec(), b'{"sig": 1}', content_type="application/json")
     broker.worker(app)
     handle, id = waits_for_the_carrier.submit("order-4"), delivered.handle(key="order-4").id
@@ -93,7 +93,7 @@ def test_an_early_answer_that_does_not_fit_can_be_replaced(broker: MemoryBroker)
     assert handle.result() == "ana"
 
 
-def test_a_question_is_not_taken_for_a_yes() -> None:
+def test_unawaited_promise_cannot_be_used_as_a_boolean() -> None:
     with pytest.raises(InvalidState, match=r"allowed.task\(\) as a boolean"):
         bool(allowed.task("May I?"))
 
@@ -103,7 +103,7 @@ def waits_for_a_person() -> str:
     return "yes" if allowed.task("May I?").result() else "no"
 
 
-def test_who_explains_a_function_that_waits_says_how_to_answer(broker: MemoryBroker) -> None:
+def test_explain_suggests_how_to_complete_the_promise(broker: MemoryBroker) -> None:
     broker.worker(app)
     handle = waits_for_a_person.submit()
     broker.advance(60)
@@ -111,31 +111,31 @@ def test_who_explains_a_function_that_waits_says_how_to_answer(broker: MemoryBro
     assert any(f"tq complete {question.id} JSON" in step for step in suggest_next_steps(handle.explain().facts))
 
 
-def test_there_will_be_no_answer() -> None:
+def test_failed_promise_raises_task_failed() -> None:
     asked = allowed.task().submit()
     asked.fail("nobody is here")
     with pytest.raises(TaskFailed, match=r"marked as failed\nnobody is here$"):
         asked.result()
 
 
-def test_another_process_knows_its_type() -> None:
+def test_pickled_promise_keeps_its_type() -> None:
     asked = pickle.loads(pickle.dumps(delivered.task(key="order-3").submit()))
     assert pickle.loads(pickle.dumps(delivered)) is delivered
     asked.complete(ANA)
     assert asked.result() == ANA
 
 
-def test_an_answer_of_another_type_is_refused() -> None:
+def test_value_of_the_wrong_type_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="must be"):
         allowed.task().submit().complete("yes")  # type: ignore[arg-type]
 
 
-def test_what_a_worker_runs_is_no_promise() -> None:
+def test_ordinary_task_cannot_be_completed() -> None:
     with pytest.raises(InvalidState):
         work.submit().complete(7)
 
 
-def test_it_expires(broker: MemoryBroker) -> None:
+def test_promise_expires(broker: MemoryBroker) -> None:
     asked = allowed.task().submit()
     broker.advance(3601)
     assert asked.status().state == "expired"
@@ -144,7 +144,7 @@ def test_it_expires(broker: MemoryBroker) -> None:
         asked.result()
 
 
-def test_a_retry_asks_again(broker: MemoryBroker) -> None:
+def test_retry_reopens_the_promise(broker: MemoryBroker) -> None:
     broker.worker(app)
     handle = waits_for_a_person.submit()
     broker.advance(3700)
@@ -156,26 +156,26 @@ def test_a_retry_asks_again(broker: MemoryBroker) -> None:
     assert handle.result() == "yes"
 
 
-def test_a_name_is_declared_once() -> None:
+def test_duplicate_promise_name_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"'allowed': .* already has this name"):
         app.promise("allowed", bool)
     with pytest.raises(ConfigError, match=r"'allowed': .* already has this name"):
         app.task(name="allowed")(work.function)
 
 
-def test_a_misspelt_option_is_named() -> None:
+def test_misspelled_option_is_rejected() -> None:
     with pytest.raises(TypeError, match="expires_in"):
         app.promise("x", bool, expire_in=1)  # type: ignore[call-arg]
 
 
 @pytest.mark.parametrize("make", [memory_broker, cluster])
-def test_tests_say_what_is_answered(make: Any) -> None:
+def test_testing_helpers_supply_promise_values(make: Any) -> None:
     with make(answers={allowed: True, delivered: ANA}) as nodes:
         nodes.use(app)
         assert [allowed.task(question).submit().result() for question in "ab"] == [True, True]
         assert delivered.task(key="order-1").submit().result() == ANA
 
 
-def test_a_question_is_answered_while_its_task_runs() -> None:
+def test_promise_can_be_completed_while_its_task_runs() -> None:
     with inline(app, answers={allowed: True}):
         assert ask.submit().result() is True

@@ -1,4 +1,4 @@
-"""What the end of a task is called by who waits for its result."""
+"""The exceptions that ``result()`` raises for each final state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def info(state: str, **fields: Any) -> TaskInfo:
     return TaskInfo(id="0192", type="mail.send", queue="default", state=state, priority=150, **fields)
 
 
-def test_completed_is_no_error() -> None:
+def test_completed_task_has_no_error() -> None:
     assert outcome_error(info("completed")) is None
 
 
@@ -30,14 +30,14 @@ def test_completed_is_no_error() -> None:
         ("skipped", TaskSkipped, "task 0192 (mail.send) was skipped"),
     ],
 )
-def test_other_ends(state: str, cls: type[Exception], text: str) -> None:
+def test_other_final_states_have_their_own_errors(state: str, cls: type[Exception], text: str) -> None:
     error = outcome_error(info(state))
     assert type(error) is cls
     assert str(error) == text
     assert error.detail["state"] == state
 
 
-def test_a_failure_shows_all_there_is() -> None:
+def test_task_failed_includes_all_details() -> None:
     error = outcome_error(
         info("dead", attempt=5, crashes=1, reason="failed", error=("ValueError", "no such mailbox", TRACE))
     )
@@ -58,7 +58,7 @@ def test_a_failure_shows_all_there_is() -> None:
     )  # fmt: skip
 
 
-def test_a_failure_without_an_error() -> None:
+def test_task_failed_without_a_handler_error() -> None:
     error = outcome_error(info("dead", attempt=1, reason="poison"))
     assert isinstance(error, TaskFailed)
     assert str(error) == "task 0192 (mail.send) failed after 1 attempt: its workers crashed too often"
@@ -75,7 +75,7 @@ def test_a_failure_without_an_error() -> None:
         ("skipped", "unmet", "TaskSkipped"),
     ],
 )
-def test_who_ended_without_the_handler_has_an_error_like_any_other(state: str, reason: str | None, type: str) -> None:
+def test_every_final_state_has_a_remote_error(state: str, reason: str | None, type: str) -> None:
     error = outcome_error(info(state, reason=reason))
     assert error is not None
     assert isinstance(error.remote, RemoteError)

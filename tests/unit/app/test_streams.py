@@ -1,4 +1,4 @@
-"""Parts of a result on the way: no handler waits, whatever becomes of them."""
+"""Streaming partial results, which never makes a handler wait."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.errors import BrokerUnavailable, PayloadTooLarge
 from tq.testing import inline, memory_broker
 
 
-def test_parts_beyond_the_bound_are_dropped(app: App, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parts_beyond_the_buffer_limit_are_dropped(app: App, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, goes_on, is_over = threading.Event(), threading.Event(), threading.Event()
     told: list[bytes] = []
 
@@ -44,7 +44,7 @@ def test_parts_beyond_the_bound_are_dropped(app: App, worker: Worker, monkeypatc
     assert [part.split(b"\n")[1] for part in told[:-1]] == [b"0", b"1", b"2", b"3", b"4"]
 
 
-def test_a_part_that_cannot_go_is_refused(app: App, worker: Worker) -> None:
+def test_invalid_part_is_rejected(app: App, worker: Worker) -> None:
     @app.task
     def speak() -> str:
         with pytest.raises(PayloadTooLarge, match="cannot stream a partial result"):
@@ -56,7 +56,7 @@ def test_a_part_that_cannot_go_is_refused(app: App, worker: Worker) -> None:
     assert handle.result(5) == "said"
 
 
-def test_a_test_sees_parts_as_they_come() -> None:
+def test_testing_client_delivers_parts_as_they_are_sent() -> None:
     app = App()
 
     @app.task
@@ -76,7 +76,7 @@ def test_a_test_sees_parts_as_they_come() -> None:
         assert handle.result() == "whole"
 
 
-def test_a_test_sees_what_was_said_at_the_submit() -> None:
+def test_testing_client_keeps_parts_of_finished_tasks() -> None:
     app = App()
 
     @app.task
@@ -94,7 +94,7 @@ def test_a_test_sees_what_was_said_at_the_submit() -> None:
         assert trio.run(listen, speak.submit(["c"])) == ["c"]
 
 
-def test_who_listens_to_nobody_is_told() -> None:
+def test_streaming_without_a_worker_times_out() -> None:
     app = App()
 
     @app.task

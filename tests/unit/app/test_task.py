@@ -1,4 +1,4 @@
-"""A task keeps its function's signature; what is submitted is what was said, at the declaration and at the call."""
+"""A task keeps its function's signature, and submissions carry the declared and per-call options."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq import App, BatchRefused, Priority, Retry, TaskSpec, Unique
 from tq.errors import Conflict, InvalidRequest
 
 
-def send(to: str, body: str = "hi", *, cc: list[str] = []) -> int:  # noqa: B006 - as users write it
+def send(to: str, body: str = "hi", *, cc: list[str] = []) -> int:  # noqa: B006  # users write this
     """Send a mail."""
     return len(to + body) + len(cc)
 
@@ -23,7 +23,7 @@ async def fetch(url: str) -> dict[str, int]:
     return {url: len(url)}
 
 
-def test_it_looks_and_acts_like_its_function(app: App) -> None:
+def test_task_behaves_like_its_function(app: App) -> None:
     task = app.task(send)
     assert (task.__name__, task.__doc__, task.__wrapped__) == ("send", "Send a mail.", send)
     assert inspect.signature(task) == inspect.signature(send)
@@ -37,7 +37,7 @@ def test_it_looks_and_acts_like_its_function(app: App) -> None:
     assert inspect.iscoroutinefunction(again.function)
 
 
-def test_the_whole_way(app: App, worker: Worker) -> None:
+def test_submit_and_result_round_trip(app: App, worker: Worker) -> None:
     task = app.task(send)
     handle = task.submit("a@b", cc=["x"])
     assert (handle.outcome, handle.status().state) == ("created", "pending")
@@ -50,7 +50,7 @@ def test_the_whole_way(app: App, worker: Worker) -> None:
     assert (info.result, info.result_content_type) == (b"6", "application/json")
 
 
-def test_options_of_the_declaration_and_of_the_submit(app: App) -> None:
+def test_submission_options_override_declared_ones(app: App) -> None:
     declared = app.task(
         queue="mail",
         priority=Priority.HIGH,
@@ -86,7 +86,7 @@ def test_options_of_the_declaration_and_of_the_submit(app: App) -> None:
         declared.options(dellay=5)  # type: ignore[call-arg]
 
 
-def test_limits_by_the_arguments_of_the_call(app: App) -> None:
+def test_limit_keys_can_be_computed_from_arguments(app: App) -> None:
     def key(to: str, **_more: Any) -> str | None:
         return to or None
 
@@ -103,7 +103,7 @@ def test_limits_by_the_arguments_of_the_call(app: App) -> None:
         app.task(name="wrong", concurrency=2)(send)
 
 
-def test_tags_of_the_arguments_of_the_call(app: App) -> None:
+def test_tags_can_be_computed_from_arguments(app: App) -> None:
     task = app.task(tags=lambda to, body: [to, f"body:{body}"])(send)
     assert task.submit("ana", "b").status().tags == ("ana", "body:b")
     assert task.options(tags=["fixed"]).spec("ana").tags == ("fixed",)
@@ -116,7 +116,7 @@ def test_tags_of_the_arguments_of_the_call(app: App) -> None:
         task.call(("ana",), {}, "body")
 
 
-def test_unique_by_the_arguments_of_the_call(app: App) -> None:
+def test_unique_key_can_be_computed_from_arguments(app: App) -> None:
     by_user = app.task(unique=lambda to, *_args, **_kwargs: f"to:{to}")(send)
     first, second, other = by_user.submit("a"), by_user.submit("a", "again"), by_user.submit("b")
     assert (first.outcome, second.outcome, other.outcome) == ("created", "duplicate", "created")
@@ -142,8 +142,8 @@ def test_unique_by_the_arguments_of_the_call(app: App) -> None:
         (lambda: "all", ["all"] * 3),
     ],
 )
-def test_a_key_is_made_of_the_arguments_that_it_names(app: App, key: Any, made: list[Any]) -> None:
-    """However the call gives them, or leaves them to their defaults."""
+def test_key_function_receives_the_arguments_that_it_names(app: App, key: Any, made: list[Any]) -> None:
+    """They may be passed by position or keyword, or left to their defaults."""
     task = app.task(order_key=key)(send)
     for args, kwargs, wanted in (
         (("a",), {}, made[0]),
@@ -157,7 +157,7 @@ def test_a_key_is_made_of_the_arguments_that_it_names(app: App, key: Any, made: 
             assert task.spec(*args, **kwargs).order_key == wanted
 
 
-def test_arguments_are_checked_at_the_submit(app: App) -> None:
+def test_arguments_are_validated_at_submission(app: App) -> None:
     task = app.task(send)
     for args, kwargs, text in (
         ((), {}, "send() is missing argument 'to'"),
@@ -172,7 +172,7 @@ def test_arguments_are_checked_at_the_submit(app: App) -> None:
     assert app.client.list().tasks == []
 
 
-def test_many_in_one_request(app: App, worker: Worker) -> None:
+def test_submit_many_uses_one_request(app: App, worker: Worker) -> None:
     task = app.task(send)
     handles = task.submit_many([("a",), {"to": "bb", "body": ""}, ["ccc", "d"]])
     assert [handle.outcome for handle in handles] == ["created"] * 3
@@ -191,7 +191,7 @@ def test_many_in_one_request(app: App, worker: Worker) -> None:
         ([("a",), ("b",), 5], "call 2 of the batch"),
     ],
 )
-def test_a_batch_with_a_wrong_call_is_not_sent(app: App, calls: list[Any], text: str) -> None:
+def test_batch_with_an_invalid_call_is_not_sent(app: App, calls: list[Any], text: str) -> None:
     task = app.task(send)
     with pytest.raises(InvalidRequest) as caught:
         task.submit_many(calls)
@@ -199,7 +199,7 @@ def test_a_batch_with_a_wrong_call_is_not_sent(app: App, calls: list[Any], text:
     assert app.client.list().tasks == []
 
 
-def test_refused_items_are_told_and_the_others_taken(app: App, worker: Worker) -> None:
+def test_batch_reports_rejected_items_and_accepts_the_rest(app: App, worker: Worker) -> None:
     task = app.task(send)
     first = task.options(idempotency_key="k").submit("a")
     with pytest.raises(BatchRefused) as caught:
@@ -218,16 +218,16 @@ def test_refused_items_are_told_and_the_others_taken(app: App, worker: Worker) -
     assert items[0].result(5) == 3
 
 
-def test_an_atomic_batch(app: App) -> None:
+def test_atomic_batch_is_all_or_nothing(app: App) -> None:
     task = app.task(send)
     assert len(task.submit_many([("a",), ("b",)], atomic=True)) == 2
     with pytest.raises(BatchRefused, match="none of its tasks was submitted"):
         task.options(priority=999).submit_many([("a",), ("b",)], atomic=True)
 
 
-def test_many_are_what_each_would_be_alone(app: App) -> None:
+def test_batch_items_equal_single_submissions(app: App) -> None:
     class Odd:
-        """Its content type is another one for each value."""
+        """A codec whose content type depends on the value."""
 
         def encode(self, value: Any, hint: Any) -> tuple[str, bytes]:
             return f"x/{value['to']}", value["to"].encode()

@@ -1,4 +1,4 @@
-"""A task has the name that its worker, who imports the module, gives it."""
+"""A task's default name is the one under which a worker imports it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def outer() -> None:
     """Has a name."""
 
 
-def test_a_function_of_a_module() -> None:
+def test_name_includes_the_module() -> None:
     def inner() -> None: ...
 
     assert qualified_name(outer) == f"{__name__}.outer"
@@ -27,7 +27,7 @@ def test_a_function_of_a_module() -> None:
 
 
 @pytest.mark.parametrize("how", ["script", "-m"])
-def test_the_program_itself_is_called_as_others_import_it(tmp_path: Path, how: str) -> None:
+def test_main_module_uses_its_importable_name(tmp_path: Path, how: str) -> None:
     package = tmp_path / "shop" / "jobs"
     package.mkdir(parents=True)
     for folder in (package, package.parent):
@@ -55,6 +55,6 @@ def test_the_program_itself_is_called_as_others_import_it(tmp_path: Path, how: s
         assert run("-c", SCRIPT) == "__main__.send"
 
 
-def test_a_package_that_is_run() -> None:
+def test_package_run_as_main_uses_the_package_name() -> None:
     assert module_name("__main__", "shop.__main__", "/x/shop/__main__.py") == "shop"
     assert module_name("__main__", None, None) == "__main__"

@@ -1,4 +1,4 @@
-"""A rolling deployment: tasks of one version of the code meet workers of another. And why a task ends for good."""
+"""Rolling deployments, in which tasks of one code version meet workers of another, and permanent failures."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def old() -> App:
 
 
 def new() -> App:
-    """``body`` is called ``text``."""
+    """The new version, in which ``body`` was renamed to ``text``."""
     app = App()
 
     @app.task(name="send", retry=Retry(max_attempts=1))
@@ -38,7 +38,7 @@ def new() -> App:
     [(new, old, {"to": "a", "text": "hi"}, "new: a hi"), (old, new, {"to": "a", "body": "hi"}, "old: a hi")],
     ids=["the page is newer", "the worker is newer"],
 )
-def test_a_task_waits_for_a_worker_that_has_its_arguments(
+def test_task_waits_for_a_worker_with_a_matching_signature(
     submits: Callable[[], App], runs: Callable[[], App], payload: dict[str, Any], result: str
 ) -> None:
     mine = submits()
@@ -54,7 +54,7 @@ def test_a_task_waits_for_a_worker_that_has_its_arguments(
         assert handle.status().attempt == 1
 
 
-def test_it_fails_if_none_comes() -> None:
+def test_task_fails_if_no_matching_worker_appears() -> None:
     mine = new()
     with memory_broker() as broker:
         broker.use(mine)
@@ -65,7 +65,7 @@ def test_it_fails_if_none_comes() -> None:
         assert 300 <= (broker.now.timestamp() - (handle.status().created_at or 0)) < 450
 
 
-def test_what_no_version_can_read_fails_at_once() -> None:
+def test_unreadable_payload_fails_immediately() -> None:
     mine = new()
     with memory_broker() as broker:
         broker.run(mine)
@@ -73,7 +73,7 @@ def test_what_no_version_can_read_fails_at_once() -> None:
             mine.handle(broker.client.submit("send", b"{", content_type="application/json").id).result(timeout=1)
 
 
-def test_so_do_fields_of_a_class() -> None:
+def test_task_waits_for_a_worker_with_matching_class_fields() -> None:
     def version(*fields: str) -> App:
         app = App()
         kind = dataclasses.make_dataclass("Mail", [(name, str) for name in fields])
@@ -95,7 +95,7 @@ def test_so_do_fields_of_a_class() -> None:
         assert right.handle(task.id).result(timeout=120) == "to,text"
 
 
-def test_why_no_other_attempt_is_made() -> None:
+def test_explain_says_why_a_task_was_not_retried() -> None:
     app = App()
 
     class CardRefused(Exception):

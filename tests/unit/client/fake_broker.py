@@ -1,4 +1,4 @@
-"""A broker of one thread a connection on the loopback, whose answers a test gives."""
+"""Test support: a scripted broker on the loopback interface, with one thread per connection."""
 
 from __future__ import annotations
 
@@ -14,17 +14,21 @@ from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, BrokerConnection, ConnectionClosed
 
 CLOSE = object()
-"""An answer that closes the connection instead."""
+"""A scripted response that closes the connection."""
 Responder = Callable[[Any], Any]
 
 
 class FakeBroker:
-    """``answer(request)`` gives a message, a list of them, None for silence, or
-    CLOSE. It runs on the connection's thread.
+    """A broker whose responses come from a function, which runs on the connection's thread.
 
-    ``requests`` has all that was asked, HELLO left out, ``given_up`` what nobody waits for; ``connections``
-    how many there were; ``auths`` what each HELLO said. refusal: answers HELLO, as long as it is there.
-    tls: of a certificate, for all connections.
+    The function returns a message, a list of messages, None for no response, or ``CLOSE``. ``tls`` enables TLS.
+
+    Attributes:
+        requests: All requests except HELLO and GIVE_UP.
+        given_up: The GIVE_UP requests.
+        connections: The number of connections so far.
+        auths: The credentials in each HELLO.
+        hello_error: If set, the error with which HELLO is rejected.
     """
 
     def __init__(
@@ -36,7 +40,7 @@ class FakeBroker:
         host: str = "127.0.0.1",
     ) -> None:
         self.hello_error = hello_error
-        self.features: list[str] = []  # in the answer to HELLO
+        self.features: list[str] = []  # The features in the HELLO reply.
         self.cluster_id = b"C" * 16
         self.auths: list[Any] = []
         self._tls = tls
@@ -56,13 +60,13 @@ class FakeBroker:
         return f"{self._host}:{self._listener.getsockname()[1]}"
 
     def push(self, message: m.Message) -> None:
-        """Send it on the newest connection."""
+        """Send a message on the newest connection."""
         with self._lock:
             sock, connection = self._sockets[-1]
             sock.sendall(connection.send(message))
 
     def drop(self) -> None:
-        """Close all connections that are open."""
+        """Close all open connections."""
         with self._lock:
             for sock, _connection in self._sockets:
                 _shut_down(sock)
@@ -93,7 +97,7 @@ class FakeBroker:
                 try:
                     sock = self._tls.wrap_socket(sock, server_side=True)
                 except OSError:
-                    continue  # the client does not want to come in
+                    continue  # The client aborted the handshake.
             with self._lock:
                 self._sockets.append((sock, connection))
             thread = threading.Thread(target=self._serve, args=(sock, connection), daemon=True)

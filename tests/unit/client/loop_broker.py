@@ -1,4 +1,4 @@
-"""A broker in trio's own loop, over socket pairs: with it a client lives in virtual time."""
+"""Test support: a scripted broker in trio's event loop, so that a client can run in virtual time."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ from tq.protocol.connection import NEED_DATA, BrokerConnection, ConnectionClosed
 
 
 class LoopBroker:
-    """``answer(request)`` gives a message, or None for silence.
+    """A broker on socket pairs. Its response function returns a message, or None for no response.
 
-    ``requests`` has all that was asked, HELLO left out, ``given_up`` what nobody waits for. ``refuses`` and
-    ``hangs``: hosts. ``delay_s``: before each answer.
+    Attributes:
+        requests: All requests except HELLO, PING and GIVE_UP.
+        given_up: The GIVE_UP requests.
+        delay_s: The delay before each response.
     """
 
     def __init__(self, nursery: trio.Nursery, answer: Responder, *, pongs: bool = True) -> None:
@@ -35,7 +37,7 @@ class LoopBroker:
         self._latest_connection: tuple[trio.SocketStream, BrokerConnection]
 
     async def open(self, address: tuple[str, int]) -> ConnectedSocket:
-        """The client's end of a new connection."""
+        """Return the client's end of a new connection."""
         self.connect_attempts += 1
         await trio.lowlevel.checkpoint()
         if address[0] in self.refusing_hosts:
@@ -49,7 +51,7 @@ class LoopBroker:
         return ConnectedSocket(ours, None)
 
     def push(self, *messages: m.Message) -> None:
-        """Send them on the newest connection in one piece, as soon as there is room."""
+        """Send messages on the newest connection in a single write."""
         stream, connection = self._latest_connection
         self._nursery.start_soon(stream.send_all, b"".join(map(connection.send, messages)))
 
@@ -91,7 +93,7 @@ class LoopBroker:
 
 
 class LoopClock:
-    """Trio's time, virtual or not."""
+    """A clock that follows trio's time, which may be virtual."""
 
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000)

@@ -1,5 +1,7 @@
-"""Answers a client from the real state machine on a store in memory: one command an
-entry, nothing waits, no leases run out."""
+"""Test support: serves requests from the real state machine on an in-memory store.
+
+Each command is its own log entry. There are no long polls, and leases never expire.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ END_NAMES = {state.name.lower() for state in FINAL_STATES}
 
 class MachineBroker:
     job_slice = 2
-    """So many tasks of a job are done each time somebody asks."""
+    """The number of tasks that a bulk operation processes on each poll."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()

@@ -1,7 +1,6 @@
-"""To do something at one instruction of a call: a thread's trace function sees each before it is run.
+"""Test support: injects an action at a chosen bytecode instruction of a call, using a trace function.
 
-Only instructions of tq count. An exception that is raised there is one that another
-thread, a signal or a time-out may raise.
+Only instructions in tq count. An injected exception simulates one raised by another thread, a signal or a timeout.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ import tq
 
 PACKAGE_DIR = os.path.dirname(tq.__file__)
 SAMPLE_SIZE = int(os.environ.get("TQ_POSITIONS", "150"))
-"""Positions of a call that are tried, where it has more."""
+"""The maximum number of positions that are tried per call."""
 
 
 class Interrupted(BaseException):
-    """As Ctrl-C: no error that tq could know."""
+    """An exception that tq does not know, like the one from Ctrl-C."""
 
 
 def inject_at(position: int, do: Callable[[], object], call: Callable[[], object]) -> int:
-    """Call ``do`` at an instruction of ``call``; how many there were until then, or all."""
+    """Call ``do`` at the given instruction of ``call``. Return the number of instructions that were traced."""
     seen = 0
 
     def trace(frame: FrameType, event: str, _arg: Any) -> Any:
@@ -36,7 +35,7 @@ def inject_at(position: int, do: Callable[[], object], call: Callable[[], object
             code = frame.f_code
             if (
                 not code.co_filename.startswith(PACKAGE_DIR) or code.co_name == "__del__"
-            ):  # what that one raises goes nowhere
+            ):  # Exceptions in `__del__` are ignored.
                 return None
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False
@@ -57,8 +56,10 @@ def inject_at(position: int, do: Callable[[], object], call: Callable[[], object
 
 
 def in_own_thread(test: Callable[..., None]) -> Callable[..., None]:
-    """On a thread of its own: an exception at an instruction where the interpreter itself never raises one may leave
-    the thread with an error "being handled" for good."""
+    """Run a test in its own thread.
+
+    An exception at an instruction where the interpreter never raises one can corrupt the thread's exception state.
+    """
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
@@ -73,10 +74,10 @@ def interrupt() -> None:
 
 
 def sample_positions(call: Callable[[], object], seed: int) -> Iterator[int]:
-    """The positions of a call; if they are many, some of them by chance."""
+    """Return the instruction positions of a call, or a random sample if there are many."""
     count = max(
         inject_at(0, interrupt, call) for _ in range(3)
-    )  # Python 3.12 and later show not all of them the first time
+    )  # Python 3.12 and later do not trace every instruction on the first run.
     assert count > 100
     every = range(1, count + 1)
     return iter(every if count <= SAMPLE_SIZE else sorted(random.Random(seed).sample(every, SAMPLE_SIZE)))

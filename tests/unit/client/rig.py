@@ -1,4 +1,7 @@
-"""A client core and the broker's end of its connection, joined by hand: the test decides what arrives, and when."""
+"""Test support: a client core connected directly to a broker's protocol state.
+
+The test decides what arrives and when.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,11 @@ CLUSTER = b"C" * 16
 
 
 class CoreRig:
-    """``peer`` is the broker's end of the present connection; ``tried`` all addresses that were to be connected."""
+    """Plays the driver and the broker for a ``ClientCore``.
+
+    ``peer`` is the broker's end of the current connection, and ``tried`` lists the addresses of all connection
+    attempts.
+    """
 
     def __init__(self, brokers: str = "a:1", reach_ms: int | None = None) -> None:
         self.clock = VirtualClock()
@@ -27,10 +34,10 @@ class CoreRig:
         self.tried: list[str] = []
         self.closes = 0
 
-    # ---- the shell's part --------------------------------------------------------------------------
+    # ---- The driver's side ---------------------------------------------------------------------------
 
     def step(self) -> Connect | Wait:
-        """Close what is to be closed; then what comes next."""
+        """Perform any ``Close`` actions, and return the core's next action."""
         step = self.core.step()
         while isinstance(step, Close):
             self.closes += 1
@@ -40,7 +47,7 @@ class CoreRig:
         return step
 
     def connect(self, cluster_id: bytes = CLUSTER) -> None:
-        """Let it connect and say HELLO, and answer that."""
+        """Let the core connect, and complete the handshake."""
         step = self.step()
         assert isinstance(step, Connect), step
         self.peer = BrokerConnection()
@@ -55,15 +62,15 @@ class CoreRig:
         self.core.on_connect_failed("Connection refused")
 
     def wait_ms(self) -> int | None:
-        """How long the core wants to be left alone."""
+        """Return how long the core wants to wait, or None for no limit."""
         step = self.step()
         assert isinstance(step, Wait), step
         return None if step.until_ms is None else step.until_ms - self.clock.monotonic_ms()
 
-    # ---- the broker's part -------------------------------------------------------------------------
+    # ---- The broker's side ---------------------------------------------------------------------------
 
     def read(self) -> list[Any]:
-        """What the client has written since."""
+        """Return the messages that the client has written since the last call."""
         data = self.core.take_output()
         found: list[Any] = []
         if data:
@@ -79,15 +86,15 @@ class CoreRig:
     def reply_error(self, rid: int | None, error: TqError) -> None:
         self.reply(m.ErrorReply(rid, to_wire(error)))
 
-    # ---- callers -----------------------------------------------------------------------------------
+    # ---- Callers -------------------------------------------------------------------------------------
 
     def ping(self, deadline_ms: int | None = None) -> Call:
-        """Any request: PING has no arguments."""
+        """Start an arbitrary call. PING is the simplest, because it has no arguments."""
         return self.core.start(m.Ping, deadline_ms)
 
 
 class ScriptedRunner:
-    """Runs a verb against scripted answers: each request it makes is given to ``reply``."""
+    """Runs an operation, passing each of its requests to ``reply`` for a scripted response."""
 
     def __init__(self, verb: Any, reply: Any, clock: VirtualClock) -> None:
         self.requests: list[Any] = []

@@ -1,4 +1,4 @@
-"""Whatever is given for an argument: it is taken, or refused in the words of who called; nobody else notices."""
+"""Any value of any argument is either accepted or rejected by name, without affecting other calls."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ID = uuid.UUID(int=7)
 
 
 class Broker(MachineBroker):
-    """Knows the rest, too, as far as a client can tell. Jobs are done at once."""
+    """Adds plausible responses for the remaining requests. Bulk operations finish immediately."""
 
     job_slice = 1_000
 
@@ -116,7 +116,7 @@ CRON = {
     "grace_ms": 1, "overlap": "skip", "jitter_ms": 0,
 }  # fmt: skip
 
-# ---- all arguments of all verbs ---------------------------------------------------------------------------
+# ---- All arguments of all methods --------------------------------------------------------------------
 
 NEEDED: dict[str, Any] = {
     "type": "echo", "spec": TaskSpec("echo"), "specs": [TaskSpec("echo")], "id": ID, "ids": [ID], "queue": "mail", "node": "n1",
@@ -126,13 +126,13 @@ NEEDED: dict[str, Any] = {
     "checkpoints": [((ID, 7), b"")], "groups": [GroupSpec(ID)], "worker": "w", "verb": "retry",
 }  # fmt: skip
 NOT_TRIED = {
-    "middleware", "items", "subscription", "progress",  # objects of programs, no values
-    "wait",  # seconds are tried as timeout; these would be waited
+    "middleware", "items", "subscription", "progress",  # These take program objects, not values.
+    "wait",  # Durations are tested through `timeout`. These would really be waited for.
 }  # fmt: skip
 
 
 def arguments(cls: type, verbs: type) -> Iterator[tuple[str, str]]:
-    """Each verb, with each argument that it has; fields of tasks and filters by their names."""
+    """List each method's arguments, including task fields and filters."""
     for name, _verb in vars(cls).items():
         if name.startswith("_") or not hasattr(verbs, name):
             continue
@@ -178,18 +178,18 @@ def deep() -> list[Any]:
 
 
 class Odd:
-    """An object that nobody knows."""
+    """An object of an unknown class."""
 
 
 class Shy:
-    """As a row of a database whose session is closed."""
+    """An object that cannot be inspected, like a database row whose session is closed."""
 
     def __repr__(self) -> str:
         raise RuntimeError("detached")
 
 
 class Array(list[Any]):
-    """As NumPy's: whether it is equal to something has many answers."""
+    """An object whose comparison has no single truth value, like a NumPy array."""
 
     def __eq__(self, other: object) -> Any:
         raise ValueError("the truth value of an array is ambiguous")
@@ -205,8 +205,8 @@ ANY = [
 ]  # fmt: skip
 
 
-def judge(error: TqError, where: str) -> None:
-    """It is the caller's, and in his words."""
+def check_error(error: TqError, where: str) -> None:
+    """Assert that an error is the caller's fault and uses the caller's terms."""
     text = str(error)
     text.encode()
     assert not isinstance(error, ProtocolError), f"{where}: {text}"
@@ -216,7 +216,7 @@ def judge(error: TqError, where: str) -> None:
 
 
 def cases(arguments: list[tuple[str, str]], verbs: type, every: int) -> Iterator[tuple[str, dict[str, Any], str]]:
-    """Each argument with each value, or with every so manieth."""
+    """Combine each argument with each value, or with every n-th value."""
     for at, (verb, argument) in enumerate(arguments):
         for number, value in enumerate(ANY):
             if (at + number) % every == 0:
@@ -233,7 +233,7 @@ def in_threads(broker: FakeBroker) -> None:
                     if verb == "events":
                         found.close()
                 except TqError as error:
-                    judge(error, where)
+                    check_error(error, where)
         assert client.submit("echo").outcome == "created"
 
 
@@ -247,12 +247,12 @@ async def in_tasks(broker: FakeBroker) -> None:
                     if verb == "events":
                         await found.close()
                 except TqError as error:
-                    judge(error, where)
+                    check_error(error, where)
         assert (await client.submit("echo")).outcome == "created"
 
 
 @pytest.mark.parametrize("kind", ["threads", "trio", "asyncio"])
-def test_any_value_of_any_argument(kind: str) -> None:
+def test_any_value_of_any_argument_is_accepted_or_rejected(kind: str) -> None:
     with FakeBroker(Broker()) as broker:
         if kind == "threads":
             in_threads(broker)
@@ -262,22 +262,22 @@ def test_any_value_of_any_argument(kind: str) -> None:
 
 
 @pytest.mark.parametrize("limit", ["", {}, "many", -1, 0.0])
-def test_a_limit_of_a_list_is_a_number(client: Client, limit: Any) -> None:
+def test_list_limit_must_be_a_number(client: Client, limit: Any) -> None:
     with pytest.raises(InvalidRequest, match="limit"):
         next(client.list_all(limit=limit))
 
 
-# ---- text ----------------------------------------------------------------------------------------------
+# ---- Strings -----------------------------------------------------------------------------------------
 
 TEXT = st.text(st.characters(exclude_categories=()), max_size=12)
-"""With half surrogate pairs, too."""
+"""Arbitrary strings, including unpaired surrogates."""
 
 
 @seed(1)
 @settings(max_examples=60, deadline=None, database=None)
 @given(text=TEXT, more=TEXT)
-def test_any_text_of_a_task(client: Client, text: str, more: str) -> None:
-    """It comes back as it was given, or the field is named."""
+def test_any_string_round_trips_or_is_rejected(client: Client, text: str, more: str) -> None:
+    """The string either comes back unchanged, or the error names the field."""
     fields: dict[str, Any] = {
         "queue": text, "idempotency_key": text, "unique": text, "tags": [text], "headers": {text: more}, "content_type": text,
     }  # fmt: skip
@@ -301,7 +301,7 @@ def test_any_text_of_a_task(client: Client, text: str, more: str) -> None:
 @seed(2)
 @settings(max_examples=60, deadline=None, database=None)
 @given(text=TEXT)
-def test_text_for_people_is_taken_as_far_as_it_is_text(client: Client, text: str) -> None:
+def test_invalid_characters_in_display_text_are_replaced(client: Client, text: str) -> None:
     assert client.pause("mail", f"see {text!r} and \ud83d").paused is not None
     session = client.register_worker(["noted"])
     client.submit("noted", retry=Retry(max_attempts=1))

@@ -1,5 +1,4 @@
-"""The asynchronous client on trio and on asyncio: against a fake broker on the
-loopback, and on trio in virtual time."""
+"""``AsyncClient`` on trio and asyncio against a fake broker, and on trio in virtual time."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ Run = Callable[[Callable[[], Awaitable[Any]]], Any]
 
 @pytest.fixture(params=["trio", "asyncio"])
 def run(request: pytest.FixtureRequest) -> Run:
-    """Runs a coroutine function in a loop of its own, for 60 s at most."""
+    """Run a coroutine function in a new event loop, for at most 60 s."""
 
     def run_in_time(main: Callable[[], Awaitable[Any]]) -> Any:
         async def in_time() -> Any:
@@ -55,17 +54,17 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 
 async def until(look: Callable[[], bool]) -> None:
-    """Give way until the broker's threads got there."""
+    """Yield to the event loop until the broker's threads make the condition true."""
     with anyio.fail_after(20):
         while not look():
             await anyio.lowlevel.checkpoint()
 
 
-# ---- one surface -----------------------------------------------------------------------------------
+# ---- Parity with the blocking client -----------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("blocking", "awaited"), [(Client, AsyncClient), (Session, AsyncSession)])
-def test_both_clients_have_the_same_verbs_with_the_same_arguments(blocking: type, awaited: type) -> None:
+def test_both_clients_have_the_same_methods_and_arguments(blocking: type, awaited: type) -> None:
     def public(cls: type) -> dict[str, Any]:
         found = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
         return {name: inspect.signature(value).parameters for name, value in found.items() if callable(value)}
@@ -80,7 +79,7 @@ def test_both_clients_have_the_same_verbs_with_the_same_arguments(blocking: type
 
 
 @pytest.mark.parametrize("client", [Client, AsyncClient])
-def test_verbs_show_their_arguments_and_words(client: Any) -> None:
+def test_methods_expose_signatures_and_docstrings(client: Any) -> None:
     assert str(inspect.signature(client.wait)).startswith(
         "(self, id: 'TaskId', timeout: 'float | None' = None, *, min_index"
     )
@@ -91,16 +90,16 @@ def test_verbs_show_their_arguments_and_words(client: Any) -> None:
             assert getattr(client, name).__doc__, name
 
 
-def test_the_blocking_client_does_not_load_the_loops() -> None:
+def test_sync_client_does_not_import_event_loops() -> None:
     code = "import sys, tq, tq.client.sync_client; tq.Client; print([n for n in ('anyio', 'trio', 'asyncio') if n in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "[]"
 
 
-# ---- calls -----------------------------------------------------------------------------------------
+# ---- Calls -------------------------------------------------------------------------------------------
 
 
-def test_refusals_are_raised_with_their_class(run: Run) -> None:
+def test_rejections_raise_their_error_class(run: Run) -> None:
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
             with pytest.raises(Backpressure) as caught:
@@ -111,7 +110,7 @@ def test_refusals_are_raised_with_their_class(run: Run) -> None:
         run(main)
 
 
-def test_many_tasks_share_one_connection(run: Run) -> None:
+def test_many_coroutines_share_one_connection(run: Run) -> None:
     async def main() -> None:
         ids: set[str] = set()
 
@@ -129,7 +128,7 @@ def test_many_tasks_share_one_connection(run: Run) -> None:
         assert broker.connections == 1
 
 
-def test_a_slow_request_does_not_hold_up_the_others(run: Run) -> None:
+def test_slow_request_does_not_block_others(run: Run) -> None:
     held: list[Any] = []
 
     def answer(request: Any) -> Any:
@@ -154,7 +153,7 @@ def test_a_slow_request_does_not_hold_up_the_others(run: Run) -> None:
         run(main)
 
 
-def test_a_lost_connection_is_made_good(run: Run) -> None:
+def test_request_is_resent_after_a_lost_connection(run: Run) -> None:
     lost: list[Any] = []
 
     def answer(request: Any) -> Any:
@@ -176,7 +175,7 @@ def test_a_lost_connection_is_made_good(run: Run) -> None:
         assert broker.connections == 3
 
 
-def test_the_next_address_is_tried(run: Run) -> None:
+def test_next_address_is_tried(run: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         dead = f"127.0.0.1:{free.getsockname()[1]}"
 
@@ -193,7 +192,7 @@ def test_the_next_address_is_tried(run: Run) -> None:
         run(main)
 
 
-def test_large_frames_both_ways(run: Run) -> None:
+def test_large_frames_in_both_directions(run: Run) -> None:
     def answer(request: Any) -> Any:
         large = {**TASK, "payload": bytes(9 << 20)}
         return m.GetReply(request.rid, 1, large) if isinstance(request, m.GetTask) else reply_created(request)
@@ -210,11 +209,11 @@ def test_large_frames_both_ways(run: Run) -> None:
         run(main)
 
 
-# ---- cancellation ----------------------------------------------------------------------------------
+# ---- Cancellation ------------------------------------------------------------------------------------
 
 
-def test_cancelled_calls_leave_nothing_behind(run: Run) -> None:
-    """More of them than may be in flight: were they not forgotten, the last call would never be sent."""
+def test_cancelled_calls_are_released(run: Run) -> None:
+    """More calls are cancelled than may be in flight. If they leaked, the last call would never be sent."""
     count = c.IN_FLIGHT_MAX + 200
 
     async def main() -> None:
@@ -226,7 +225,7 @@ def test_cancelled_calls_leave_nothing_behind(run: Run) -> None:
                 await until(lambda: len(broker.requests) == 1 + c.IN_FLIGHT_MAX)
                 group.cancel_scope.cancel()
             for request in broker.requests[1:11]:
-                broker.push(m.GetReply(request.rid, 77, TASK))  # too late: nobody wants it
+                broker.push(m.GetReply(request.rid, 77, TASK))  # This reply arrives after its call was cancelled.
             assert (await client.submit("echo", request_timeout=20)).outcome == "created"
             assert client.last_index == 77
         assert sum(isinstance(request, m.GetTask) for request in broker.requests) == c.IN_FLIGHT_MAX
@@ -236,7 +235,7 @@ def test_cancelled_calls_leave_nothing_behind(run: Run) -> None:
         assert broker.connections == 1
 
 
-def test_a_cancelled_batch_is_not_sent_again(run: Run) -> None:
+def test_cancelled_batch_is_not_resent(run: Run) -> None:
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
             async with anyio.create_task_group() as group:
@@ -251,8 +250,8 @@ def test_a_cancelled_batch_is_not_sent_again(run: Run) -> None:
         run(main)
 
 
-def test_a_large_request_that_is_cancelled_does_not_break_the_connection(run: Run) -> None:
-    """Its first half is on the way, and the broker reads nothing: the rest must follow before anything else."""
+def test_cancelling_a_large_request_keeps_the_connection_valid(run: Run) -> None:
+    """Half of it is written and the broker is not reading, so the rest must be sent before anything else."""
     goes_on = threading.Event()
 
     def answer(request: Any) -> Any:
@@ -277,7 +276,7 @@ def test_a_large_request_that_is_cancelled_does_not_break_the_connection(run: Ru
         assert broker.connections == 1
 
 
-def test_a_cancelled_subscription_is_ended(run: Run) -> None:
+def test_cancelled_subscription_is_closed(run: Run) -> None:
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
             async with anyio.create_task_group() as group:
@@ -293,10 +292,10 @@ def test_a_cancelled_subscription_is_ended(run: Run) -> None:
         run(main)
 
 
-# ---- the end ---------------------------------------------------------------------------------------
+# ---- Shutdown ----------------------------------------------------------------------------------------
 
 
-def test_close_ends_calls(run: Run) -> None:
+def test_close_fails_calls_in_progress(run: Run) -> None:
     async def main() -> None:
         said: list[str] = []
 
@@ -320,7 +319,7 @@ def test_close_ends_calls(run: Run) -> None:
         run(main)
 
 
-def test_leaving_the_block_ends_calls_of_other_tasks(run: Run) -> None:
+def test_exiting_the_block_fails_calls_of_other_coroutines(run: Run) -> None:
     async def main() -> None:
         said: list[str] = []
 
@@ -338,7 +337,7 @@ def test_leaving_the_block_ends_calls_of_other_tasks(run: Run) -> None:
         run(main)
 
 
-def test_the_error_of_the_block_comes_out_as_it_is(run: Run) -> None:
+def test_error_in_the_block_is_not_wrapped(run: Run) -> None:
     async def main() -> None:
         async def block() -> None:
             async with AsyncClient(broker.address) as client:
@@ -352,7 +351,7 @@ def test_the_error_of_the_block_comes_out_as_it_is(run: Run) -> None:
         run(main)
 
 
-def test_a_client_is_used_inside_of_its_block_and_once(run: Run) -> None:
+def test_client_must_be_opened_exactly_once(run: Run) -> None:
     async def main() -> None:
         client = AsyncClient("127.0.0.1:1")
         with pytest.raises(InvalidState, match="async with"):
@@ -366,8 +365,8 @@ def test_a_client_is_used_inside_of_its_block_and_once(run: Run) -> None:
     run(main)
 
 
-def test_a_client_belongs_to_its_event_loop(run: Run) -> None:
-    """Another loop, on another thread, is told so, and nobody waits there without end."""
+def test_client_belongs_to_its_event_loop(run: Run) -> None:
+    """A loop in another thread gets an error instead of waiting forever."""
 
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
@@ -385,7 +384,7 @@ def test_a_client_belongs_to_its_event_loop(run: Run) -> None:
         run(main)
 
 
-def test_a_client_that_was_left_open_ends_with_its_event_loop() -> None:
+def test_unclosed_client_ends_with_its_event_loop() -> None:
     client = AsyncClient("127.0.0.1:1")
     asyncio.run(client.__aenter__())
     with pytest.raises(BrokerUnavailable, match="closed"):
@@ -393,7 +392,7 @@ def test_a_client_that_was_left_open_ends_with_its_event_loop() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_in_the_child_of_a_fork_a_client_is_refused() -> None:
+def test_client_is_rejected_in_a_forked_child() -> None:
     async def main() -> None:
         async with AsyncClient("127.0.0.1:1") as client:
             child = os.fork()
@@ -410,7 +409,7 @@ def test_in_the_child_of_a_fork_a_client_is_refused() -> None:
     asyncio.run(main())
 
 
-# ---- events ----------------------------------------------------------------------------------------
+# ---- Events ------------------------------------------------------------------------------------------
 
 
 def row(ordinal: int) -> list[Any]:
@@ -418,7 +417,7 @@ def row(ordinal: int) -> list[Any]:
 
 
 class Feed:
-    """Each subscription gets one event, whose ordinal is its number."""
+    """Sends each subscription one event, whose ordinal is the subscription's number."""
 
     def __init__(self) -> None:
         self.subscriptions: list[m.Subscribe] = []
@@ -430,7 +429,7 @@ class Feed:
         return m.UnsubscribeReply(request.rid) if isinstance(request, m.Unsubscribe) else reply_created(request)
 
 
-def test_events_come_as_they_happen_and_over_connections(run: Run) -> None:
+def test_events_continue_across_connections(run: Run) -> None:
     feed = Feed()
 
     async def main() -> None:
@@ -451,7 +450,7 @@ def test_events_come_as_they_happen_and_over_connections(run: Run) -> None:
         run(main)
 
 
-def test_events_end_when_nothing_comes(run: Run) -> None:
+def test_event_iteration_ends_on_timeout(run: Run) -> None:
     feed = Feed()
 
     async def main() -> None:
@@ -463,11 +462,11 @@ def test_events_end_when_nothing_comes(run: Run) -> None:
         run(main)
 
 
-# ---- sessions --------------------------------------------------------------------------------------
+# ---- Sessions ----------------------------------------------------------------------------------------
 
 
 class Worker:
-    """Answers a session that holds nothing."""
+    """Responds to a session that holds no tasks."""
 
     def __call__(self, request: Any) -> Any:
         match request:
@@ -478,7 +477,7 @@ class Worker:
         return None
 
 
-def test_a_session_may_be_awaited_and_closed(run: Run) -> None:
+def test_session_can_be_awaited_and_closed(run: Run) -> None:
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
             session = await client.register_worker(["echo"])
@@ -490,7 +489,7 @@ def test_a_session_may_be_awaited_and_closed(run: Run) -> None:
         run(main)
 
 
-def test_a_session_that_is_cancelled_says_good_bye_all_the_same(run: Run) -> None:
+def test_cancelled_session_still_deregisters(run: Run) -> None:
     async def main() -> None:
         with anyio.CancelScope() as scope:
             async with (
@@ -508,7 +507,7 @@ def test_a_session_that_is_cancelled_says_good_bye_all_the_same(run: Run) -> Non
         run(main)
 
 
-def test_the_error_of_the_block_is_not_hidden_by_a_good_bye_that_fails(run: Run) -> None:
+def test_failed_deregistration_does_not_hide_the_blocks_error(run: Run) -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.RegisterWorker):
             return m.RegisterReply(request.rid, 1, 30_000, 15_000, 30_000)
@@ -531,7 +530,7 @@ def test_the_error_of_the_block_is_not_hidden_by_a_good_bye_that_fails(run: Run)
         run(main)
 
 
-def test_cancels_are_pushed(run: Run) -> None:
+def test_cancellations_are_pushed(run: Run) -> None:
     async def main() -> None:
         told: list[Any] = []
         heard = anyio.Event()
@@ -545,10 +544,10 @@ def test_cancels_are_pushed(run: Run) -> None:
         run(main)
 
 
-# ---- in virtual time -------------------------------------------------------------------------------
+# ---- Virtual time ------------------------------------------------------------------------------------
 
 
-async def test_the_time_out_holds_to_the_millisecond(autojump_clock: trio.testing.MockClock) -> None:
+async def test_timeout_is_exact_to_the_millisecond(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, lambda _request: None)
         async with LoopClient(broker) as client:
@@ -561,7 +560,7 @@ async def test_the_time_out_holds_to_the_millisecond(autojump_clock: trio.testin
             assert trio.current_time() < 30.52
 
 
-async def test_a_silent_broker_is_asked_and_left(autojump_clock: trio.testing.MockClock) -> None:
+async def test_silent_broker_is_pinged_and_dropped(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(
             nursery, lambda request: reply_created(request) if broker.connections > 1 else None, pongs=False
@@ -573,7 +572,7 @@ async def test_a_silent_broker_is_asked_and_left(autojump_clock: trio.testing.Mo
             assert broker.connections == 2
 
 
-async def test_a_connection_that_was_forgotten_on_the_way_costs_the_first_call_little(
+async def test_silently_dropped_idle_connection_is_replaced_quickly(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     def answer(request: Any) -> Any:
@@ -590,7 +589,7 @@ async def test_a_connection_that_was_forgotten_on_the_way_costs_the_first_call_l
             assert broker.connections == 2
 
 
-async def test_not_now_is_asked_again_soon(autojump_clock: trio.testing.MockClock) -> None:
+async def test_retryable_rejection_is_retried_soon(autojump_clock: trio.testing.MockClock) -> None:
     def answer(request: Any) -> Any:
         if len(broker.requests) < 4:
             return m.ErrorReply(request.rid, to_wire(NotLeader("an election is under way", retry_after=0.2)))
@@ -604,7 +603,7 @@ async def test_not_now_is_asked_again_soon(autojump_clock: trio.testing.MockCloc
             assert broker.connections == 1
 
 
-async def test_the_shortest_time_out_ends_first(autojump_clock: trio.testing.MockClock) -> None:
+async def test_shortest_timeout_expires_first(autojump_clock: trio.testing.MockClock) -> None:
     ends: list[float] = []
 
     async def get(client: LoopClient, timeout: float) -> None:
@@ -621,7 +620,7 @@ async def test_the_shortest_time_out_ends_first(autojump_clock: trio.testing.Moc
     assert ends == [0, 0.5, 1, 2, 3]
 
 
-async def test_callers_that_are_answered_together_ask_again_at_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_callers_woken_together_are_not_delayed(autojump_clock: trio.testing.MockClock) -> None:
     held: list[Any] = []
 
     def answer(request: Any) -> Any:
@@ -643,7 +642,7 @@ async def test_callers_that_are_answered_together_ask_again_at_once(autojump_clo
         assert trio.current_time() < 0.01
 
 
-async def test_a_connection_that_does_not_come_about_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
+async def test_hanging_connection_attempt_is_abandoned(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, reply_created)
         broker.hanging_hosts = ["a"]
@@ -652,7 +651,7 @@ async def test_a_connection_that_does_not_come_about_is_given_up(autojump_clock:
             assert c.MULTI_BROKER_CONNECT_MS / 1000 <= trio.current_time() < c.MULTI_BROKER_CONNECT_MS / 1000 + 0.1
 
 
-async def test_who_connects_is_closed_at_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_close_interrupts_a_connection_attempt(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, reply_created)
         broker.hanging_hosts = ["a"]
@@ -662,7 +661,7 @@ async def test_who_connects_is_closed_at_once(autojump_clock: trio.testing.MockC
         assert trio.current_time() < 1.01
 
 
-async def test_it_tries_less_often_the_longer_nobody_answers(autojump_clock: trio.testing.MockClock) -> None:
+async def test_reconnect_backoff_grows(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, reply_created)
         broker.refusing_hosts = ["a"]
@@ -673,7 +672,7 @@ async def test_it_tries_less_often_the_longer_nobody_answers(autojump_clock: tri
             assert 30 < broker.connect_attempts < 80
 
 
-async def test_wait_asks_again_until_the_end(autojump_clock: trio.testing.MockClock) -> None:
+async def test_wait_polls_until_its_timeout(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, lambda r: m.WaitReply(r.rid, 1, r.wait_ms == 0, {**TASK, "state": "running"}))
         async with LoopClient(broker) as client:
@@ -684,7 +683,7 @@ async def test_wait_asks_again_until_the_end(autojump_clock: trio.testing.MockCl
             assert len(broker.requests) == 4
 
 
-async def test_a_job_is_asked_for_now_and_then(autojump_clock: trio.testing.MockClock) -> None:
+async def test_bulk_operation_is_polled(autojump_clock: trio.testing.MockClock) -> None:
     def answer(request: Any) -> Any:
         is_over = trio.current_time() > 20
         job = {"operation": ID, "verb": "purge", "done": 0, "matched": 0, "end": "finished" if is_over else None}
@@ -703,7 +702,7 @@ async def test_a_job_is_asked_for_now_and_then(autojump_clock: trio.testing.Mock
             assert len(broker.requests) < 40
 
 
-async def test_a_slow_reader_of_events_is_told(autojump_clock: trio.testing.MockClock) -> None:
+async def test_slow_event_reader_gets_backpressure(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, lambda r: m.SubscribeReply(r.rid, 1, True) if isinstance(r, m.Subscribe) else None)
         async with LoopClient(broker) as client, client.events() as events:

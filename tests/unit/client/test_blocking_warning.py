@@ -25,9 +25,9 @@ def answer(request: Any) -> Any:
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_who_waits_with_his_loop_is_told(backend: Any) -> None:
+def test_blocking_wait_on_an_event_loop_warns(backend: Any) -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        client.events().close()  # there is a connection now: what follows has little time
+        client.events().close()  # Connect first, because the next calls have short timeouts.
 
         async def endpoint() -> None:
             with pytest.warns(RuntimeWarning, match=r"`await client.wait\(\)`") as told, pytest.raises(WaitTimeout):
@@ -46,9 +46,9 @@ def test_who_waits_with_his_loop_is_told(backend: Any) -> None:
             client.wait(ID, 0.01)
 
 
-def test_a_handler_is_refused() -> None:
+def test_blocking_wait_in_a_handler_is_rejected() -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        client.events().close()  # there is a connection now: what follows has little time
+        client.events().close()  # Connect first, because the next calls have short timeouts.
 
         async def handler() -> None:
             enter_async_handler()

@@ -1,4 +1,4 @@
-"""What is read of tasks that came by Celery's URL, as kombu writes them and as nobody does."""
+"""Decoding of tasks sent through the Celery transport, from both well-formed and malformed messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CELERY = Celery("t", set_as_current=False)
 
 
 def payload(args: Any = (), kwargs: Any = None, **options: Any) -> bytes:
-    """As Celery makes it, in the order of ``task_of``."""
+    """Build a message as Celery does, with the transport's field order."""
     message = CELERY.amqp.as_task_v2(ID, "shop.add", args, kwargs or {}, **options)
     written = {"headers": message.headers, "body": json.dumps(message.body), "properties": {"delivery_tag": ID}}
     return json.dumps(written).encode()
@@ -40,19 +40,19 @@ def payload(args: Any = (), kwargs: Any = None, **options: Any) -> bytes:
         ((), {}, ""),
     ],
 )
-def test_arguments_are_as_one_would_write_the_call(args: Any, kwargs: Any, written: str) -> None:
+def test_arguments_are_formatted_like_a_call(args: Any, kwargs: Any, written: str) -> None:
     data = payload(args, kwargs)
     task = celery_tasks.parse_task(data, "of tq")
     assert task is not None
     assert (task.id, task.arguments, preview_arguments(data)) == (ID, written, written)
 
 
-def test_what_is_hidden_from_events_is_hidden_here() -> None:
+def test_hidden_arguments_stay_hidden() -> None:
     data = payload(("secret",), {"pin": 1234}, argsrepr="('***',)", kwargsrepr="{'pin': '***'}")
     assert preview_arguments(data) == "'***', pin='***'"
 
 
-def test_where_it_stands() -> None:
+def test_workflow_position_is_decoded() -> None:
     after = chain(CELERY.signature("b", (1,)).set(task_id="of b"), CELERY.signature("c").set(task_id="of c"))
     body = CELERY.signature("total").set(task_id="of total")
     data = payload(group_id="g", parent_id="p", root_id="r", retries=2, chain=list(after.tasks)[::-1], chord=body)
@@ -62,7 +62,7 @@ def test_where_it_stands() -> None:
     assert (task.chord, task.chain) == (("total", "of total"), (("b", "of b"), ("c", "of c")))
 
 
-def test_of_a_long_or_pickled_one_its_headers_are_read() -> None:
+def test_only_headers_of_large_or_pickled_messages_are_read() -> None:
     long = payload(("x" * celery_tasks.READ_BYTES_MAX,), retries=1, chord=CELERY.signature("total"))
     task = celery_tasks.parse_task(long, "of tq")
     assert task is not None
@@ -87,8 +87,8 @@ JSON = st.recursive(
 
 
 @given(st.dictionaries(st.sampled_from([*json.loads(payload())["headers"]]), JSON), JSON, JSON, st.integers(0, 400))
-def test_odd_messages_are_taken_as_they_are(headers: dict[str, Any], then: Any, note: Any, cut: int) -> None:
-    """Nothing is raised, and all texts can be sent on."""
+def test_malformed_messages_are_tolerated(headers: dict[str, Any], then: Any, note: Any, cut: int) -> None:
+    """Nothing is raised, and all decoded strings are valid Unicode."""
     message = {
         "headers": {"lang": "py", "task": "t", **headers},
         "body": json.dumps([[], {}, {"chain": then, "chord": note}]),
@@ -104,7 +104,7 @@ def test_odd_messages_are_taken_as_they_are(headers: dict[str, Any], then: Any, 
     assert celery_tasks.with_state(celery_tasks.CeleryTask(ID), b'{"status": "SUCCESS", ')[0].state == "SUCCESS"
 
 
-def test_arguments_of_other_tasks() -> None:
+def test_preview_of_other_payloads() -> None:
     assert preview_arguments(b'{"to": "ana", "urgent": true, "n": null}') == "to='ana', urgent=True, n=None"
     assert preview_arguments(b'["a",\n 1]') == '["a", 1]'
     assert preview_arguments(b"as it\nis") == "as it is"
@@ -115,7 +115,7 @@ def test_arguments_of_other_tasks() -> None:
     assert "xxx" not in preview_arguments(json.dumps({"key": key}).encode())
 
 
-def test_it_runs_anew_by_itself() -> None:
+def test_resubmission_is_detached_from_its_workflow() -> None:
     data = payload((1, 2), group_id="g", parent_id="p", retries=2, chord=CELERY.signature("total"))
     assert json.loads(celery_tasks.extract_arguments(data) or b"") == {"args": [1, 2], "kwargs": {}}
     anew = celery_tasks.build_resubmission(data, b'{"args": [5], "kwargs": {"y": 6}}')
@@ -127,13 +127,13 @@ def test_it_runs_anew_by_itself() -> None:
             celery_tasks.build_resubmission(data, wrong)
 
 
-# ---- asked of a broker --------------------------------------------------------------------------------------
+# ---- Through a broker --------------------------------------------------------------------------------
 
 
 TASK = {"id": bytes(16), "type": "shop.add", "queue": "celery", "state": "completed", "priority": 150}
 
 
-def test_its_result_is_celerys() -> None:
+def test_result_comes_from_celerys_backend() -> None:
     note: bytes | None = b'{"status": "SUCCESS", "result": 42, "traceback": null}'
 
     def answer(request: Any) -> m.Message:
@@ -155,7 +155,7 @@ def test_its_result_is_celerys() -> None:
         assert (info.result, info.celery.state) == (None, None)
 
 
-def test_lists_have_the_first_arguments_where_the_broker_knows_them() -> None:
+def test_list_includes_arguments_if_the_broker_supports_it() -> None:
     asked = []
 
     def answer(request: Any) -> m.Message:

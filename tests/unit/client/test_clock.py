@@ -1,4 +1,4 @@
-"""Real time, whatever the program's clock does."""
+"""``SteadyClock`` follows real time, whatever the program does to its own clock."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HOUR_MS = 3_600_000
 
 
 class Moved(RealClock):
-    """A clock that a test stops or moves."""
+    """A clock that the test freezes or shifts."""
 
     def __init__(self) -> None:
         self.ahead_ms = 0
@@ -30,24 +30,24 @@ def let_pass(ms: int) -> None:
 
 
 def passed_ms(clock: SteadyClock, ms: int) -> int:
-    """What the clock says that it takes to wait so long."""
+    """Wait in real time, and return the elapsed time according to ``clock``."""
     begun_ms = clock.monotonic_ms()
     let_pass(ms)
     return max(clock.monotonic_ms() for _ in range(50)) - begun_ms
 
 
-def test_it_goes_on_while_the_other_one_stands() -> None:
+def test_clock_advances_while_the_source_is_frozen() -> None:
     moved = Moved()
     clock = SteadyClock(moved)
     moved.stands_at_ms = moved.monotonic_ms()
     assert passed_ms(clock, 200) >= 130
     assert passed_ms(clock, 200) >= 130
     moved.stands_at_ms = None
-    assert 1_000 <= passed_ms(clock, 1_500) < 5_000  # it may take back what the other one made good
+    assert 1_000 <= passed_ms(clock, 1_500) < 5_000  # A correction can move the clock back slightly.
 
 
 @pytest.mark.parametrize("by_ms", [HOUR_MS, -HOUR_MS])
-def test_it_does_not_jump_with_the_other_one(by_ms: int) -> None:
+def test_clock_ignores_jumps_of_the_source(by_ms: int) -> None:
     moved = Moved()
     clock = SteadyClock(moved)
     begun_ms = clock.monotonic_ms()
@@ -57,7 +57,7 @@ def test_it_does_not_jump_with_the_other_one(by_ms: int) -> None:
     assert passed_ms(clock, 200) >= 130
 
 
-def test_it_is_the_other_one_otherwise() -> None:
+def test_clock_follows_a_healthy_source() -> None:
     real = RealClock()
     clock = SteadyClock(real)
     for _ in range(1_000):

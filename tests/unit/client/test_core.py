@@ -1,4 +1,4 @@
-"""The core against a scripted broker: what is sent, what is sent again, and when it gives up."""
+"""The client core against a scripted broker: sending, resending and giving up."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def submit(rig: CoreRig, spec: bytes = b"spec") -> c.Call:
     return rig.core.start(lambda rid: m.SubmitTask(rid, [spec]), rig.clock.monotonic_ms() + 30_000)
 
 
-# ---- the common way --------------------------------------------------------------------------------
+# ---- Normal operation --------------------------------------------------------------------------------
 
 
-def test_does_nothing_until_it_is_wanted() -> None:
+def test_core_connects_only_when_needed() -> None:
     rig = CoreRig()
     assert rig.core.step() == Wait(None)
     rig.ping()
@@ -61,7 +61,7 @@ def test_replies_reach_their_calls_in_any_order() -> None:
     assert rig.core.last_index == 9
 
 
-def test_a_request_leaves_at_once_on_a_ready_connection() -> None:
+def test_request_is_sent_immediately_on_a_ready_connection() -> None:
     rig = CoreRig()
     rig.ping()
     rig.connect()
@@ -71,7 +71,7 @@ def test_a_request_leaves_at_once_on_a_ready_connection() -> None:
     assert [type(message) for message in rig.read()] == [m.SubmitTask]
 
 
-def test_no_more_in_flight_than_the_bound() -> None:
+def test_requests_in_flight_are_limited() -> None:
     rig = CoreRig()
     calls = [rig.ping() for _ in range(c.IN_FLIGHT_MAX + 5)]
     rig.connect()
@@ -92,7 +92,7 @@ def test_errors_reach_their_caller() -> None:
     assert call.error.retry_after == 0.5
 
 
-def test_a_request_above_the_frame_bound_fails_alone() -> None:
+def test_oversized_request_fails_alone() -> None:
     rig = CoreRig()
     good = rig.ping()
     rig.connect()
@@ -103,10 +103,10 @@ def test_a_request_above_the_frame_bound_fails_alone() -> None:
     assert rig.core.state is State.READY
 
 
-# ---- connections that are lost ---------------------------------------------------------------------
+# ---- Lost connections --------------------------------------------------------------------------------
 
 
-def test_lost_before_the_reply_sends_the_same_again() -> None:
+def test_connection_lost_before_the_reply_resends_the_request() -> None:
     rig = CoreRig()
     call = submit(rig, b"one")
     rig.connect()
@@ -118,7 +118,7 @@ def test_lost_before_the_reply_sends_the_same_again() -> None:
     assert again == first
 
 
-def test_lost_after_the_reply_sends_nothing_again() -> None:
+def test_connection_lost_after_the_reply_resends_nothing() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -126,10 +126,10 @@ def test_lost_after_the_reply_sends_nothing_again() -> None:
     rig.reply(m.SubmitReply(request.rid, 3, [0]))
     rig.core.on_connection_lost("reset")
     assert call.reply.index == 3
-    assert rig.step() == Wait(None)  # nothing is wanted any more
+    assert rig.step() == Wait(None)  # No connection is needed any more.
 
 
-def test_calls_are_sent_again_in_the_order_they_were_started() -> None:
+def test_calls_are_resent_in_their_original_order() -> None:
     rig = CoreRig()
     calls = [submit(rig, bytes([number])) for number in range(3)]
     rig.connect()
@@ -142,7 +142,7 @@ def test_calls_are_sent_again_in_the_order_they_were_started() -> None:
     assert [request.specs[0] for request in rig.read()] == [b"\x00", b"\x02", b"\x03", b"\x04"]
 
 
-def test_given_up_between_connections_is_not_sent_again() -> None:
+def test_call_given_up_while_disconnected_is_not_resent() -> None:
     rig = CoreRig()
     call, other = submit(rig, b"one"), submit(rig, b"two")
     rig.connect()
@@ -165,7 +165,7 @@ def test_end_of_stream_is_a_lost_connection() -> None:
     assert len(rig.read()) == 1
 
 
-def test_a_late_reply_of_a_call_given_up_is_dropped() -> None:
+def test_late_reply_is_dropped() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -178,7 +178,7 @@ def test_a_late_reply_of_a_call_given_up_is_dropped() -> None:
     rig.reply(m.SubmitReply(request.rid, 3, [0]))
     assert rig.core.finished == []
     assert call.reply is None
-    assert rig.core.last_index == 3  # it was seen all the same
+    assert rig.core.last_index == 3  # The late reply's index still counts.
 
 
 WAIT = lambda rid: m.WaitTask(rid, b"t" * 16, 20_000)  # noqa: E731
@@ -186,7 +186,7 @@ CLAIM = lambda rid: m.ClaimTask(rid, b"s" * 16, 5, [], 1, 20_000)  # noqa: E731
 
 
 @pytest.mark.parametrize(("make", "claim"), [(WAIT, None), (CLAIM, [b"s" * 16, 5])])
-def test_the_broker_is_told_what_nobody_waits_for(make, claim) -> None:
+def test_broker_is_notified_of_abandoned_long_polls(make, claim) -> None:
     rig = CoreRig()
     call = rig.core.start(make, 60_000)
     rig.connect()
@@ -201,7 +201,7 @@ def test_the_broker_is_told_what_nobody_waits_for(make, claim) -> None:
     assert not rig.core.has_pending_work
 
 
-def test_a_claim_that_was_granted_to_nobody_is_told_of_too() -> None:
+def test_broker_is_notified_of_abandoned_grants() -> None:
     rig = CoreRig()
     claims = [rig.core.start(CLAIM, 60_000) for _ in range(2)]
     rig.connect()
@@ -213,7 +213,7 @@ def test_a_claim_that_was_granted_to_nobody_is_told_of_too() -> None:
     assert (told.request, told.claim) == (with_grant.rid, [b"s" * 16, 5])
 
 
-def test_nothing_is_told_of_what_is_answered_soon_or_was_not_sent() -> None:
+def test_broker_is_not_notified_of_quick_or_unsent_calls() -> None:
     rig = CoreRig()
     unsent = rig.core.start(WAIT, 60_000)
     rig.core.give_up(unsent)
@@ -225,7 +225,7 @@ def test_nothing_is_told_of_what_is_answered_soon_or_was_not_sent() -> None:
     assert rig.read() == []
 
 
-def test_given_up_before_it_was_sent_is_known_not_to_be_done() -> None:
+def test_unsent_call_reports_that_it_was_not_sent() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.refuse()
@@ -238,7 +238,7 @@ def test_given_up_before_it_was_sent_is_known_not_to_be_done() -> None:
     assert not rig.core.has_pending_work
 
 
-def test_garbage_ends_the_calls_in_flight_and_the_connection() -> None:
+def test_invalid_data_fails_calls_in_flight_and_the_connection() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -248,10 +248,10 @@ def test_garbage_ends_the_calls_in_flight_and_the_connection() -> None:
     assert rig.core.state is State.IDLE
 
 
-# ---- addresses and backoff -------------------------------------------------------------------------
+# ---- Addresses and backoff ---------------------------------------------------------------------------
 
 
-def test_all_addresses_are_tried_before_it_waits() -> None:
+def test_all_addresses_are_tried_before_backoff() -> None:
     rig = CoreRig("a:1,b:2,c:3")
     submit(rig)
     rig.refuse()
@@ -261,7 +261,7 @@ def test_all_addresses_are_tried_before_it_waits() -> None:
     assert rig.core.state is State.BACKOFF
 
 
-def test_backoff_grows_with_each_round_to_its_cap() -> None:
+def test_backoff_grows_each_round_up_to_its_cap() -> None:
     rig = CoreRig()
     submit(rig)
     waits = []
@@ -274,10 +274,10 @@ def test_backoff_grows_with_each_round_to_its_cap() -> None:
     for round_, wait_ms in enumerate(waits):
         full_ms = min(c.BACKOFF_MS_MAX, c.BACKOFF_MS_MIN << round_)
         assert full_ms // 2 <= wait_ms <= full_ms
-    assert len(set(waits[-4:])) > 1  # jitter
+    assert len(set(waits[-4:])) > 1  # The delays have jitter.
 
 
-def test_a_good_connection_ends_the_backoff() -> None:
+def test_successful_connection_resets_the_backoff() -> None:
     rig = CoreRig()
     submit(rig)
     for _ in range(5):
@@ -285,10 +285,10 @@ def test_a_good_connection_ends_the_backoff() -> None:
         rig.clock.advance_ms(rig.wait_ms() or 0)
     rig.connect()
     rig.core.on_connection_lost("reset")
-    assert isinstance(rig.step(), Connect)  # at once
+    assert isinstance(rig.step(), Connect)  # There is no backoff.
 
 
-def test_a_request_that_ends_each_connection_is_sent_more_and_more_seldom() -> None:
+def test_request_that_breaks_every_connection_backs_off() -> None:
     rig = CoreRig()
     submit(rig)
     waits = []
@@ -301,7 +301,7 @@ def test_a_request_that_ends_each_connection_is_sent_more_and_more_seldom() -> N
     assert waits[-1] > 4 * waits[1] > 0
 
 
-def test_hello_that_is_not_answered_is_a_failed_connection() -> None:
+def test_unanswered_hello_fails_the_connection() -> None:
     rig = CoreRig("a:1,b:2")
     submit(rig)
     assert isinstance(rig.step(), Connect)
@@ -316,10 +316,10 @@ def test_hello_that_is_not_answered_is_a_failed_connection() -> None:
     rig.clock.advance_ms(rig.wait_ms() or 0)
     step = rig.step()
     assert isinstance(step, Connect)
-    assert step.within_ms == CONNECT_TIMEOUT_MS  # all were tried: now each gets its time
+    assert step.within_ms == CONNECT_TIMEOUT_MS  # After one round, each address gets the full timeout.
 
 
-def test_a_peer_that_was_cut_off_costs_about_a_second() -> None:
+def test_partitioned_broker_costs_about_a_second() -> None:
     rig = CoreRig("a:1,b:2")
     submit(rig)
     rig.connect()
@@ -341,7 +341,7 @@ def hello_is_refused(rig: CoreRig, error: TqError) -> None:
     rig.reply_error(hello.rid, error)
 
 
-def test_a_key_is_refused_when_every_address_has_said_no() -> None:
+def test_api_key_error_is_raised_after_all_addresses_reject_it() -> None:
     rig = CoreRig("a:1,b:2,c:3")
     call = submit(rig)
     hello_is_refused(rig, Unauthenticated("who are you?"))
@@ -353,7 +353,7 @@ def test_a_key_is_refused_when_every_address_has_said_no() -> None:
     assert rig.tried == ["a:1", "b:2", "c:3"]
 
 
-def test_one_that_knows_the_key_is_enough() -> None:
+def test_one_broker_that_accepts_the_key_is_enough() -> None:
     rig = CoreRig("a:1,b:2")
     call = submit(rig)
     hello_is_refused(rig, Unauthenticated("who are you?"))
@@ -362,8 +362,8 @@ def test_one_that_knows_the_key_is_enough() -> None:
     assert not call.done
 
 
-def test_a_key_that_ends_is_not_the_end_of_a_call() -> None:
-    """Its file may have another one by now."""
+def test_expired_key_does_not_fail_a_call_in_flight() -> None:
+    """The key file may contain a new key by now."""
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -375,8 +375,8 @@ def test_a_key_that_ends_is_not_the_end_of_a_call() -> None:
     assert call.reply is not None
 
 
-def test_events_end_with_the_key() -> None:
-    """Nobody waits for the call that goes on with them, but somebody reads them."""
+def test_rejected_key_ends_subscriptions() -> None:
+    """No caller waits for the resubscription, so the event reader must get the error."""
     rig = CoreRig()
     said: list[Any] = []
     rig.core.subscribe(Subscription(None, None, said.append), None, "a waiter")
@@ -388,7 +388,7 @@ def test_events_end_with_the_key() -> None:
     assert [type(error) for error in said] == [Unauthenticated]
 
 
-def test_who_is_too_fast_waits_as_long_as_he_has_time() -> None:
+def test_rate_limited_call_waits_if_its_deadline_allows() -> None:
     rig = CoreRig()
     patient, hasty = submit(rig), rig.ping(rig.clock.monotonic_ms() + 1_000)
     rig.connect()
@@ -403,7 +403,7 @@ def test_who_is_too_fast_waits_as_long_as_he_has_time() -> None:
     assert patient.reply is not None
 
 
-def test_an_address_that_only_a_broker_named_gets_a_second_and_is_left_alone_then() -> None:
+def test_unreachable_discovered_address_is_skipped_after_a_second() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -426,7 +426,7 @@ def test_an_address_that_only_a_broker_named_gets_a_second_and_is_left_alone_the
     assert rig.tried == ["a:1", "inside:9", "a:1"]
 
 
-def test_who_was_let_in_once_waits_for_a_broker_with_a_wrong_certificate_to_be_mended() -> None:
+def test_connected_client_waits_for_a_bad_certificate_to_be_fixed() -> None:
     rig = CoreRig()
     said: list[Any] = []
     rig.core.subscribe(Subscription(None, None, said.append), None, "a waiter")
@@ -450,7 +450,7 @@ def test_who_was_let_in_once_waits_for_a_broker_with_a_wrong_certificate_to_be_m
     assert {type(message) for message in rig.read()} == {m.Subscribe, m.SubmitTask}
 
 
-def test_refused_for_good_at_hello_tells_every_caller() -> None:
+def test_permanent_hello_rejection_fails_all_calls() -> None:
     rig = CoreRig()
     calls = [submit(rig), submit(rig)]
     assert isinstance(rig.step(), Connect)
@@ -460,7 +460,7 @@ def test_refused_for_good_at_hello_tells_every_caller() -> None:
     assert all(isinstance(call.error, Unauthenticated) for call in calls)
 
 
-def test_refused_for_now_at_hello_tries_on() -> None:
+def test_temporary_hello_rejection_is_retried() -> None:
     rig = CoreRig()
     call = submit(rig)
     assert isinstance(rig.step(), Connect)
@@ -473,7 +473,7 @@ def test_refused_for_now_at_hello_tries_on() -> None:
     assert len(rig.read()) == 1
 
 
-def test_calls_fail_early_when_no_broker_is_reached() -> None:
+def test_calls_fail_early_if_no_broker_is_reachable() -> None:
     rig = CoreRig(reach_ms=1_000)
     call = submit(rig)
     while not call.done:
@@ -484,13 +484,13 @@ def test_calls_fail_early_when_no_broker_is_reached() -> None:
             rig.clock.advance_ms(step.until_ms - rig.clock.monotonic_ms())
     assert isinstance(call.error, BrokerUnavailable)
     assert call.error.detail["waited_ms"] == 1_000
-    assert rig.step() == Wait(None)  # nobody wants a broker any more
+    assert rig.step() == Wait(None)  # No call needs a broker any more.
 
 
-# ---- leaders and leaving brokers -------------------------------------------------------------------
+# ---- Leader changes and GOAWAY -----------------------------------------------------------------------
 
 
-def test_not_leader_goes_to_the_leader_and_asks_again() -> None:
+def test_not_leader_redirects_to_the_leader() -> None:
     rig = CoreRig("a:1,b:2")
     call = submit(rig)
     rig.connect()
@@ -504,7 +504,7 @@ def test_not_leader_goes_to_the_leader_and_asks_again() -> None:
     assert again.specs == request.specs
 
 
-def test_not_leader_without_a_hint_waits_and_asks_the_same_node() -> None:
+def test_not_leader_without_a_hint_retries_the_same_node() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -521,7 +521,7 @@ def test_not_leader_without_a_hint_waits_and_asks_the_same_node() -> None:
 
 
 def refuse_until(rig: CoreRig, end_ms: int) -> list[Any]:
-    """Answer each request "no leader" until so much time is over; what was sent last."""
+    """Reject each request with NOT_LEADER for the given time, and return the last request."""
     sent = rig.read()
     while rig.clock.monotonic_ms() < end_ms:
         for request in sent:
@@ -532,8 +532,8 @@ def refuse_until(rig: CoreRig, end_ms: int) -> list[Any]:
     return sent
 
 
-def test_a_broker_that_finds_no_leader_is_left_for_another_address() -> None:
-    """It may be cut off from the others, which go on."""
+def test_leaderless_broker_is_left_for_another_address() -> None:
+    """It may be partitioned from the other nodes, which are still working."""
     rig = CoreRig("a:1,b:2")
     call = submit(rig)
     rig.connect()
@@ -546,7 +546,7 @@ def test_a_broker_that_finds_no_leader_is_left_for_another_address() -> None:
     rig.clock.advance_ms(200)
     rig.step()
     (request,) = rig.read()
-    rig.reply_error(request.rid, NotLeader("no leader is known"))  # the time begins anew
+    rig.reply_error(request.rid, NotLeader("no leader is known"))  # The leaderless period starts again.
     rig.step()
     assert rig.tried == ["a:1", "b:2"]
     rig.clock.advance_ms(200)
@@ -556,7 +556,7 @@ def test_a_broker_that_finds_no_leader_is_left_for_another_address() -> None:
     assert call.done
 
 
-def test_the_only_broker_is_asked_until_it_finds_a_leader() -> None:
+def test_only_broker_is_retried_until_it_has_a_leader() -> None:
     rig = CoreRig("a:1")
     submit(rig)
     rig.connect()
@@ -564,7 +564,7 @@ def test_the_only_broker_is_asked_until_it_finds_a_leader() -> None:
     assert rig.tried == ["a:1"]
 
 
-def test_the_last_refusal_is_told_when_the_deadline_is_over() -> None:
+def test_timeout_error_includes_the_last_rejection() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -576,14 +576,14 @@ def test_the_last_refusal_is_told_when_the_deadline_is_over() -> None:
     assert not rig.core.has_pending_work
 
 
-def test_goaway_lets_what_is_in_flight_be_answered() -> None:
+def test_goaway_lets_calls_in_flight_finish() -> None:
     rig = CoreRig("a:1,b:2")
     first = submit(rig, b"first")
     rig.connect()
     (request,) = rig.read()
     rig.reply(m.GoAway("stopping"))
     second = submit(rig, b"second")
-    assert rig.read() == []  # nothing new on this connection
+    assert rig.read() == []  # No new request uses this connection.
     rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert first.done
     assert not second.done
@@ -592,7 +592,7 @@ def test_goaway_lets_what_is_in_flight_be_answered() -> None:
     assert [request.specs for request in rig.read()] == [[b"second"]]
 
 
-def test_goaway_does_not_wait_for_ever() -> None:
+def test_goaway_drain_has_a_time_limit() -> None:
     rig = CoreRig("a:1,b:2")
     submit(rig)
     rig.connect()
@@ -605,7 +605,7 @@ def test_goaway_does_not_wait_for_ever() -> None:
     assert len(rig.read()) == 1
 
 
-def test_goaway_of_an_idle_connection_only_closes_it() -> None:
+def test_goaway_closes_an_idle_connection() -> None:
     rig = CoreRig()
     call = rig.ping()
     rig.connect()
@@ -617,10 +617,10 @@ def test_goaway_of_an_idle_connection_only_closes_it() -> None:
     assert rig.closes == 1
 
 
-# ---- silence ---------------------------------------------------------------------------------------
+# ---- Silent brokers ----------------------------------------------------------------------------------
 
 
-def test_a_silent_peer_that_owes_an_answer_is_asked_and_then_left() -> None:
+def test_silent_broker_is_pinged_and_dropped() -> None:
     rig = CoreRig()
     submit(rig)
     rig.connect()
@@ -635,7 +635,7 @@ def test_a_silent_peer_that_owes_an_answer_is_asked_and_then_left() -> None:
     assert [type(message) for message in rig.read()] == [m.SubmitTask]
 
 
-def test_with_another_address_a_silent_peer_is_left_sooner() -> None:
+def test_silent_broker_is_dropped_sooner_with_other_addresses() -> None:
     rig = CoreRig("a:1,b:2")
     submit(rig)
     rig.connect()
@@ -650,8 +650,8 @@ def test_with_another_address_a_silent_peer_is_left_sooner() -> None:
     assert [type(message) for message in rig.read()] == [m.SubmitTask]
 
 
-def behind_a_pause() -> CoreRig:
-    """One call was answered, and after a long time there is another one."""
+def after_idle_period() -> CoreRig:
+    """Complete one call, and start another after a long idle period."""
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -663,9 +663,9 @@ def behind_a_pause() -> CoreRig:
     return rig
 
 
-def test_behind_a_pause_a_silent_peer_is_left_soon() -> None:
-    """NATs and balancers forget a quiet connection, and tell nobody."""
-    rig = behind_a_pause()
+def test_silent_broker_is_dropped_quickly_after_an_idle_period() -> None:
+    """NAT gateways and load balancers drop idle connections silently."""
+    rig = after_idle_period()
     rig.read()
     assert rig.wait_ms() == RESUMED_PING_AFTER_MS
     rig.clock.advance_ms(RESUMED_PING_AFTER_MS)
@@ -677,16 +677,16 @@ def test_behind_a_pause_a_silent_peer_is_left_soon() -> None:
     assert rig.wait_ms() == PING_AFTER_MS, "the new one gets its time"
 
 
-def test_behind_a_pause_too_who_was_held_himself_is_patient() -> None:
-    """On a busy machine the answer waits in the socket."""
-    rig = behind_a_pause()
+def test_stalled_client_does_not_drop_the_broker_after_an_idle_period() -> None:
+    """On a busy machine, the reply may already be in the socket."""
+    rig = after_idle_period()
     rig.clock.advance_ms(RESUMED_PING_AFTER_MS * (1 + PING_TIMEOUT_FACTOR) + 1_000)
     rig.step()
     assert rig.tried == ["a:1"]
     assert rig.wait_ms() is not None
 
 
-def test_a_peer_that_answers_ping_is_kept() -> None:
+def test_broker_that_answers_ping_is_kept() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -701,7 +701,7 @@ def test_a_peer_that_answers_ping_is_kept() -> None:
     assert rig.tried == ["a:1"]
 
 
-def test_an_idle_connection_is_kept_alive() -> None:
+def test_idle_connection_is_kept_alive() -> None:
     rig = CoreRig()
     rig.ping()
     rig.connect()
@@ -715,10 +715,10 @@ def test_an_idle_connection_is_kept_alive() -> None:
     assert [type(message) for message in rig.read()] == [m.Ping]
 
 
-# ---- the index -------------------------------------------------------------------------------------
+# ---- The log index -----------------------------------------------------------------------------------
 
 
-def test_another_cluster_begins_its_index_again() -> None:
+def test_replacement_cluster_resets_the_index() -> None:
     rig = CoreRig()
     rig.ping()
     rig.connect()
@@ -733,7 +733,7 @@ def test_another_cluster_begins_its_index_again() -> None:
     assert rig.core.last_index == 0
 
 
-# ---- subscriptions ---------------------------------------------------------------------------------
+# ---- Subscriptions -----------------------------------------------------------------------------------
 
 
 def row(index: int, ordinal: int) -> list[object]:
@@ -750,14 +750,14 @@ def subscribed(rig: CoreRig) -> tuple[Subscription, list[object], m.Subscribe]:
     return subscription, got, request
 
 
-def test_events_reach_their_subscription_once() -> None:
+def test_events_are_delivered_once() -> None:
     rig = CoreRig()
     _subscription, got, request = subscribed(rig)
     rig.reply(m.Event(request.rid, [row(5, 0), row(5, 1)]), m.Event(request.rid, [row(5, 1), row(6, 0)]))
     assert got == [[row(5, 0), row(5, 1)], [row(6, 0)]]
 
 
-def test_a_broker_of_the_first_release_sends_all_events() -> None:
+def test_subscription_drops_its_filter_for_an_old_broker() -> None:
     rig = CoreRig()
     got: list[object] = []
     call = rig.core.subscribe(Subscription(None, None, got.append, only=EventFilter("mail")), None)
@@ -771,7 +771,7 @@ def test_a_broker_of_the_first_release_sends_all_events() -> None:
     assert (call.done, call.error, got) == (True, None, [[row(5, 0)]])
 
 
-def test_a_subscription_goes_on_behind_its_last_event() -> None:
+def test_subscription_resumes_after_its_last_event() -> None:
     rig = CoreRig()
     subscription, got, request = subscribed(rig)
     rig.reply(m.Event(request.rid, [row(5, 2)]))
@@ -784,7 +784,7 @@ def test_a_subscription_goes_on_behind_its_last_event() -> None:
     assert not subscription.complete
 
 
-def test_a_subscription_without_events_goes_on_behind_its_beginning() -> None:
+def test_subscription_without_events_resumes_at_its_start() -> None:
     rig = CoreRig()
     subscribed(rig)
     rig.core.on_connection_lost("reset")
@@ -793,8 +793,8 @@ def test_a_subscription_without_events_goes_on_behind_its_beginning() -> None:
     assert again.after == [4, c.ORDINAL_LAST]
 
 
-def test_a_subscription_outlives_that_no_broker_is_reached_for_long() -> None:
-    """Who waits for a call is told early; a stream that was there goes on whenever a broker is back."""
+def test_subscription_survives_a_long_outage() -> None:
+    """Calls fail early, but an established subscription resumes whenever a broker returns."""
     rig = CoreRig(reach_ms=1_000)
     subscribed(rig)
     rig.core.on_connection_lost("reset")
@@ -810,7 +810,7 @@ def test_a_subscription_outlives_that_no_broker_is_reached_for_long() -> None:
     assert again.after == [4, c.ORDINAL_LAST]
 
 
-def test_cut_off_for_being_slow_goes_on_too() -> None:
+def test_slow_subscriber_resumes_after_being_dropped() -> None:
     rig = CoreRig()
     _subscription, _got, request = subscribed(rig)
     rig.reply(m.Event(request.rid, [row(5, 0)]), m.Event(request.rid, [], last=True))
@@ -819,7 +819,7 @@ def test_cut_off_for_being_slow_goes_on_too() -> None:
     assert again.rid != request.rid
 
 
-def test_an_ended_subscription_hears_nothing() -> None:
+def test_closed_subscription_receives_nothing() -> None:
     rig = CoreRig()
     subscription, got, request = subscribed(rig)
     rig.core.unsubscribe(subscription)
@@ -840,10 +840,10 @@ def test_cancel_running_reaches_its_session() -> None:
     assert told == [[[b"i" * 16, 7, 100]]]
 
 
-# ---- the end ---------------------------------------------------------------------------------------
+# ---- Shutdown ----------------------------------------------------------------------------------------
 
 
-def test_close_ends_all_calls() -> None:
+def test_close_fails_all_calls() -> None:
     rig = CoreRig()
     flying = submit(rig)
     rig.connect()
@@ -857,7 +857,7 @@ def test_close_ends_all_calls() -> None:
     assert rig.core.step() == Wait(None)
 
 
-def test_a_fatal_error_of_the_connection_is_not_repeated() -> None:
+def test_fatal_connection_error_is_not_retried() -> None:
     rig = CoreRig()
     call = submit(rig)
     rig.connect()
@@ -868,7 +868,7 @@ def test_a_fatal_error_of_the_connection_is_not_repeated() -> None:
 
 
 @pytest.mark.parametrize("chunk", [1, 3, 7])
-def test_replies_may_come_in_pieces(chunk: int) -> None:
+def test_replies_can_arrive_in_pieces(chunk: int) -> None:
     rig = CoreRig()
     calls = [rig.ping() for _ in range(3)]
     rig.connect()

@@ -1,4 +1,4 @@
-"""The words of a filter, and the map that goes over the wire."""
+"""Conversion of filter keywords to the wire format."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class OutOfStock(Exception):
         ({"older_than": 60, "ended_until": 990}, {"ended_before_ms": 940_000}),
     ],
 )
-def test_words_become_a_map(given: Any, wanted: dict[str, Any]) -> None:
+def test_keywords_are_encoded(given: Any, wanted: dict[str, Any]) -> None:
     assert encode_filters(VirtualClock(wall_ms=1_000_000), given) == wanted
 
 
@@ -56,7 +56,7 @@ def test_words_become_a_map(given: Any, wanted: dict[str, Any]) -> None:
         ({"older_than": float("nan")}, "older_than"),
     ],
 )
-def test_what_is_no_filter_is_named(given: Any, field: str) -> None:
+def test_invalid_filter_is_rejected_by_name(given: Any, field: str) -> None:
     with pytest.raises(InvalidRequest) as error:
         encode_filters(VirtualClock(wall_ms=1_000_000), given)
     assert error.value.detail["field"] == field

@@ -1,4 +1,4 @@
-"""Who is told in the child of a fork, and for how long."""
+"""Resetting registered objects in a forked child."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def in_child(look: object) -> int:
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_the_child_is_told_once_and_the_parent_is_not() -> None:
+def test_only_the_child_is_reset() -> None:
     told = Told()
     assert in_child(lambda: told.times) == 1
     assert told.times == 0
 
 
-def test_who_is_gone_is_not_kept() -> None:
+def test_registration_does_not_keep_objects_alive() -> None:
     told = Told()
     seen = weakref.ref(told)
     del told
@@ -49,7 +49,7 @@ def test_who_is_gone_is_not_kept() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_the_child_makes_other_ids_than_its_parent() -> None:
+def test_child_generates_different_ids() -> None:
     ids = IdGenerator(VirtualClock(), RealRandom())
     ids.take(1)
     told, tell = os.pipe()
@@ -59,7 +59,7 @@ def test_the_child_makes_other_ids_than_its_parent() -> None:
     os.close(tell)
 
 
-def test_ids_rise_over_a_new_beginning() -> None:
+def test_ids_keep_increasing_after_a_reset() -> None:
     ids = IdGenerator(VirtualClock(), SeededRandom(1))
     first = ids.take(1)[0]
     ids.begin_anew()

@@ -1,4 +1,4 @@
-"""Ids: version 7, rising, and read back from every form a caller has."""
+"""Task IDs are increasing UUIDv7 values, and are parsed from every supported form."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def made(maker: IdGenerator, count: int) -> list[bytes]:
     return [number.to_bytes(16, "big") for number in maker.take(count)]
 
 
-def test_they_are_uuids_of_version_7_with_the_time_in_front() -> None:
+def test_ids_are_uuid7_with_a_timestamp() -> None:
     clock = VirtualClock()
     maker = IdGenerator(clock, SeededRandom(1))
     for _ in range(50):
@@ -29,7 +29,7 @@ def test_they_are_uuids_of_version_7_with_the_time_in_front() -> None:
         assert int.from_bytes(raw[:6], "big") == clock.wall_ms()
 
 
-def test_they_rise_over_batches_milliseconds_and_a_clock_that_steps_back() -> None:
+def test_ids_increase_even_if_the_clock_moves_backwards() -> None:
     clock = VirtualClock()
     maker = IdGenerator(clock, SeededRandom(2))
     ids: list[bytes] = []
@@ -39,15 +39,15 @@ def test_they_rise_over_batches_milliseconds_and_a_clock_that_steps_back() -> No
     assert ids == sorted(set(ids))
 
 
-def test_a_key_gives_the_same_ids_again() -> None:
+def test_same_key_gives_the_same_ids() -> None:
     ids = KeyedIdGenerator("a").take(3)
     assert [*ids[:2], ids[2]] == [*(maker := KeyedIdGenerator("a")).take(2), *maker.take(1)]
     assert len({*ids, *KeyedIdGenerator("b").take(3)}) == 6
     assert uuid.UUID(int=ids[0]).variant == uuid.RFC_4122
 
 
-def test_whoever_asks_in_the_middle_of_another_gets_ids_of_his_own() -> None:
-    """As a signal handler or ``__del__`` does: here, whenever randomness or the clock is asked."""
+def test_generator_is_reentrant() -> None:
+    """Like a signal handler or ``__del__``, the test re-enters whenever randomness or the clock is read."""
     nested: list[bytes] = []
 
     class Interrupted(SeededRandom):
@@ -66,7 +66,7 @@ def test_whoever_asks_in_the_middle_of_another_gets_ids_of_his_own() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_ids_rise_for_a_caller_that_is_delayed_while_others_advance(seed):
+def test_ids_increase_for_a_delayed_caller(seed):
     class DelayingClock(VirtualClock):
         delays = False
 
@@ -91,7 +91,7 @@ def test_ids_rise_for_a_caller_that_is_delayed_while_others_advance(seed):
     assert made(maker, 1) > first
 
 
-def test_threads_get_rising_ids_that_nobody_else_has() -> None:
+def test_threads_get_increasing_unique_ids() -> None:
     maker = IdGenerator(RealClock(), RealRandom())
     taken: list[list[bytes]] = [[] for _ in range(4)]
 
@@ -108,20 +108,20 @@ def test_threads_get_rising_ids_that_nobody_else_has() -> None:
     assert len({id for ids in taken for id in ids}) == 8_000
 
 
-def test_two_makers_do_not_meet() -> None:
+def test_two_generators_do_not_collide() -> None:
     clock = VirtualClock()
     one, two = IdGenerator(clock, SeededRandom(1)), IdGenerator(clock, SeededRandom(2))
     assert not set(made(one, 1_000)) & set(made(two, 1_000))
 
 
 @pytest.mark.parametrize("form", [str, lambda u: u.bytes, lambda u: u, lambda u: bytearray(u.bytes), lambda u: u.hex])
-def test_any_form_is_read(form: object) -> None:
+def test_every_id_form_is_parsed(form: object) -> None:
     read = uuid.UUID("0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
     assert to_bytes("id", form(read)) == read.bytes  # type: ignore[operator]
     assert to_text(read.bytes) == str(read)
 
 
 @pytest.mark.parametrize("value", ["", "nope", b"short", 5, None])
-def test_other_things_are_refused_by_name(value: object) -> None:
+def test_invalid_id_is_rejected_by_name(value: object) -> None:
     with pytest.raises(InvalidRequest, match="parent is"):
         to_bytes("parent", value)  # type: ignore[arg-type]

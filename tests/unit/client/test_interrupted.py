@@ -1,6 +1,6 @@
-"""A call that is interrupted at any instruction, or made in the middle of another one: nobody else notices.
+"""A call can be interrupted at any instruction, or made in the middle of another, without affecting other calls.
 
-``TQ_POSITIONS=100000`` tries each instruction; without it some are drawn by a seed.
+``TQ_POSITIONS=100000`` tries every instruction. By default, a seeded sample is used.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SEED = 20
 
 @pytest.fixture(autouse=True, params=["alone", "by the thread"])
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """How each call goes that can: its caller writes and reads, or the client's thread does."""
+    """Select whether calls use the fast path or always go through the I/O thread."""
     monkeypatch.setattr(sync_driver, "LOAN_COOLDOWN_MS", 0)
     monkeypatch.setattr(sync_driver, "LOAN_IDLE_MS", 300)
     if request.param != "alone":
@@ -41,7 +41,7 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def answer(request: Any) -> Any:
-    """All but GET, which is never answered."""
+    """Respond to every request except GET."""
     match request:
         case m.SubmitTask():
             return reply_created(request)
@@ -71,18 +71,18 @@ CALLS: dict[str, Callable[[Client], object]] = {
     "events": lambda client: client.events().close(),
     "no_answer": no_answer,
 }
-"""After the last two something is still to come from the broker, so the next call does not go alone."""
+"""The calls to interrupt. The last two leave a reply outstanding, so the next call cannot use the fast path."""
 
 
 def check(client: Client, where: str) -> None:
-    """Another call works at once, and the core knows of none that nobody waits for."""
+    """Assert that another call works immediately, and that the core has no abandoned call."""
     assert client.submit("echo", request_timeout=10).outcome == "created", where
     assert not client._core.has_pending_work, where
 
 
 @pytest.mark.parametrize("name", CALLS)
 @in_own_thread
-def test_an_interrupted_call_leaves_nothing(name: str, way: str) -> None:
+def test_interrupted_call_leaves_no_state(name: str, way: str) -> None:
     call = CALLS[name]
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         call(client)
@@ -100,8 +100,8 @@ def test_an_interrupted_call_leaves_nothing(name: str, way: str) -> None:
 
 @pytest.mark.parametrize("name", ["submit", "claim", "no_answer"])
 @in_own_thread
-def test_a_new_client_is_not_broken_by_an_interrupted_first_call(name: str) -> None:
-    """Its thread may have begun, or not."""
+def test_interrupted_first_call_leaves_the_client_usable(name: str) -> None:
+    """Its I/O thread may or may not have started."""
     call = CALLS[name]
 
     def first() -> None:
@@ -119,8 +119,8 @@ def test_a_new_client_is_not_broken_by_an_interrupted_first_call(name: str) -> N
             client.close()
 
 
-def test_a_thread_that_dies_as_it_is_born_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CPython up to 3.12 may raise in it what was meant for who starts it."""
+def test_io_thread_that_dies_at_startup_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Up to Python 3.12, an exception meant for the starting thread can be raised in the new one."""
     starts: list[object] = []
     start = _thread.start_new_thread
 
@@ -135,15 +135,15 @@ def test_a_thread_that_dies_as_it_is_born_is_replaced(monkeypatch: pytest.Monkey
 
 
 @in_own_thread
-def test_the_first_call_may_be_made_while_its_thread_starts_another_one() -> None:
-    """As a signal handler does it."""
+def test_first_call_can_interrupt_another_thread_start() -> None:
+    """A signal handler can do this."""
     starting = threading._active_limbo_lock  # type: ignore[attr-defined]
     with Client("127.0.0.1:1", reach=0) as client, starting, pytest.raises(BrokerUnavailable, match="refused"):
         client.get(ID, timeout=5)
 
 
 @in_own_thread
-def test_an_interrupted_call_on_a_lost_connection_leaves_nothing() -> None:
+def test_interrupted_call_on_a_lost_connection_leaves_no_state() -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
 
         def call() -> None:
@@ -160,7 +160,7 @@ def test_an_interrupted_call_on_a_lost_connection_leaves_nothing() -> None:
 
 
 @in_own_thread
-def test_an_interrupted_close_may_be_said_again() -> None:
+def test_interrupted_close_can_be_repeated() -> None:
     def use() -> Client:
         client = Client(broker.address)
         client.submit("echo")
@@ -176,13 +176,13 @@ def test_an_interrupted_close_may_be_said_again() -> None:
         assert_no_client_thread()
 
 
-# ---- calls in the middle of calls ----------------------------------------------------------------------
+# ---- Reentrant calls ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", CALLS)
 @in_own_thread
-def test_a_call_may_be_made_in_the_middle_of_another_one(name: str) -> None:
-    """As a signal handler or a ``__del__`` does it: on the same thread, between any two instructions."""
+def test_call_can_interrupt_another_call(name: str) -> None:
+    """A signal handler or ``__del__`` can do this on the same thread, between any two instructions."""
     call = CALLS[name]
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         call(client)
@@ -195,10 +195,11 @@ def test_a_call_may_be_made_in_the_middle_of_another_one(name: str) -> None:
             )
             assert done in (["created"], []), position
             check(client, f"nested at instruction {position} of {name}")
-        assert broker.connections == 1 or name == "no_answer"  # in a long run, a broker that owes answers is left
+        # In a long run, the client drops a broker that owes replies.
+        assert broker.connections == 1 or name == "no_answer"
 
 
-def test_a_signal_handler_calls_while_its_thread_waits() -> None:
+def test_signal_handler_can_call_while_its_thread_waits() -> None:
     outcomes: list[str] = []
 
     def answer_late(request: Any) -> Any:
@@ -218,8 +219,8 @@ def test_a_signal_handler_calls_while_its_thread_waits() -> None:
     assert outcomes == ["created"]
 
 
-def test_the_thread_of_the_client_may_call_it_too() -> None:
-    """A garbage collection may run anybody's ``__del__`` there."""
+def test_io_thread_can_call_its_own_client() -> None:
+    """Garbage collection can run any ``__del__`` on that thread."""
     outcomes: list[str] = []
     called = threading.Event()
 
@@ -236,7 +237,7 @@ def test_the_thread_of_the_client_may_call_it_too() -> None:
         assert broker.connections == 2
 
 
-# ---- clocks ------------------------------------------------------------------------------------------
+# ---- Clocks ------------------------------------------------------------------------------------------
 
 
 def stand(_ns: int) -> int:
@@ -244,13 +245,15 @@ def stand(_ns: int) -> int:
 
 
 def jump(ns: int) -> int:
-    """By up to a day, either way, each time it is read."""
+    """Shift the time by up to a day in either direction on every reading."""
     return ns + random.Random(ns).randint(-86_400, 86_400) * 1_000_000_000
 
 
 @pytest.mark.parametrize("moved", [stand, jump])
-def test_time_that_stands_still_or_jumps(moved: Callable[[int], int], monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in a program that freezes time for its tests."""
+def test_timeouts_work_with_a_frozen_or_jumping_clock(
+    moved: Callable[[int], int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some programs freeze time in their tests."""
     real_ns, begun = time.monotonic_ns, time.perf_counter()
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.submit("echo")
@@ -267,12 +270,12 @@ def test_time_that_stands_still_or_jumps(moved: Callable[[int], int], monkeypatc
     assert time.perf_counter() - begun < 20
 
 
-# ---- forks -------------------------------------------------------------------------------------------
+# ---- Forks -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_call_that_wakes_up_in_the_child_of_a_fork_ends() -> None:
-    """A signal handler forks while its thread waits; the child comes back from there into the call."""
+def test_call_that_resumes_in_a_forked_child_fails() -> None:
+    """A signal handler forks during a wait, and the child returns into the call."""
     children: list[int] = []
     waits: list[Any] = []
 
@@ -286,7 +289,7 @@ def test_a_call_that_wakes_up_in_the_child_of_a_fork_ends() -> None:
     def fork(*_: object) -> None:
         children.append(os.fork())
         if children[-1]:
-            client.submit("echo")  # lets the call of the parent end
+            client.submit("echo")  # This lets the parent's call finish.
 
     with FakeBroker(answer_late) as broker, Client(broker.address) as client:
         before = signal.signal(signal.SIGUSR1, fork)

@@ -1,4 +1,4 @@
-"""What middleware sees and may change, in both clients."""
+"""What middleware can observe and change, in both clients."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ Use = Callable[[Iterable[ClientMiddleware]], Any]
 
 
 class Both:
-    """One client of either kind."""
+    """A uniform wrapper around either kind of client."""
 
     def __init__(self, address: str, backend: str | None) -> None:
         self._address = address
         self._backend = backend
 
     def call(self, middleware: Iterable[ClientMiddleware], verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Do a verb and return its result."""
+        """Call one client method, and return its result."""
         return self.calls(middleware, lambda client: getattr(client, verb)(*args, **kwargs))[0]
 
     def calls(self, middleware: Iterable[ClientMiddleware], *calls: Callable[[Any], Any]) -> list[Any]:
-        """Do them one after the other with one client; their results."""
+        """Make several calls in order with one client, and return their results."""
         if self._backend is None:
             with Client(self._address, middleware=middleware) as client:
                 return [call(client) for call in calls]
@@ -51,7 +51,7 @@ class Both:
 
 @pytest.fixture(params=[None, "trio", "asyncio"], ids=["blocking", "trio", "asyncio"])
 def both(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    """Gives a broker with these answers, and the client at it."""
+    """Provide a fake broker with the given responses, and a client for it."""
 
     @contextmanager
     def made(answer: Callable[[Any], Any] = reply_created) -> Iterator[tuple[FakeBroker, Both]]:
@@ -70,7 +70,7 @@ class Header(ClientMiddleware):
 
 
 class Notes(ClientMiddleware):
-    """What it hears, in order, in a list that others may share."""
+    """Middleware that logs its hook calls to a list, which several instances can share."""
 
     def __init__(self, name: str, heard: list[Any]) -> None:
         self._name = name
@@ -106,7 +106,7 @@ class Refusal(ClientMiddleware):
         return spec
 
 
-def test_specs_are_changed_before_they_are_sent(both: Any) -> None:
+def test_before_submit_modifies_specs(both: Any) -> None:
     with both() as (broker, client):
         middleware = [Header("trace", "1"), Header("user", "ann"), Header("user", "bob")]
         client.call(middleware, "submit", "echo", headers={"own": "x"})
@@ -115,7 +115,7 @@ def test_specs_are_changed_before_they_are_sent(both: Any) -> None:
         assert sent == [{"own": "x", "trace": "1", "user": "bob"}] + [{"trace": "1", "user": "bob"}] * 2
 
 
-def test_the_first_is_outermost(both: Any) -> None:
+def test_first_middleware_is_outermost(both: Any) -> None:
     heard: list[Any] = []
     with both() as (_broker, client):
         client.call([Notes("a", heard), Notes("b", heard)], "submit", "echo")
@@ -124,7 +124,7 @@ def test_the_first_is_outermost(both: Any) -> None:
     ]  # fmt: skip
 
 
-def test_what_became_of_each_is_told(both: Any) -> None:
+def test_after_submit_sees_every_outcome(both: Any) -> None:
     refused = [2, 3, ID, to_wire(Conflict("taken"))]
 
     def answer(request: Any) -> Any:
@@ -141,7 +141,7 @@ def test_what_became_of_each_is_told(both: Any) -> None:
     assert after == [("one", "conflict"), ("two", "conflict"), ("three", "created"), ("four", "conflict")]
 
 
-def test_an_exception_reaches_the_caller_and_nothing_is_sent(both: Any) -> None:
+def test_hook_exception_reaches_the_caller_and_nothing_is_sent(both: Any) -> None:
     with both() as (broker, client):
         with pytest.raises(PermissionError, match="not this one"):
             client.call([Refusal()], "submit", "bad")
@@ -169,7 +169,7 @@ def test_around_sees_each_request_and_its_error(both: Any) -> None:
     assert times.heard == ["submit", "done", "wait", "BACKPRESSURE", "register_worker", "BACKPRESSURE"]
 
 
-def test_the_first_around_is_outermost(both: Any) -> None:
+def test_first_around_hook_is_outermost(both: Any) -> None:
     heard: list[str] = []
 
     class Named(ClientMiddleware):
@@ -187,8 +187,8 @@ def test_the_first_around_is_outermost(both: Any) -> None:
     assert heard == ["a begins", "b begins", "b ends", "a ends"]
 
 
-def test_what_was_begun_is_given_up_with_its_verb(both: Any) -> None:
-    """A batch of several requests is broken off; none of them is sent again when the connection is lost behind it."""
+def test_aborted_operation_gives_up_its_calls(both: Any) -> None:
+    """A batch of several requests is aborted. None of them is resent when the connection is lost afterwards."""
     batches: list[Any] = []
     are_there = threading.Event()
 
@@ -207,7 +207,7 @@ def test_what_was_begun_is_given_up_with_its_verb(both: Any) -> None:
                     broker.drop()
                 return (yield from steps)
             for _ in range(3):
-                yield next(steps)  # a request is begun
+                yield next(steps)  # This starts one request.
             assert are_there.wait(20)
             return None  # type: ignore[return-value]
 
@@ -222,7 +222,7 @@ def test_what_was_begun_is_given_up_with_its_verb(both: Any) -> None:
         assert [len(request.specs) for request in broker.requests] == [1, 1_000, 1_000, 1_000, 1]
 
 
-def test_a_cached_answer_may_take_the_place_of_a_request(both: Any) -> None:
+def test_around_can_return_a_cached_result(both: Any) -> None:
     class Answered(ClientMiddleware):
         def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             steps.close()
@@ -234,7 +234,7 @@ def test_a_cached_answer_may_take_the_place_of_a_request(both: Any) -> None:
         assert broker.requests == []
 
 
-def test_a_call_that_is_cancelled_ends_what_is_around_it() -> None:
+def test_cancelled_call_closes_its_around_hooks() -> None:
     heard: list[str] = []
 
     class Ends(ClientMiddleware):
@@ -257,7 +257,7 @@ def test_a_call_that_is_cancelled_ends_what_is_around_it() -> None:
             anyio.run(main, backend=backend)
 
 
-def test_what_is_no_middleware_is_refused() -> None:
+def test_invalid_middleware_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="ClientMiddleware"):
         Client(middleware=[object()])  # type: ignore[list-item]
 
@@ -269,7 +269,7 @@ def test_what_is_no_middleware_is_refused() -> None:
         client.submit("echo")
 
 
-def test_only_what_is_overridden_is_asked() -> None:
+def test_only_overridden_hooks_are_called() -> None:
     assert not MiddlewareChain([]).has_submit_hooks
     assert not MiddlewareChain([ClientMiddleware()]).has_submit_hooks
     assert not MiddlewareChain([Times()]).has_submit_hooks

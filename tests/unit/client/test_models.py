@@ -1,4 +1,4 @@
-"""Replies made into records."""
+"""Decoding of replies into records."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TASK = {
 }  # fmt: skip
 
 
-def test_every_field_of_a_task_has_its_place() -> None:
+def test_every_task_field_is_decoded() -> None:
     assert set(TASK) == set(TASK_FIELDS)
     assert set(TASK["history"][0]) == set(HISTORY_FIELDS)  # type: ignore[index]
     info = decode.task_info(TASK, 77)
@@ -46,13 +46,13 @@ def test_every_field_of_a_task_has_its_place() -> None:
     assert info.history[0].started_at == 2.0
 
 
-def test_a_promise_shows_its_key() -> None:
+def test_promise_preview_shows_its_key() -> None:
     promise = {**TASK, "headers": {PROMISE_KEY_HEADER: "order-17"}}
     assert decode.task_info({**promise, "payload": b"{}"}, 1).arguments == "key='order-17'"
     assert decode.task_info({**promise, "payload": b'{"question": "?"}'}, 1).arguments == "key='order-17', question='?'"
 
 
-def test_progress_of_a_running_task() -> None:
+def test_progress_is_decoded() -> None:
     said = {"done": 1.5, "total": None, "note": "n", "at_ms": 2500}
     info = decode.task_info({**TASK, "state": "running", "progress": said, "progress_known": True}, 1)
     assert info.progress == models.Progress(1.5, None, "n", 2.5)
@@ -60,18 +60,18 @@ def test_progress_of_a_running_task() -> None:
     assert (unknown.progress, unknown.progress_known) == (None, False)
 
 
-def test_unknown_fields_are_kept_aside() -> None:
+def test_unknown_fields_are_preserved() -> None:
     info = decode.task_info({**TASK, "colour": "red"}, 1)
     assert info.more == {"colour": "red"}
 
 
-def test_a_task_without_its_parts() -> None:
+def test_task_without_optional_parts() -> None:
     row = {name: value for name, value in TASK.items() if name not in ("payload", "result", "history", "error")}
     info = decode.task_info({**row, "state": "pending", "fence": 0}, 1)
     assert (info.payload, info.result, info.history, info.error, info.ended) == (None, None, (), None, False)
 
 
-def test_queues_and_workers() -> None:
+def test_queues_and_workers_are_decoded() -> None:
     queue = decode.queue_info(
         {
             **dict.fromkeys((state.name.lower() for state in State), 0),
@@ -98,14 +98,14 @@ def test_queues_and_workers() -> None:
         ([2, 3, ID, to_wire(Conflict("taken"))], "conflict", "running", Conflict),
     ],
 )
-def test_submit_items(item: object, outcome: str, state: str, error: type | None) -> None:
+def test_submit_items_are_decoded(item: object, outcome: str, state: str, error: type | None) -> None:
     done = Submitted.of(item, ID)
     assert (done.outcome, done.state) == (outcome, state)
     assert done.error is None if error is None else isinstance(done.error, error)
     assert done.raw_id == (b"o" * 16 if outcome == "duplicate" else ID)
 
 
-def test_a_conflict_says_which_task_is_there() -> None:
+def test_conflict_names_the_existing_task() -> None:
     error = Submitted.of([2, 4, b"o" * 16, to_wire(Conflict("this key is taken"))], ID).error
     assert error is not None
     there = models.to_text(b"o" * 16)
@@ -113,7 +113,7 @@ def test_a_conflict_says_which_task_is_there() -> None:
     assert error.detail == {"id": there, "state": "completed"}
 
 
-def test_changes_jobs_and_events() -> None:
+def test_changes_jobs_and_events_are_decoded() -> None:
     assert models.Changed.of(ID, [5, None]) == models.Changed(TEXT, "cancelled")
     assert isinstance(models.Changed.of(ID, [None, to_wire(NotFound("no"))]).error, NotFound)
     assert models.Job.of([ID, 1, 3, 4, True]) == models.Job(TEXT, "purge", 3, 4, True)
@@ -121,7 +121,7 @@ def test_changes_jobs_and_events() -> None:
     assert (event.kind, event.position, event.time, event.id) == ("completed", (9, 2), 1.5, TEXT)
 
 
-def test_a_grant_gives_the_task_as_it_was_submitted() -> None:
+def test_grant_exposes_the_submitted_task() -> None:
     raw = encode(TaskSpec("echo", b"p", headers={"a": "b"}, tags=["t"]), ID)
     grant = decode.grant([raw, 2, 1, 4096, 30_000, None, 5000])
     assert (grant.id, grant.type, grant.payload, grant.queue, grant.priority) == (TEXT, "echo", b"p", "default", 150)

@@ -1,5 +1,4 @@
-"""What the client gives out goes through pickle and copy, as process pools and test runners
-do it; what has a connection refuses."""
+"""Records and errors can be pickled and copied, as process pools and test runners need. Connections cannot."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ FUTURE = from_wire(["FROM_THE_FUTURE", "m", True, 5, None, "caller", {}])
 
 @pytest.mark.parametrize("carry", CARRY)
 @pytest.mark.parametrize("cls", [TqError, *ERRORS.values()])
-def test_errors_keep_all_they_know(cls: type[TqError], carry: Callable[[Any], Any]) -> None:
+def test_errors_keep_their_attributes(cls: type[TqError], carry: Callable[[Any], Any]) -> None:
     error = cls("why", retry_after=2.5, leader="a:1", detail={"field": ["x"]})
     if isinstance(error, BatchRefused):
         error.items = [models.Submitted(ID, "conflict", "dead")]
@@ -35,7 +34,7 @@ def test_errors_keep_all_they_know(cls: type[TqError], carry: Callable[[Any], An
 
 
 @pytest.mark.parametrize("carry", CARRY)
-def test_an_error_of_a_later_version_too(carry: Callable[[Any], Any]) -> None:
+def test_unknown_error_keeps_its_attributes(carry: Callable[[Any], Any]) -> None:
     assert vars(carry(FUTURE)) == vars(FUTURE)
 
 
@@ -49,12 +48,12 @@ GIVEN = [
 
 @pytest.mark.parametrize("carry", CARRY)
 @pytest.mark.parametrize("value", GIVEN, ids=lambda value: type(value).__name__)
-def test_records_are_equal_afterwards(value: object, carry: Callable[[Any], Any]) -> None:
+def test_records_stay_equal(value: object, carry: Callable[[Any], Any]) -> None:
     assert carry(value) == value
 
 
 @pytest.mark.parametrize("carry", CARRY)
-def test_what_has_a_connection_says_why_it_stays(carry: Callable[[Any], Any]) -> None:
+def test_objects_with_a_connection_explain_why_they_cannot_be_pickled(carry: Callable[[Any], Any]) -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client, client.events() as events:
         for bound in (client, client.register_worker(["echo"]), events):
             with pytest.raises(TypeError, match=rf"{type(bound).__name__} cannot be pickled.*addresses"):

@@ -1,4 +1,4 @@
-"""What a TaskSpec becomes on the wire: read back by the parser that the broker uses."""
+"""The wire format of a ``TaskSpec``, read back with the broker's parser."""
 
 from __future__ import annotations
 
@@ -30,31 +30,31 @@ from tq.model.task_spec import Spec, parse
 ID = b"i" * 16
 
 
-class Whole:
-    """A number of another library, as NumPy has them."""
+class ForeignInteger:
+    """An integer type from another library, such as NumPy."""
 
     def __int__(self) -> int:
         return 7
 
 
-Integral.register(Whole)
+Integral.register(ForeignInteger)
 
 
 def read(**fields: Any) -> Spec:
     return parse(encode(TaskSpec(**{"type": "echo", **fields}), ID))
 
 
-def test_a_plain_task_is_as_short_as_can_be() -> None:
+def test_task_without_options_has_the_shortest_encoding() -> None:
     assert cbor.loads(encode(TaskSpec("echo", b"x"), ID)) == [ID, "echo", b"x"]
     assert cbor.loads(encode(TaskSpec("echo", b"x", "mail", 7), ID)) == [ID, "echo", b"x", "mail", 7]
 
 
-def test_defaults_are_those_of_the_wire() -> None:
+def test_defaults_match_the_wire_defaults() -> None:
     assert read() == Spec(ID, "echo", b"")
     assert Spec(ID, "echo", b"").content_type == CONTENT_TYPE_DEFAULT
 
 
-SAID: list[tuple[dict[str, Any], dict[str, Any]]] = [
+FIELD_CASES: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"queue": "mail"}, {"queue": "mail"}),
     ({"priority": Priority.HIGH}, {"priority": 225}),
     ({"delay": 1.5}, {"delay_ms": 1500}),
@@ -64,7 +64,7 @@ SAID: list[tuple[dict[str, Any], dict[str, Any]]] = [
         {"not_before_ms": 1_000_000_000_000},
     ),
     ({"expires_in": 60}, {"expires_in_ms": 60_000}),
-    ({"expires_in": Fraction(5, 2), "priority": Whole()}, {"expires_in_ms": 2_500, "priority": 7}),
+    ({"expires_in": Fraction(5, 2), "priority": ForeignInteger()}, {"expires_in_ms": 2_500, "priority": 7}),
     ({"timeout": 0.25}, {"timeout_ms": 250}),
     ({"deadline": 3600}, {"deadline_ms": 3_600_000}),
     ({"retry": Retry(max_attempts=8)}, {"retry": wire.Retry(attempts_max=8)}),
@@ -92,20 +92,20 @@ SAID: list[tuple[dict[str, Any], dict[str, Any]]] = [
     *(({field.name: "k"}, {field.name: "k"}) for field in FIELDS if isinstance(field.form, Text)),
     *(({field.name: 1.5}, {f"{field.name}_ms": 1500}) for field in FIELDS if isinstance(field.form, Duration)),
 ]
-"""What is said of a task, and what the broker reads."""
+"""Pairs of ``TaskSpec`` arguments and the fields that the broker parses from them."""
 
 
 @pytest.mark.parametrize(
     ("fields", "expected"),
-    SAID,
+    FIELD_CASES,
     ids=lambda value: ",".join(value) if isinstance(value, dict) else None,
 )
-def test_each_field(fields: dict[str, Any], expected: dict[str, Any]) -> None:
+def test_each_field_is_encoded(fields: dict[str, Any], expected: dict[str, Any]) -> None:
     assert read(**fields) == Spec(ID, "echo", expected.get("payload", b""))._replace(**expected)
 
 
-def test_nothing_is_taken_and_not_sent() -> None:
-    said = {name for fields, _ in SAID for name in fields}
+def test_cases_cover_every_field() -> None:
+    said = {name for fields, _ in FIELD_CASES for name in fields}
     assert said | {"type", "id"} == {field.name for field in attrs.fields(TaskSpec)}
 
 
@@ -129,20 +129,20 @@ def test_nothing_is_taken_and_not_sent() -> None:
         ({"idempotency_key": 5}, "idempotency_key"),
     ],
 )
-def test_what_has_no_bytes_is_refused_by_name(fields: dict[str, Any], field: str) -> None:
+def test_unencodable_field_is_rejected_by_name(fields: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         read(**fields)
     assert caught.value.detail["field"] == field
 
 
-def test_bounds_are_left_to_the_broker() -> None:
+def test_limits_are_left_to_the_broker() -> None:
     raw = encode(TaskSpec("echo", priority=999), ID)
     with pytest.raises(InvalidRequest, match="priority"):
         parse(raw)
 
 
 @pytest.mark.parametrize("size", [0, 100, 70_000])
-def test_json_alone_is_written_as_any_other_option(size: int) -> None:
+def test_json_fast_path_matches_the_general_encoding(size: int) -> None:
     task = TaskSpec("t", b"p" * size, queue="q", priority=7, content_type="application/json")
     assert encode(task, bytes(16)) == cbor.dumps([bytes(16), "t", b"p" * size, "q", 7, {1: "application/json"}])
     assert parse(encode(task, bytes(16))).content_type == "application/json"
@@ -152,7 +152,7 @@ def test_json_alone_is_written_as_any_other_option(size: int) -> None:
         encode(TaskSpec("t", queue=b"q", content_type="application/json"), bytes(16))  # type: ignore[arg-type]
 
 
-# ---- moulds ----------------------------------------------------------------------------------------
+# ---- Templates ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("payload", [b"", b"p", b"p" * 24, b"p" * 300, b"p" * 70_000, bytearray(b"b")], ids=len)
@@ -162,7 +162,7 @@ def test_json_alone_is_written_as_any_other_option(size: int) -> None:
      {"content_type": wire.JSON, "timeout": 5, "tags": ("a",), "headers": {"h": "v"}, "retry": Retry(3)}],
     ids=",".join,
 )  # fmt: skip
-def test_a_mould_makes_the_same_tasks_with_the_same_bytes(fields: dict[str, Any], payload: bytes) -> None:
+def test_template_gives_equal_specs_and_bytes(fields: dict[str, Any], payload: bytes) -> None:
     fields = {"type": "t", **fields}
     plain = TaskSpec(**fields, payload=payload)
     mould = SpecTemplate(TaskSpec(**fields))
@@ -174,14 +174,14 @@ def test_a_mould_makes_the_same_tasks_with_the_same_bytes(fields: dict[str, Any]
     assert encode(mould.spec(b"other"), ID) == encode(attrs.evolve(plain, payload=b"other"), ID)
 
 
-def test_a_task_from_a_mould_may_be_changed() -> None:
+def test_spec_from_a_template_can_be_evolved() -> None:
     made = SpecTemplate(TaskSpec("t", content_type=wire.JSON)).spec(b"p")
     changed = attrs.evolve(made, queue="other")
     assert parse(encode(changed, ID)).queue == "other"
     assert changed == TaskSpec("t", b"p", queue="other", content_type=wire.JSON)
 
 
-def test_a_mould_of_what_has_no_bytes_is_refused() -> None:
+def test_unencodable_template_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="delay"):
         SpecTemplate(TaskSpec("t", delay="x"))  # type: ignore[arg-type]
     with pytest.raises(InvalidRequest, match="payload"):

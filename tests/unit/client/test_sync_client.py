@@ -1,4 +1,4 @@
-"""The threads and the socket of the blocking client, against a fake broker on the loopback."""
+"""The blocking client's threads and socket, against a fake broker."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def error(request: Any, what: Exception) -> m.ErrorReply:
 
 
 def assert_no_client_thread() -> None:
-    """One that has said that it ends has a few instructions left."""
+    """Wait for the I/O threads to exit. A thread runs a few more instructions after it signals its end."""
     end_s = time.monotonic() + 10
     while [
         frame for frame in sys._current_frames().values() if _bottom(frame).f_code is SyncDriver._run_io_thread.__code__
@@ -57,8 +57,8 @@ def _bottom(frame: FrameType) -> FrameType:
     return frame if frame.f_back is None else _bottom(frame.f_back)
 
 
-def test_who_has_no_poll_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As under eventlet."""
+def test_missing_poll_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    """eventlet removes ``select.poll``."""
     monkeypatch.delattr("select.poll")
     with pytest.raises(InvalidState, match="eventlet"):
         Client("127.0.0.1:1")
@@ -71,20 +71,20 @@ def test_who_has_no_poll_is_told_why(monkeypatch: pytest.MonkeyPatch) -> None:
         {"timeout": "5"}, {"middleware": 5}, {"name": 5}, {"reach": "soon"},
     ],
 )  # fmt: skip
-def test_a_client_that_cannot_be_made_says_what_is_wrong(values: dict[str, Any]) -> None:
+def test_invalid_constructor_argument_is_rejected_by_name(values: dict[str, Any]) -> None:
     (name,) = values
     with pytest.raises(InvalidRequest, match=f"^{name} is "):
         Client(**{"brokers": "127.0.0.1:1", **values})
 
 
-def test_who_gives_a_task_for_its_id_is_helped() -> None:
+def test_passing_a_record_as_an_id_gets_a_hint() -> None:
     with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         task: Any = client.submit("echo")
         with pytest.raises(InvalidRequest, match=r"`\.id`"):
             client.get(task)
 
 
-def test_submit_gives_an_id_and_the_broker_the_task() -> None:
+def test_submit_returns_the_id_that_was_sent() -> None:
     with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         done = client.submit("echo", b"hello", priority=7)
         (request,) = broker.requests
@@ -96,7 +96,7 @@ def test_submit_gives_an_id_and_the_broker_the_task() -> None:
         assert (done.outcome, client.last_index) == ("created", 10)
 
 
-def test_refusals_are_raised_with_their_class() -> None:
+def test_rejections_raise_their_error_class() -> None:
     answers = iter(
         [
             lambda r: m.SubmitReply(r.rid, 1, [[2, 3, ID, to_wire(Conflict("taken"))]]),
@@ -128,14 +128,14 @@ def test_many_threads_share_one_connection() -> None:
         assert broker.connections == 1
 
 
-def test_a_slow_request_does_not_hold_up_the_others() -> None:
+def test_slow_request_does_not_block_others() -> None:
     held: list[Any] = []
 
     def answer(request: Any) -> Any:
         if isinstance(request, m.WaitTask):
             held.append(request)
             return None
-        if isinstance(request, m.GetTask):  # now the other one may go
+        if isinstance(request, m.GetTask):  # Now the other request may finish.
             return [m.GetReply(request.rid, 1, TASK), m.WaitReply(held[0].rid, 1, True, {**TASK, "state": "completed"})]
         return None
 
@@ -150,7 +150,7 @@ def test_a_slow_request_does_not_hold_up_the_others() -> None:
         assert ended[0].state == "completed"
 
 
-def test_a_lost_connection_is_made_good() -> None:
+def test_request_is_resent_after_a_lost_connection() -> None:
     lost: list[Any] = []
 
     def answer(request: Any) -> Any:
@@ -166,7 +166,7 @@ def test_a_lost_connection_is_made_good() -> None:
         assert broker.connections == 2
 
 
-def test_lost_between_calls_too() -> None:
+def test_client_reconnects_between_calls() -> None:
     with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         client.submit("echo")
         broker.drop()
@@ -174,7 +174,7 @@ def test_lost_between_calls_too() -> None:
         assert broker.connections == 2
 
 
-def test_the_time_out_holds_for_a_silent_broker() -> None:
+def test_timeout_applies_to_a_silent_broker() -> None:
     with FakeBroker(lambda _request: None) as broker, Client(broker.address, timeout=0.2) as client:
         begun = time.monotonic()
         with pytest.raises(BrokerUnavailable, match="unknown") as caught:
@@ -183,14 +183,14 @@ def test_the_time_out_holds_for_a_silent_broker() -> None:
         assert caught.value.detail["sent"]
 
 
-def test_the_time_out_holds_without_any_broker() -> None:
+def test_timeout_applies_without_any_broker() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with Client(f"127.0.0.1:{port}", timeout=0.2) as client, pytest.raises(BrokerUnavailable, match="cannot reach"):
         client.submit("echo")
 
 
-def test_the_time_out_holds_while_another_thread_reads() -> None:
+def test_timeout_applies_while_another_thread_reads() -> None:
     held: list[Any] = []
 
     def answer(request: Any) -> Any:
@@ -210,7 +210,7 @@ def test_the_time_out_holds_while_another_thread_reads() -> None:
 
 
 @pytest.mark.parametrize("timeout", [30 * 86_400, 10**12])
-def test_a_time_out_may_be_as_long_as_one_likes(timeout: float) -> None:
+def test_huge_timeout_is_accepted(timeout: float) -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.WaitTask):
             return m.WaitReply(request.rid, 1, True, {**TASK, "state": "dead"})
@@ -225,7 +225,7 @@ def test_a_time_out_may_be_as_long_as_one_likes(timeout: float) -> None:
         client.events(timeout=timeout).close()
 
 
-def test_close_tells_whether_a_request_was_sent() -> None:
+def test_close_reports_whether_a_request_was_sent() -> None:
     raised: list[BrokerUnavailable] = []
 
     def call() -> None:
@@ -247,14 +247,14 @@ def test_close_tells_whether_a_request_was_sent() -> None:
     assert [raised[0].detail["sent"], late.value.detail["sent"]] == [True, False]
 
 
-def test_the_next_address_is_tried() -> None:
+def test_next_address_is_tried() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         dead = f"127.0.0.1:{free.getsockname()[1]}"
     with FakeBroker(reply_created) as broker, Client([dead, broker.address]) as client:
         assert client.submit("echo").outcome == "created"
 
 
-def test_large_frames_both_ways() -> None:
+def test_large_frames_in_both_directions() -> None:
     def answer(request: Any) -> Any:
         return (
             m.GetReply(request.rid, 1, {**TASK, "payload": bytes(9 << 20)})
@@ -295,21 +295,21 @@ def test_close_ends_calls_and_threads() -> None:
         assert_no_client_thread()
 
 
-def test_close_is_never_missed_by_the_thread() -> None:
+def test_io_thread_never_misses_close() -> None:
     for _ in range(100):
         client = Client("127.0.0.1:1", reach=0)
         with pytest.raises(BrokerUnavailable):
             client.get(ID)
-        client.close()  # joins the thread
+        client.close()  # This waits for the I/O thread.
 
 
-def test_close_of_a_client_that_was_never_used() -> None:
+def test_unused_client_can_be_closed() -> None:
     with Client("127.0.0.1:1"):
         pass
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_is_refused_and_the_parent_goes_on() -> None:
+def test_forked_child_is_rejected_and_the_parent_continues() -> None:
     with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         client.submit("echo")
 
@@ -334,8 +334,8 @@ def test_a_forked_child_is_refused_and_the_parent_goes_on() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_client_that_was_not_used_yet_works_on_both_sides_of_a_fork() -> None:
-    """As where a server imports the application and then forks its workers."""
+def test_unused_client_works_on_both_sides_of_a_fork() -> None:
+    """Servers often import the application and then fork their workers."""
     with FakeBroker(reply_created) as broker, Client(broker.address, timeout=10) as client:
         child = os.fork()
         if child == 0:
@@ -353,10 +353,10 @@ def test_a_client_that_was_not_used_yet_works_on_both_sides_of_a_fork() -> None:
         assert len({request.specs[0] for request in broker.requests}) == 11
 
 
-# ---- batches ---------------------------------------------------------------------------------------
+# ---- Batches -----------------------------------------------------------------------------------------
 
 
-def test_a_large_batch_is_cut_and_answered_in_order() -> None:
+def test_large_batch_is_split_and_keeps_its_order() -> None:
     def answer(request: Any) -> Any:
         items: list[Any] = [0] * len(request.specs)
         items[1] = [1, 4, ID, None]
@@ -369,13 +369,13 @@ def test_a_large_batch_is_cut_and_answered_in_order() -> None:
         assert done[1].id == str(uuid.UUID(bytes=ID))
 
 
-def test_a_batch_is_cut_by_bytes() -> None:
+def test_batch_is_split_by_size() -> None:
     with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         client.submit_many([TaskSpec("echo", bytes(5 << 20))] * 5)
         assert [len(request.specs) for request in broker.requests] == [2, 2, 1]
 
 
-def test_items_that_cannot_be_sent_are_told_in_their_place() -> None:
+def test_unsendable_items_are_reported_in_place() -> None:
     with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         tasks = [
             TaskSpec("echo"),
@@ -389,7 +389,7 @@ def test_items_that_cannot_be_sent_are_told_in_their_place() -> None:
         assert len(broker.requests[0].specs) == 1
 
 
-def test_failed_parts_of_a_large_batch_are_told_by_item() -> None:
+def test_failed_requests_of_a_large_batch_are_reported_per_item() -> None:
     def answer(request: Any) -> Any:
         if len(request.specs) == 1_000:
             return reply_created(request)
@@ -423,7 +423,7 @@ def test_atomic_batches() -> None:
             client.submit_many([TaskSpec("echo")] * 1_001, atomic=True)
 
 
-def test_all_duplicates_are_no_refusal() -> None:
+def test_atomic_batch_of_duplicates_is_not_rejected() -> None:
     def answer(request: Any) -> Any:
         return m.SubmitReply(request.rid, 1, [[1, 2, ID, None]] * 2)
 
@@ -432,10 +432,10 @@ def test_all_duplicates_are_no_refusal() -> None:
         assert [item.outcome for item in done] == ["duplicate"] * 2
 
 
-# ---- reads and waits -------------------------------------------------------------------------------
+# ---- Reads and waits ---------------------------------------------------------------------------------
 
 
-def test_reads_ask_for_what_was_seen() -> None:
+def test_reads_require_the_last_seen_index() -> None:
     def answer(request: Any) -> Any:
         return m.GetReply(request.rid, 44, TASK) if isinstance(request, m.GetTask) else reply_created(request)
 
@@ -448,7 +448,7 @@ def test_reads_ask_for_what_was_seen() -> None:
         assert asked == [(10, False), (99, False), (44, True)]
 
 
-def test_wait_asks_again_until_the_end() -> None:
+def test_wait_polls_until_the_task_finishes() -> None:
     answers = iter([False, False, True])
 
     def answer(request: Any) -> Any:
@@ -460,7 +460,7 @@ def test_wait_asks_again_until_the_end() -> None:
         assert len(broker.requests) == 3
 
 
-def test_wait_ends_in_time() -> None:
+def test_wait_times_out() -> None:
     with FakeBroker(lambda _request: None) as broker, Client(broker.address) as client:
         begun = time.monotonic()
         with pytest.raises(WaitTimeout, match="not cancelled"):
@@ -469,14 +469,14 @@ def test_wait_ends_in_time() -> None:
         assert broker.requests[0].wait_ms <= 200
 
 
-def test_wait_with_nothing_to_wait_says_the_state() -> None:
+def test_wait_with_zero_timeout_reports_the_state() -> None:
     with FakeBroker(lambda r: m.WaitReply(r.rid, 1, False, {**TASK, "state": "running"})) as broker:
         with Client(broker.address) as client, pytest.raises(WaitTimeout) as caught:
             client.wait(ID, 0)
         assert caught.value.detail == {"state": "running"}
 
 
-def test_cancel_says_what_it_led_to_and_may_wait() -> None:
+def test_cancel_returns_the_state_and_can_wait() -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.WaitTask):
             return m.WaitReply(request.rid, 2, True, {**TASK, "state": "cancelled"})
@@ -496,7 +496,7 @@ def test_cancel_says_what_it_led_to_and_may_wait() -> None:
         assert isinstance(changes[1].error, NotFound)
 
 
-def test_an_old_broker_is_asked_for_a_job_with_one_operation_until_it_is_finished() -> None:
+def test_old_broker_is_polled_with_one_operation_id() -> None:
     done = iter([0, 500, 700])
 
     def answer(request: Any) -> Any:
@@ -516,7 +516,7 @@ def test_an_old_broker_is_asked_for_a_job_with_one_operation_until_it_is_finishe
         assert abs(filter_["ended_before_ms"] - (time.time() - 60) * 1000) < 60_000
 
 
-def test_pages_follow_their_cursor() -> None:
+def test_list_all_follows_cursors() -> None:
     def answer(request: Any) -> Any:
         at = int(request.cursor or b"0")
         tasks = [] if at == 1 else [TASK] * min(2, request.limit)
@@ -529,14 +529,14 @@ def test_pages_follow_their_cursor() -> None:
         assert [request.limit for request in broker.requests] == [3, 1, 1]
 
 
-# ---- events ----------------------------------------------------------------------------------------
+# ---- Events ------------------------------------------------------------------------------------------
 
 
 def row(ordinal: int) -> list[Any]:
     return [9, ordinal, 3, ID, 1_500, "default", "echo", 7, None]
 
 
-def test_events_come_as_they_happen_and_over_connections() -> None:
+def test_events_continue_across_connections() -> None:
     subscriptions: list[Any] = []
 
     def answer(request: Any) -> Any:
@@ -556,7 +556,7 @@ def test_events_come_as_they_happen_and_over_connections() -> None:
         assert list(events) == []
 
 
-def test_only_events_that_are_wanted_come_whatever_the_broker_sends() -> None:
+def test_events_are_filtered_by_the_client_too() -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.Unsubscribe):
             return m.UnsubscribeReply(request.rid)
@@ -576,7 +576,7 @@ def test_only_events_that_are_wanted_come_whatever_the_broker_sends() -> None:
             client.events(kind="died")
 
 
-def test_events_end_when_nothing_comes_or_the_client_is_closed() -> None:
+def test_event_iteration_ends_on_timeout_or_close() -> None:
     with FakeBroker(lambda r: m.SubscribeReply(r.rid, 9, False)) as broker:
         client = Client(broker.address)
         events = client.events(after=(3, 0), timeout=0.05)
@@ -588,7 +588,7 @@ def test_events_end_when_nothing_comes_or_the_client_is_closed() -> None:
             next(endless)
 
 
-def test_events_end_for_a_coroutine_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_wait_ends_when_its_coroutine_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_client, "CANCEL_POLL_S", 0.01)
     gone = threading.Event()
 
@@ -603,7 +603,7 @@ def test_events_end_for_a_coroutine_that_is_gone(monkeypatch: pytest.MonkeyPatch
             call_for_coroutine(gone, lambda: next(client.events()))
 
 
-def test_a_subscription_that_is_not_answered_is_ended() -> None:
+def test_unconfirmed_subscription_is_closed() -> None:
     ended = threading.Event()
 
     def answer(request: Any) -> Any:
@@ -620,11 +620,11 @@ def test_a_subscription_that_is_not_answered_is_ended() -> None:
         assert [type(request) for request in broker.requests] == [m.Subscribe, m.Unsubscribe, m.SubmitTask]
 
 
-# ---- sessions --------------------------------------------------------------------------------------
+# ---- Sessions ----------------------------------------------------------------------------------------
 
 
 class Worker:
-    """Answers a session; ``reports`` and ``claims`` say how."""
+    """Responds to a session, as configured by ``reports`` and ``claims``."""
 
     def __init__(self) -> None:
         self.reports: list[Any] = []
@@ -652,7 +652,7 @@ def grant(number: int, fence: int = 7) -> list[Any]:
     return [encode(TaskSpec("echo", b"p"), bytes([number]) * 16), 1, 0, fence, 30_000, None, None]
 
 
-def test_a_session_claims_reports_and_says_good_bye() -> None:
+def test_session_claims_reports_and_deregisters() -> None:
     worker = Worker()
     with FakeBroker(worker) as broker, Client(broker.address) as client:
         with client.register_worker(["echo"], name="w") as session:
@@ -677,7 +677,7 @@ def test_a_session_claims_reports_and_says_good_bye() -> None:
         assert sum(isinstance(request, m.DeregisterWorker) for request in broker.requests) == 1
 
 
-def test_stale_outcomes_raise_alone_and_stand_in_batches() -> None:
+def test_stale_outcome_is_raised_alone_and_returned_in_batches() -> None:
     worker = Worker()
     with FakeBroker(worker) as broker, Client(broker.address) as client:
         session = client.register_worker(["echo"])
@@ -689,23 +689,23 @@ def test_stale_outcomes_raise_alone_and_stand_in_batches() -> None:
         assert isinstance(said[1], StaleFence)
 
 
-def test_a_lost_claim_is_repeated_with_its_number() -> None:
+def test_lost_claim_is_repeated_with_its_sequence_number() -> None:
     worker = Worker()
     with FakeBroker(worker) as broker, Client(broker.address) as client:
         session = client.register_worker(["echo"])
         worker.claims = [[grant(1)], CLOSE, [], None, [grant(2)], [], []]
         session.claim()
-        session.claim()  # lost with its connection, sent again
+        session.claim()  # This claim is lost with its connection, and resent.
         with pytest.raises(BrokerUnavailable):
             session.claim(timeout=0.1)
-        session.claim()  # the one that was not answered
+        session.claim()  # This repeats the claim that got no reply.
         session.claim()
         session.claim(seq=9)
         seqs = [request.seq for request in broker.requests if isinstance(request, m.ClaimTask)]
         assert seqs == [1, 2, 2, 3, 3, 4, 9]
 
 
-def test_a_lost_session_is_told() -> None:
+def test_lost_session_raises() -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.RegisterWorker):
             return m.RegisterReply(request.rid, 1, 30_000, 15_000, 30_000)
@@ -719,7 +719,7 @@ def test_a_lost_session_is_told() -> None:
             session.heartbeat()
 
 
-def test_cancels_are_pushed_between_calls() -> None:
+def test_cancellations_are_pushed_between_calls() -> None:
     worker = Worker()
     told: list[Any] = []
     heard = threading.Event()
@@ -730,7 +730,7 @@ def test_cancels_are_pushed_between_calls() -> None:
         assert (told[0].fence, told[0].grace) == (7, 0.25)
 
 
-def test_a_callback_that_fails_ends_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failing_callback_does_not_break_the_client(capsys: pytest.CaptureFixture[str]) -> None:
     worker = Worker()
 
     def answer(request: Any) -> Any:
@@ -743,7 +743,7 @@ def test_a_callback_that_fails_ends_nothing(capsys: pytest.CaptureFixture[str]) 
     assert "AttributeError" in capsys.readouterr().err
 
 
-def test_a_session_that_was_not_opened_hears_of_no_cancels() -> None:
+def test_unopened_session_receives_no_cancellations() -> None:
     def answer(request: Any) -> Any:
         return reply_created(request) if isinstance(request, m.SubmitTask) else error(request, Backpressure("full"))
 
@@ -756,7 +756,7 @@ def test_a_session_that_was_not_opened_hears_of_no_cancels() -> None:
         assert told == []
 
 
-def test_the_error_of_the_block_is_not_hidden_by_a_good_bye_that_fails() -> None:
+def test_failed_deregistration_does_not_hide_the_blocks_error() -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.RegisterWorker):
             return m.RegisterReply(request.rid, 1, 30_000, 15_000, 30_000)
@@ -775,7 +775,7 @@ def test_the_error_of_the_block_is_not_hidden_by_a_good_bye_that_fails() -> None
             block(None)
 
 
-def test_outcomes_are_cut_into_requests_that_are_taken() -> None:
+def test_outcomes_are_split_to_fit_request_limits() -> None:
     worker = Worker()
     with FakeBroker(worker) as broker, Client(broker.address) as client:
         session = client.register_worker(["echo"])

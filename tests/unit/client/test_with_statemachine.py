@@ -1,4 +1,4 @@
-"""The client's verbs against the real state machine: both ends must mean the same by every field."""
+"""The client's methods against the real state machine, to check that both sides agree on every field."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def session(client: Client) -> Session:
     return client.register_worker(["echo"], queues=["default", "mail"], name="w1")
 
 
-def test_the_whole_life_of_a_task(client: Client, session: Session) -> None:
+def test_task_lifecycle(client: Client, session: Session) -> None:
     task = client.submit("echo", b"p", priority=7, tags=["t"], headers={"h": "v"}, timeout=9, deadline=60)
     assert (task.outcome, task.state) == ("created", "pending")
     (grant,) = session.claim(5)
@@ -57,7 +57,7 @@ def test_the_whole_life_of_a_task(client: Client, session: Session) -> None:
     assert session.held == {}
 
 
-def test_failures_with_their_errors(client: Client, session: Session) -> None:
+def test_failures_keep_their_errors(client: Client, session: Session) -> None:
     task = client.submit("echo", retry=Retry(max_attempts=2, backoff_base=0, jitter=0))
     (first,) = session.claim()
     try:
@@ -83,7 +83,7 @@ def test_failures_with_their_errors(client: Client, session: Session) -> None:
     assert "no use" in client.explain(task.id).why
 
 
-def test_giving_back(client: Client, session: Session) -> None:
+def test_release_and_snooze(client: Client, session: Session) -> None:
     client.submit_many([TaskSpec("echo") for _ in range(3)])
     one, two, three = session.claim(3)
     assert session.release(one) == "applied"
@@ -96,15 +96,15 @@ def test_giving_back(client: Client, session: Session) -> None:
         session.claim()
 
 
-def test_a_repeated_claim_gives_what_is_still_held(client: Client, session: Session) -> None:
+def test_repeated_claim_returns_the_tasks_still_held(client: Client, session: Session) -> None:
     client.submit_many([TaskSpec("echo") for _ in range(2)])
     one, two = session.claim(2, seq=5)
     session.complete(one)
     assert [grant.fence for grant in session.claim(2, seq=5)] == [two.fence]
-    assert session.claim(2) == []  # number 6
+    assert session.claim(2) == []  # This is claim number 6.
 
 
-def test_identity(client: Client) -> None:
+def test_ids_and_keys_deduplicate(client: Client) -> None:
     key = uuid.uuid4()
     assert client.submit("echo", b"a", id=key, delay=60).outcome == "created"
     again = client.submit("echo", b"a", id=key, delay=60)
@@ -117,7 +117,7 @@ def test_identity(client: Client) -> None:
     assert client.submit("echo", idempotency_key="k").id == kept.id
 
 
-def test_batches(client: Client) -> None:
+def test_batch_reports_each_outcome(client: Client) -> None:
     key = uuid.uuid4()
     good, bad = TaskSpec("echo", id=key), TaskSpec("echo", priority=999)
     done = client.submit_many([good, bad, good, TaskSpec("echo", bytes(10 * 2**20 + 1))])
@@ -159,7 +159,7 @@ def test_retry_and_purge(client: Client, session: Session) -> None:
     assert caught.value.detail["purged"]
 
 
-def test_jobs_lists_and_queues(client: Client, session: Session) -> None:
+def test_bulk_operations_lists_and_queues(client: Client, session: Session) -> None:
     ids = [client.submit("echo", queue="mail", tags=["x"]).id for _ in range(7)]
     client.cancel_many(ids)
     assert {task.id for task in client.list_all(state="cancelled", queue="mail", tag="x")} == set(ids)
@@ -176,8 +176,8 @@ def test_jobs_lists_and_queues(client: Client, session: Session) -> None:
     assert page.cursor is not None
 
 
-def test_a_page_is_filled_from_replies_that_are_short(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The broker looks at few tasks for one reply; the client asks on."""
+def test_page_is_filled_from_several_short_replies(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The broker scans only a few tasks per reply, so the client keeps requesting more."""
     monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 3)
     ids = [client.submit("echo", tags=["x"] if n % 5 == 0 else []).id for n in range(20)]
     page = client.list(tag="x", limit=3)
@@ -189,7 +189,7 @@ def test_a_page_is_filled_from_replies_that_are_short(client: Client, monkeypatc
     assert [task.id for task in client.list_all(tag="x", oldest_first=True, limit=3)] == ids[0:15:5]
 
 
-def test_a_page_whose_time_is_short_is_one_reply(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_with_a_short_timeout_uses_one_reply(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 3)
     for _ in range(9):
         client.submit("echo")
@@ -197,7 +197,7 @@ def test_a_page_whose_time_is_short_is_one_reply(client: Client, monkeypatch: py
     assert (page.tasks, page.cursor is None) == ([], False)
 
 
-def test_a_list_takes_every_word_of_a_filter(client: Client, session: Session) -> None:
+def test_list_supports_every_filter(client: Client, session: Session) -> None:
     task = client.submit("echo", queue="default")
     (grant,) = session.claim()
     session.fail(grant, ValueError("no"), permanent=True)
@@ -219,7 +219,7 @@ def test_a_list_takes_every_word_of_a_filter(client: Client, session: Session) -
     assert client.retry_where(error="ValueError", worker=session.name).done == 1
 
 
-def test_an_attempt_keeps_something_for_the_next_one(client: Client, session: Session) -> None:
+def test_checkpoint_reaches_the_next_attempt(client: Client, session: Session) -> None:
     task = client.submit("echo")
     (grant,) = session.claim()
     assert grant.checkpoint is None
@@ -248,7 +248,7 @@ def test_explain(client: Client) -> None:
     assert found.facts["due_in"] <= 60
 
 
-def test_tasks_that_depend_on_others(client: Client, session: Session) -> None:
+def test_dependencies(client: Client, session: Session) -> None:
     first = client.submit("echo")
     then = client.submit("echo", depends_on=[first.id], delay=5)
     rescue = client.submit("echo", depends_on=[After(first.id, on="failure")])
@@ -265,7 +265,7 @@ def test_tasks_that_depend_on_others(client: Client, session: Session) -> None:
         client.submit("echo", depends_on=[uuid.uuid4()])
 
 
-def test_a_retry_takes_along_what_was_skipped(client: Client) -> None:
+def test_retry_includes_skipped_dependents(client: Client) -> None:
     first = client.submit("echo").id
     then = client.submit("echo", depends_on=[first]).id
     client.cancel(first)

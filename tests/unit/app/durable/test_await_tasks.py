@@ -1,4 +1,4 @@
-"""Functions that sleep, and wait for tasks: they take no slot meanwhile, and submit nothing twice."""
+"""Durable sleeps and waits: they free the worker slot, and a replay submits nothing twice."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def tell_plainly(text: str) -> None:
     done.append(text)
 
 
-# ---- sleeping ------------------------------------------------------------------------------------------
+# ---- Sleeping ----------------------------------------------------------------------------------------
 
 
 @app.task
@@ -96,7 +96,7 @@ async def sleeper_on_asyncio(seconds: float) -> str:
 
 
 @pytest.mark.parametrize("task", [sleeper, sleeper_on_asyncio])
-def test_a_function_that_sleeps_for_long_takes_no_slot(broker: MemoryBroker, task: Any) -> None:
+def test_long_sleep_frees_the_slot(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit(100)
     broker.advance(50)
     assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
@@ -107,8 +107,8 @@ def test_a_function_that_sleeps_for_long_takes_no_slot(broker: MemoryBroker, tas
 
 
 @pytest.mark.parametrize("seconds", [2, -2])
-def test_a_short_sleep_is_slept_here(broker: MemoryBroker, seconds: float) -> None:
-    """Also one until a time that is over."""
+def test_short_sleep_does_not_suspend(broker: MemoryBroker, seconds: float) -> None:
+    """This includes a sleep until a time in the past."""
     assert sleeper.submit(seconds).result(timeout=10) == "rested"
     assert done == ["runs", "before", "after"]
 
@@ -118,7 +118,7 @@ def rests_for_days() -> None:
     sleep(timedelta(days=2))
 
 
-def test_a_length_of_time_is_slept_too(broker: MemoryBroker) -> None:
+def test_sleep_accepts_a_timedelta(broker: MemoryBroker) -> None:
     handle = rests_for_days.submit()
     handle.result()
     assert handle.status().ended_at - handle.status().created_at == pytest.approx(2 * 86_400, abs=1)
@@ -128,12 +128,12 @@ def test_a_length_of_time_is_slept_too(broker: MemoryBroker) -> None:
 async def stubborn() -> str:
     try:
         await sleep(100)
-    except BaseException:  # noqa: BLE001 - also of its being put aside
+    except BaseException:  # noqa: BLE001  # this also catches the suspension
         await tell("late")
     return "done"
 
 
-def test_a_function_that_is_put_aside_begins_nothing_more(broker: MemoryBroker) -> None:
+def test_suspended_task_starts_no_further_step(broker: MemoryBroker) -> None:
     assert stubborn.submit().result(timeout=200) == "done"
     assert done == []
 
@@ -159,7 +159,7 @@ async def _goes_on(nap: Any) -> str:
 
 
 @pytest.mark.parametrize("task", [goes_on, goes_on_on_asyncio])
-def test_what_goes_on_of_a_function_that_is_put_aside_is_cancelled(broker: MemoryBroker, task: Any) -> None:
+def test_suspension_cancels_remaining_branches(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit()
     broker.advance(12)
     broker.advance(8)
@@ -169,7 +169,7 @@ def test_what_goes_on_of_a_function_that_is_put_aside_is_cancelled(broker: Memor
     assert (handle.status().attempt, handle.status().crashes) == (1, 0)
 
 
-# ---- tasks ---------------------------------------------------------------------------------------------
+# ---- Waiting for tasks -------------------------------------------------------------------------------
 
 
 @app.task
@@ -190,7 +190,7 @@ def awaits_plainly() -> list[Any]:
 
 
 @pytest.mark.parametrize("task", [awaits, awaits_on_asyncio, awaits_plainly])
-def test_what_a_function_waits_for_is_submitted_once(broker: MemoryBroker, task: Any) -> None:
+def test_awaited_tasks_are_submitted_once(broker: MemoryBroker, task: Any) -> None:
     assert task.submit().result(timeout=200) == [3, "slow", [0, 2, 4]]
     assert sorted(map(str, done)) == sorted(map(str, ["runs", "runs", "slow", "slow", (1, 2), (0, 0), (1, 1), (2, 2)]))
 
@@ -207,7 +207,7 @@ async def wait_and_tell(n: int) -> int:
     return await add.task(n, 0)
 
 
-def test_branches_wait_side_by_side(broker: MemoryBroker) -> None:
+def test_branches_wait_concurrently(broker: MemoryBroker) -> None:
     handle = side_by_side.submit()
     assert handle.result(timeout=60) == [0, 1, 2]
     assert handle.status().ended_at - handle.status().created_at < 45
@@ -229,7 +229,7 @@ def waits_for_handles_plainly() -> list[Any]:
 
 
 @pytest.mark.parametrize("task", [waits_for_handles, waits_for_handles_plainly])
-def test_a_function_that_waits_for_what_it_has_submitted_takes_no_slot(broker: MemoryBroker, task: Any) -> None:
+def test_waiting_for_a_submitted_handle_frees_the_slot(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit()
     broker.advance(50)
     assert (handle.status().state, handle.status().reason) == ("waiting", "asleep")
@@ -253,7 +253,7 @@ async def goes_on_long_after() -> list[Any]:
     return [str(kept), results]
 
 
-def test_results_of_groups_are_remembered_for_longer_than_they_are_kept(broker: MemoryBroker) -> None:
+def test_recorded_group_results_outlive_their_ttl(broker: MemoryBroker) -> None:
     broker.client.set_queue("default", result_ttl=20)
     assert goes_on_long_after.submit().result(timeout=200) == ["[1, RemoteError('ValueError: 2')]", [0, 2, 4]]
 
@@ -264,7 +264,7 @@ def waits_without_steps() -> str:
     return slow.submit().result()
 
 
-def test_a_function_without_steps_does_not_run_again_because_it_waits(broker: MemoryBroker) -> None:
+def test_task_without_steps_is_not_replayed_for_a_wait(broker: MemoryBroker) -> None:
     assert waits_without_steps.submit().result(timeout=100) == "slow"
     assert done.count("runs") == 1
 
@@ -279,7 +279,7 @@ async def sees_failure() -> str:
     return "went on"
 
 
-def test_a_task_that_fails_raises_what_its_handle_would(broker: MemoryBroker) -> None:
+def test_awaiting_a_failed_task_raises_its_error(broker: MemoryBroker) -> None:
     assert sees_failure.submit().result(timeout=60) == "went on"
     assert done == ["tq.verdicts.Fatal: no"]
 
@@ -298,7 +298,7 @@ async def needs_flaky() -> str:
     return f"{await add.task(1, 2)} {await flaky.task()}"
 
 
-def test_an_error_of_a_task_ends_the_function_and_a_retry_begins_with_that_task(broker: MemoryBroker) -> None:
+def test_awaited_failure_fails_the_parent_and_retry_restarts_the_child(broker: MemoryBroker) -> None:
     handle = needs_flaky.submit()
     with pytest.raises(TaskFailed, match="not yet"):
         handle.result(timeout=60)
@@ -333,7 +333,7 @@ async def fails_by_two() -> str:
 
 
 @pytest.mark.parametrize("task", [fails_by_its_own_error, fails_by_two])
-def test_a_retry_begins_with_all_tasks_because_of_which_the_function_failed(broker: MemoryBroker, task: Any) -> None:
+def test_retry_restarts_all_children_that_failed_the_parent(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit()
     with pytest.raises(TaskFailed, match="not yet"):
         handle.result(timeout=60)
@@ -342,7 +342,7 @@ def test_a_retry_begins_with_all_tasks_because_of_which_the_function_failed(brok
 
 
 class SecondFailure(CrashInjector):
-    """The worker dies that is about to report it."""
+    """Crashes the worker that is about to report the failure."""
 
     def count_writes(self, out: list[m.Message]) -> bool:
         before = self.count
@@ -358,8 +358,8 @@ def needs_flaky_plainly() -> str:
 
 
 @pytest.mark.parametrize("task", [needs_flaky, needs_flaky_plainly])
-def test_what_has_failed_a_function_is_not_retried_because_its_worker_died(task: Any) -> None:
-    """An answer to a promise would be lost."""
+def test_worker_crash_does_not_retry_the_failed_child(task: Any) -> None:
+    """Retrying it would discard a promise's outcome."""
     done.clear()
     with memory_broker() as broker, app.use(broker.client):
         failures = SecondFailure(0)
@@ -383,8 +383,8 @@ async def gives_up() -> str:
     return "went on"
 
 
-def test_a_time_out_counts_from_the_first_beginning(broker: MemoryBroker) -> None:
-    """What it waited for has ended when the function runs again, which does not take another way for that."""
+def test_wait_timeout_counts_from_the_first_run(broker: MemoryBroker) -> None:
+    """The awaited task has finished by the time of the replay, which must still take the same path."""
     handle = gives_up.submit()
     assert handle.result(timeout=200) == "went on"
     assert done.count("too late") == 1
@@ -396,7 +396,7 @@ async def waits_for_at_most(seconds: float) -> str:
     return await slow.task().aresult(timeout=seconds)
 
 
-def test_a_time_out_beyond_all_measure_is_one(broker: MemoryBroker) -> None:
+def test_huge_wait_timeout_is_accepted(broker: MemoryBroker) -> None:
     assert waits_for_at_most.submit(1e200).result(timeout=200) == "slow"
 
 
@@ -416,7 +416,7 @@ async def gives_up_the_second_time() -> str:
     return "in time"
 
 
-def test_a_time_out_begins_anew_with_the_task_that_is_retried(broker: MemoryBroker) -> None:
+def test_wait_timeout_restarts_when_the_child_is_retried(broker: MemoryBroker) -> None:
     handle = gives_up_the_second_time.submit()
     broker.advance(200)
     assert handle.status().state == "dead"
@@ -460,12 +460,12 @@ async def has_a_limit_of_anyio() -> str:
 
 
 @pytest.mark.parametrize("task", [has_a_limit, has_a_limit_on_asyncio, has_a_limit_of_anyio, waits_for_so_long])
-def test_a_wait_within_a_time_out_of_the_event_loop_stays_at_its_worker(broker: MemoryBroker, task: Any) -> None:
+def test_wait_inside_a_loop_timeout_is_not_suspended(broker: MemoryBroker, task: Any) -> None:
     handle = task.submit()
     assert handle.result(timeout=40) == "in time"
 
 
-def test_the_log_tells_who_keeps_a_slot_for_long() -> None:
+def test_long_wait_that_cannot_suspend_is_logged() -> None:
     clock = DurableTaskRig(slow)
     waits = Context(bytes(16), "t", "q", 1, 0, 1, None, {}, None, clock).remembering().waits
     with structlog.testing.capture_logs() as logs, waits.awaiting(ActiveWait({}, None, has_loop_timeout=True)):
@@ -483,7 +483,7 @@ async def sleeps_for_so_long() -> str:
     return "cut off" if scope.cancelled_caught else "rested"
 
 
-def test_a_sleep_that_was_cut_off_is_so_in_later_runs(broker: MemoryBroker) -> None:
+def test_interrupted_sleep_is_interrupted_again_in_a_replay(broker: MemoryBroker) -> None:
     assert sleeps_for_so_long.submit().result(timeout=200) == "cut off"
 
 
@@ -499,7 +499,7 @@ async def sleeps_beside_a_step() -> str:
     return str(rested)
 
 
-def test_time_outs_of_others_hold_up_no_function_that_waits(broker: MemoryBroker) -> None:
+def test_timeouts_of_other_tasks_do_not_prevent_suspension(broker: MemoryBroker) -> None:
     asks_a_slow_service.submit()
     broker.advance(1)
     handle = sleeper_on_asyncio.submit(100)
@@ -521,19 +521,19 @@ async def wrong() -> None:
         await waits_within()
 
 
-def test_a_step_does_not_wait(broker: MemoryBroker) -> None:
+def test_waiting_inside_a_step_is_rejected(broker: MemoryBroker) -> None:
     wrong.submit().result(timeout=10)
 
 
-def test_a_cancel_ends_a_function_that_waits_and_what_it_waits_for(broker: MemoryBroker) -> None:
+def test_cancellation_cascades_to_awaited_children(broker: MemoryBroker) -> None:
     handle = awaits.submit()
     broker.advance(50)
     assert handle.cancel() == "cancelled"
     assert [task.state for task in broker.client.list(type=slow.name).tasks] == ["cancelled"]
 
 
-def test_a_cancel_names_all_tasks_that_a_function_waits_for() -> None:
-    """Also more than one wait may have."""
+def test_cancellation_reports_all_awaited_children() -> None:
+    """This includes children beyond the limit for one wait."""
     memory = Context(bytes(16), "t", "q", 1, 0, 1, None, {}).remembering()
     ids = [number.to_bytes(16) for number in range(limits.AWAITED_MAX + 2)]
     with memory.waits.owning(*ids):
@@ -549,7 +549,7 @@ async def is_cancelled_while_it_submits() -> None:
         await app.handle(current().id).acancel()
 
 
-def test_a_cancel_ends_what_a_function_is_about_to_wait_for(broker: MemoryBroker) -> None:
+def test_cancellation_cascades_to_children_being_submitted(broker: MemoryBroker) -> None:
     handle = is_cancelled_while_it_submits.submit()
     broker.advance(10)
     states = [handle.status().state, *(task.state for task in broker.client.list(type=slow.name).tasks)]
@@ -565,7 +565,7 @@ async def fails_beside() -> None:
     await asyncio.gather(add.task(1, 2), fails())
 
 
-def test_a_function_that_has_failed_submits_nothing_more(broker: MemoryBroker) -> None:
+def test_failed_task_submits_nothing_more(broker: MemoryBroker) -> None:
     handle = fails_beside.submit()
     broker.advance(10)
     assert handle.status().state == "dead"
@@ -577,7 +577,7 @@ async def awaits_what_others_do() -> str:
     return await slow.options(unique="slow").task()
 
 
-def test_a_cancel_of_a_function_leaves_tasks_of_others(broker: MemoryBroker) -> None:
+def test_cancellation_does_not_cascade_to_unowned_tasks(broker: MemoryBroker) -> None:
     other = slow.options(unique="slow").submit()
     handle = awaits_what_others_do.submit()
     broker.advance(50)
@@ -592,7 +592,7 @@ async def takes_what_names_others(**options: str) -> int:
 
 
 @pytest.mark.parametrize("options", [{"idempotency_key": "sum"}, {"id": str(uuid.UUID(int=7))}])
-def test_an_id_or_key_of_another_task_is_a_conflict(broker: MemoryBroker, options: Any) -> None:
+def test_id_or_key_of_another_task_conflicts(broker: MemoryBroker, options: Any) -> None:
     add.options(**options).submit(3, 4)
     handle = takes_what_names_others.submit(**options)
     with pytest.raises(TaskFailed, match="already belongs to a task"):
@@ -613,7 +613,7 @@ async def submits_many_with_an_id(id: str, *, atomic: bool) -> list[str]:
 
 
 @pytest.mark.parametrize("atomic", [True, False])
-def test_an_id_of_another_task_is_a_conflict_in_a_batch(broker: MemoryBroker, *, atomic: bool) -> None:
+def test_id_of_another_task_conflicts_in_a_batch(broker: MemoryBroker, *, atomic: bool) -> None:
     taken, known = (str(uuid.UUID(int=number)) for number in (7, 8))
     add.options(id=taken).submit(3, 4)
     add.options(id=known, headers={"trace": "1"}).submit(1, 2)
@@ -622,14 +622,14 @@ def test_an_id_of_another_task_is_a_conflict_in_a_batch(broker: MemoryBroker, *,
     assert submits_many_with_an_id.submit(known, atomic=atomic).result(timeout=100) == ["duplicate"]
 
 
-def test_a_member_of_another_group_is_a_conflict(broker: MemoryBroker) -> None:
+def test_member_of_another_group_conflicts(broker: MemoryBroker) -> None:
     id = str(uuid.UUID(int=7))
     group([add.options(id=id).task(1, 2)]).submit()
     with pytest.raises(TaskFailed, match="another group"):
         takes_a_member_of_others.submit(id).result(timeout=3_600)
 
 
-def test_a_task_that_an_earlier_run_has_submitted_with_other_headers_is_known(broker: MemoryBroker) -> None:
+def test_resubmission_with_other_headers_is_a_duplicate(broker: MemoryBroker) -> None:
     id = str(uuid.UUID(int=7))
     add.options(id=id, headers={"trace": "1"}).submit(1, 2)
     assert takes_what_names_others.submit(id=id).result(timeout=100) == 3
@@ -645,7 +645,7 @@ async def submits() -> str:
     return handle.id != other.id and "done"
 
 
-def test_a_later_run_does_not_submit_again(broker: MemoryBroker) -> None:
+def test_replay_does_not_resubmit(broker: MemoryBroker) -> None:
     assert submits.submit().result(timeout=200) == "done"
     assert done.count((1, 2)) == done.count((3, 4)) == 1
 
@@ -661,7 +661,7 @@ async def submits_beside_its_first_step() -> str:
     return "done"
 
 
-def test_what_was_on_its_way_when_the_first_step_began_is_not_submitted_again(broker: MemoryBroker) -> None:
+def test_submission_in_flight_during_the_first_step_is_not_repeated(broker: MemoryBroker) -> None:
     assert submits_beside_its_first_step.submit().result(timeout=100) == "done"
     broker.advance(10)
     assert done == ["first", (1, 2)]
@@ -676,7 +676,7 @@ async def adds_to_its_group() -> int:
 
 
 @pytest.mark.parametrize("dies_at", range(4))
-def test_a_later_run_adds_nothing_again_to_its_group(dies_at: int) -> None:
+def test_replay_does_not_extend_its_group_again(dies_at: int) -> None:
     with memory_broker() as broker, app.use(broker.client):
         writes = CrashInjector(dies_at)
         for _ in range(2):
@@ -686,7 +686,7 @@ def test_a_later_run_adds_nothing_again_to_its_group(dies_at: int) -> None:
 
 @app.task
 async def submits_much(*, first: bool) -> list[Any]:
-    """Before its first step, or after it."""
+    """Submit a batch and workflows, either before or after the first step."""
     numbers = [1, 2]
     if not first:
         await tell("before")
@@ -713,9 +713,7 @@ def submits_much_plainly(*, first: bool) -> list[Any]:
 
 @pytest.mark.parametrize("first", [True, False])
 @pytest.mark.parametrize("task", [submits_much, submits_much_plainly])
-def test_a_later_run_does_not_submit_many_tasks_or_workflows_again(
-    broker: MemoryBroker, task: Any, *, first: bool
-) -> None:
+def test_replay_does_not_resubmit_batches_or_workflows(broker: MemoryBroker, task: Any, *, first: bool) -> None:
     handle = task.submit(first=first)
     *ids, last, members = handle.result(timeout=200)
     assert handle.status().ended_at - handle.status().created_at == pytest.approx(100, abs=5)
@@ -733,10 +731,8 @@ async def submits_a_large_group() -> int:
     return (await handle.aprogress()).total
 
 
-def test_a_later_run_submits_the_rest_of_a_workflow_that_takes_several_requests(
-    broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its tasks have other headers then."""
+def test_replay_submits_the_rest_of_a_large_workflow(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The replay's tasks have different headers."""
     monkeypatch.setattr(submit, "BATCH_BYTES_MAX", 50)
     broker.client.set_queue("small", max_length=5)
     broker.client.pause("small")
@@ -761,7 +757,7 @@ async def fills_a_queue() -> list[str]:
     return [one.outcome for one in handles]
 
 
-def test_of_many_tasks_a_later_run_submits_those_that_were_refused(broker: MemoryBroker) -> None:
+def test_replay_submits_the_rejected_part_of_a_batch(broker: MemoryBroker) -> None:
     refused.clear()
     broker.client.set_queue("small", max_length=1)
     broker.client.pause("small")
@@ -773,9 +769,9 @@ def test_of_many_tasks_a_later_run_submits_those_that_were_refused(broker: Memor
     assert len(broker.client.list(queue="small").tasks) == 2
 
 
-# ---- elsewhere -----------------------------------------------------------------------------------------
+# ---- Outside a worker --------------------------------------------------------------------------------
 
 
-async def test_outside_of_a_worker_a_task_is_awaited_too(broker: MemoryBroker) -> None:
+async def test_task_can_be_awaited_outside_a_worker(broker: MemoryBroker) -> None:
     assert add.task(2, 2).result(timeout=5) == 4
     await sleep(0)

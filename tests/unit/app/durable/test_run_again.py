@@ -1,4 +1,4 @@
-"""A function runs again from a step on: what it had done before is neither done anew nor lost."""
+"""Rerunning a task from a step: earlier steps are neither repeated nor lost."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def names() -> list[str]:
     return found
 
 
-def test_steps_before_it_give_what_they_gave(broker: MemoryBroker) -> None:
+def test_earlier_steps_keep_their_results(broker: MemoryBroker) -> None:
     first = sell.submit("a")
     assert first.result(timeout=10) == "parcel 2"
     assert names() == ["charge", "pack", "send"]
@@ -83,7 +83,7 @@ def test_steps_before_it_give_what_they_gave(broker: MemoryBroker) -> None:
     assert names() == ["charge", "pack", "send"]
 
 
-def test_the_one_that_took_it_over_undoes_it_once(broker: MemoryBroker) -> None:
+def test_inherited_steps_are_compensated_once(broker: MemoryBroker) -> None:
     faults.add("send")
     first = sell.submit("a")
     broker.advance(10)
@@ -103,7 +103,7 @@ def test_the_one_that_took_it_over_undoes_it_once(broker: MemoryBroker) -> None:
     assert done[0][1] != step_id, "a bank would take it for the first payment"
 
 
-def test_an_undo_that_runs_again_knows_what_it_undoes(broker: MemoryBroker) -> None:
+def test_rerun_compensation_finds_its_step(broker: MemoryBroker) -> None:
     faults.update(("send", "for good", "refund"))
     first = sell.submit("a")
     broker.advance(10)
@@ -116,7 +116,7 @@ def test_an_undo_that_runs_again_knows_what_it_undoes(broker: MemoryBroker) -> N
     assert done[3:] == [("refund", "receipt of a", done[0][1])] * 3
 
 
-def test_a_step_that_is_not_there_is_named(broker: MemoryBroker) -> None:
+def test_unknown_step_is_rejected(broker: MemoryBroker) -> None:
     first = sell.submit("a")
     broker.advance(10)
     for wrong in ("", "send", "00" * 16):
@@ -124,7 +124,7 @@ def test_a_step_that_is_not_there_is_named(broker: MemoryBroker) -> None:
             broker.client.run_again(first.id, wrong)
 
 
-# ---- what it waited for ------------------------------------------------------------------------------------
+# ---- Awaited tasks -----------------------------------------------------------------------------------
 
 
 @app.task
@@ -150,7 +150,7 @@ async def nightly(failed: str) -> int:
 
 
 @pytest.mark.parametrize("failed", ["stop", "keep"])
-def test_tasks_that_had_ended_are_not_submitted_again(broker: MemoryBroker, failed: str) -> None:
+def test_finished_children_are_not_resubmitted(broker: MemoryBroker, failed: str) -> None:
     first = nightly.submit(failed)
     broker.run_until_done(7_200)
     assert sorted(names()) == ["load", "load", "load", "show"]
@@ -162,7 +162,7 @@ def test_tasks_that_had_ended_are_not_submitted_again(broker: MemoryBroker, fail
     assert names() == ["load", "load"], "from the group on"
 
 
-def test_a_task_that_had_failed_it_is_submitted_anew(broker: MemoryBroker) -> None:
+def test_failed_child_is_resubmitted(broker: MemoryBroker) -> None:
     faults.add("b")
     first = nightly.submit("stop")
     broker.advance(10)
@@ -183,7 +183,7 @@ async def hands_on() -> list[str]:
     return [one.id for one in flow.steps]
 
 
-def test_it_names_the_tasks_of_workflows_that_the_old_one_has_submitted(broker: MemoryBroker) -> None:
+def test_inherited_workflow_handles_keep_their_ids(broker: MemoryBroker) -> None:
     first = hands_on.submit()
     ids = first.result(timeout=10)
     again = broker.client.run_again(first.id, key_of(broker, first.id, "send")).id

@@ -1,4 +1,4 @@
-"""Steps: what a function has done is not done again, whatever became of the run that did it."""
+"""Steps: a recorded step is not repeated, however the run that recorded it ended."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tq.model.step_record import Kind
 from tq.worker.durable.writer import WriteCallback
 
 done: list[Any] = []
-"""What the steps of a test have done."""
+"""The side effects of the current test's steps."""
 
 
 @pytest.fixture(autouse=True)
@@ -82,17 +82,17 @@ async def breaks_first(what: str) -> str:
 
 
 def failed(runs: DurableTaskRig) -> str:
-    """Type of the error of a run."""
+    """Run the task once, and return the type of its error."""
     outcome, body = runs.run()
     assert outcome == FAIL
     return str(body[0][0])
 
 
-# ---- what runs again -----------------------------------------------------------------------------------
+# ---- Replay ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_a_step_is_not_run_again_after_a_failure(loop: Loop) -> None:
+def test_step_is_not_repeated_after_a_failure(loop: Loop) -> None:
     async def sell(order: str) -> str:
         receipt = await charge(order)
         assert receipt == Receipt("o", 500)
@@ -104,7 +104,7 @@ def test_a_step_is_not_run_again_after_a_failure(loop: Loop) -> None:
     assert [name for name, *_ in done] == ["o", "m", "m"]
 
 
-def test_a_plain_function_has_steps_too() -> None:
+def test_sync_task_supports_steps() -> None:
     def sell(order: str) -> int:
         receipt = charge_here(order)
         if len(done) == 1:
@@ -118,7 +118,7 @@ def test_a_plain_function_has_steps_too() -> None:
     assert len(done) == 2
 
 
-def test_a_step_that_is_tried_again_has_the_same_id() -> None:
+def test_retried_step_keeps_its_id() -> None:
     @step(key="pay")
     async def pay() -> None:
         done.append(current().step_id)
@@ -131,11 +131,11 @@ def test_a_step_that_is_tried_again_has_the_same_id() -> None:
 
     runs = DurableTaskRig(sell)
     failed(runs)
-    assert runs.result() == str(uuid.UUID(bytes=bytes(15) + b"t"))  # outside of steps: the task's
+    assert runs.result() == str(uuid.UUID(bytes=bytes(15) + b"t"))  # Outside a step, `step_id` is the task's ID.
     assert done[0] == done[1] != str(uuid.UUID(bytes=bytes(15) + b"t"))
 
 
-def test_a_run_knows_whether_it_only_passes_what_was_done() -> None:
+def test_context_reports_whether_it_is_replaying() -> None:
     async def sell() -> list[bool]:
         seen = [current().is_rerun]
         await charge("o")
@@ -148,8 +148,8 @@ def test_a_run_knows_whether_it_only_passes_what_was_done() -> None:
     assert runs.result() == [True, False, False]
 
 
-def test_all_that_was_submitted_before_the_first_step_is_remembered() -> None:
-    """As many as a task can remember."""
+def test_all_submissions_before_the_first_step_are_recorded() -> None:
+    """The task submits as many as a step log can hold."""
 
     def sell() -> None:
         for number in range(1_100):
@@ -162,7 +162,7 @@ def test_all_that_was_submitted_before_the_first_step_is_remembered() -> None:
 
 
 @pytest.mark.parametrize("loop", ["trio", "thread"])
-def test_what_a_later_version_has_remembered_is_left_to_its_workers(loop: Loop) -> None:
+def test_records_of_a_newer_version_postpone_the_task(loop: Loop) -> None:
     """The attempt does not count."""
 
     async def sell() -> None:
@@ -178,10 +178,10 @@ def test_what_a_later_version_has_remembered_is_left_to_its_workers(loop: Loop) 
     assert len(runs.rows) == 2
 
 
-# ---- how a step is known -------------------------------------------------------------------------------
+# ---- Step identity -----------------------------------------------------------------------------------
 
 
-def test_arguments_that_equal_their_defaults_do_not_count() -> None:
+def test_step_key_ignores_default_arguments() -> None:
     async def sell(is_new: bool) -> None:
         await (charge(cents=500, order="o") if done else charge("o"))
         await breaks_first("mail")
@@ -193,7 +193,7 @@ def test_arguments_that_equal_their_defaults_do_not_count() -> None:
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_steps_may_come_in_another_order(loop: Loop) -> None:
+def test_steps_can_be_reordered(loop: Loop) -> None:
     async def sell() -> list[int]:
         orders = [("a", 1), ("b", 2), ("c", 3)]
         if done:
@@ -221,8 +221,8 @@ def test_equal_calls_are_counted() -> None:
     assert len(done) == 5
 
 
-def test_steps_without_arguments_are_known_by_the_one_before_in_their_branch() -> None:
-    """Else parallel branches would swap their ids after a crash."""
+def test_step_without_arguments_is_keyed_by_the_previous_step() -> None:
+    """Otherwise concurrent branches could swap their results after a crash."""
 
     async def pay(order: str, wait: float) -> list[str]:
         await tell(order)
@@ -286,7 +286,7 @@ async def in_turn(function: Any, *calls: tuple[Any, ...]) -> None:
         (in_turn, fresh, [("a",), ("a",)], False),
     ],
 )
-def test_results_that_parallel_branches_may_swap_are_named(way: Any, function: Any, calls: Any, is_named: bool) -> None:
+def test_ambiguous_concurrent_calls_are_logged(way: Any, function: Any, calls: Any, is_named: bool) -> None:
     async def sell() -> None:
         await way(function, *calls)
 
@@ -295,7 +295,7 @@ def test_results_that_parallel_branches_may_swap_are_named(way: Any, function: A
     assert [line["step"] for line in logs] == ["fresh"] * is_named
 
 
-def test_a_key_replaces_the_arguments() -> None:
+def test_key_replaces_the_arguments() -> None:
     @step(key=lambda order: order)
     async def pay(order: str, at: datetime) -> datetime:
         done.append(order)
@@ -313,7 +313,7 @@ def test_a_key_replaces_the_arguments() -> None:
 
 
 @pytest.mark.parametrize("function", [lambda: 1, lambda x: x])
-def test_what_no_later_run_could_know_is_refused(function: Callable[..., Any]) -> None:
+def test_function_without_a_stable_name_is_rejected(function: Callable[..., Any]) -> None:
     with pytest.raises(InvalidRequest, match="key="):
         step(function)
 
@@ -325,7 +325,7 @@ class Bank:
         return cents
 
 
-def test_a_method_of_two_objects_needs_a_key() -> None:
+def test_same_method_of_two_objects_needs_a_key() -> None:
     async def sell() -> int:
         one, other = Bank(), Bank()
         return await one.pay(1) + await step(one.pay.function)(2) + await other.pay(1)  # type: ignore[call-arg,arg-type]
@@ -336,7 +336,7 @@ def test_a_method_of_two_objects_needs_a_key() -> None:
     assert done == [1, 2]
 
 
-def test_functions_of_one_name_in_two_modules_need_a_key() -> None:
+def test_same_name_in_two_modules_needs_a_key() -> None:
     def charge_there(order: str) -> None: ...
 
     charge_there.__qualname__, charge_there.__module__ = "charge_here", "bank"
@@ -350,7 +350,7 @@ def test_functions_of_one_name_in_two_modules_need_a_key() -> None:
     DurableTaskRig(sell, loop="thread").result()
 
 
-def test_an_argument_that_cannot_be_carried_is_refused_before_the_step() -> None:
+def test_unserializable_argument_is_rejected_before_the_step_runs() -> None:
     @step(key="x")
     async def fine(thing: object) -> None:
         done.append("fine")
@@ -370,7 +370,7 @@ async def uses(thing: Any) -> None:
     done.append("used")
 
 
-# ---- results -------------------------------------------------------------------------------------------
+# ---- Results -----------------------------------------------------------------------------------------
 
 
 async def pair() -> tuple[int, Receipt]:
@@ -381,7 +381,7 @@ async def a_set() -> Any:
     return {frozenset({1}): object()}
 
 
-def test_results_pass_through_the_codec_the_first_time_too() -> None:
+def test_first_run_also_returns_the_deserialized_result() -> None:
     kept: list[Any] = []
 
     @step(key="list")
@@ -403,7 +403,7 @@ async def a_lock() -> threading.Thread:
     return threading.Thread()
 
 
-def test_a_type_that_cannot_be_carried_is_refused_before_the_step() -> None:
+def test_unserializable_result_type_is_rejected_before_the_step_runs() -> None:
     async def sell() -> None:
         await step(a_lock)()
 
@@ -414,21 +414,21 @@ def test_a_type_that_cannot_be_carried_is_refused_before_the_step() -> None:
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_a_result_that_cannot_be_remembered_ends_the_task(loop: Loop) -> None:
+def test_unserializable_result_fails_the_task_permanently(loop: Loop) -> None:
     async def sell() -> None:
         await step(a_set)()
 
     outcome, body = DurableTaskRig(sell, loop=loop).run()
     assert outcome == FAIL
-    assert body[1]  # for good
+    assert body[1]  # The failure is permanent.
     assert "step a_set returned an invalid result" in body[0][1]
 
 
-# ---- errors --------------------------------------------------------------------------------------------
+# ---- Errors ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_an_error_that_the_function_has_seen_is_raised_again(loop: Loop) -> None:
+def test_handled_error_is_replayed(loop: Loop) -> None:
     async def sell() -> str:
         try:
             await decline(7)
@@ -445,8 +445,8 @@ def test_an_error_that_the_function_has_seen_is_raised_again(loop: Loop) -> None
     assert [step.kind for step in runs.steps] == [Kind.ERROR, Kind.RESULT, Kind.RESULT]
 
 
-def test_an_error_that_no_text_can_carry_is_still_that_error() -> None:
-    """Names of files may be none."""
+def test_error_with_invalid_unicode_keeps_its_class() -> None:
+    """File names can contain unpaired surrogates."""
 
     @step(key="opens")
     async def opens() -> None:
@@ -465,7 +465,7 @@ def test_an_error_that_no_text_can_carry_is_still_that_error() -> None:
     assert runs.result() == "not there"
 
 
-def test_an_error_that_ends_the_attempt_is_not_remembered() -> None:
+def test_unhandled_error_is_not_recorded() -> None:
     async def sell() -> str:
         return await breaks_first("mail")
 
@@ -476,7 +476,7 @@ def test_an_error_that_ends_the_attempt_is_not_remembered() -> None:
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_an_error_of_a_branch_is_remembered_when_its_parent_goes_on(loop: Loop) -> None:
+def test_branch_error_is_recorded_when_its_parent_continues(loop: Loop) -> None:
     async def both() -> None:
         if loop == "trio":
             async with trio.open_nursery() as nursery:
@@ -497,7 +497,7 @@ def test_an_error_of_a_branch_is_remembered_when_its_parent_goes_on(loop: Loop) 
     assert done == [1, "sorry", "mail", "mail"]
 
 
-def test_an_error_that_only_a_branch_has_seen_is_not_remembered_by_others() -> None:
+def test_branch_error_is_not_recorded_by_siblings() -> None:
     async def sell() -> None:
         async def one() -> None:
             await breaks_first("one")
@@ -519,7 +519,7 @@ def test_an_error_that_only_a_branch_has_seen_is_not_remembered_by_others() -> N
 
 
 @pytest.mark.parametrize("turns", range(6))
-def test_nor_by_one_that_was_begun_before_and_has_its_first_step_after_it(turns: int) -> None:
+def test_branch_error_is_not_recorded_by_a_sibling_with_a_late_first_step(turns: int) -> None:
     async def sell() -> None:
         async def one(depth: int) -> None:
             await (asyncio.gather(one(depth - 1)) if depth else breaks_first("one"))
@@ -540,10 +540,10 @@ def test_nor_by_one_that_was_begun_before_and_has_its_first_step_after_it(turns:
     assert done.count("one") == 2
 
 
-# ---- threads -------------------------------------------------------------------------------------------
+# ---- Threads -----------------------------------------------------------------------------------------
 
 
-def test_a_step_that_the_function_made_knows_its_task_in_any_thread() -> None:
+def test_step_created_in_a_task_works_in_any_thread() -> None:
     def sell() -> list[int]:
         with ThreadPoolExecutor(2) as pool:
             cents = [receipt.cents for receipt in pool.map(step(charge_here.function), ["a", "b", "c"])]
@@ -558,7 +558,7 @@ def test_a_step_that_the_function_made_knows_its_task_in_any_thread() -> None:
     assert len(done) == 4
 
 
-def test_an_error_in_a_thread_is_remembered_once_it_was_seen_outside() -> None:
+def test_thread_error_is_recorded_once_reraised_outside() -> None:
     def fails(what: str) -> None:
         done.append(what)
         if done.count(what) == 1:
@@ -570,7 +570,7 @@ def test_an_error_in_a_thread_is_remembered_once_it_was_seen_outside() -> None:
             one = pool.submit(pay, "one")
             while not done:
                 threading.Event().wait(0.001)
-            charge_here("a")  # has not looked at it yet
+            charge_here("a")  # The task has not seen the error yet.
             one.result()
 
     runs = DurableTaskRig(sell, loop="thread")
@@ -579,10 +579,10 @@ def test_an_error_in_a_thread_is_remembered_once_it_was_seen_outside() -> None:
     assert done.count("one") == 2
 
 
-# ---- where steps may stand -----------------------------------------------------------------------------
+# ---- Where steps are allowed -------------------------------------------------------------------------
 
 
-def test_a_step_within_a_step_is_a_plain_call() -> None:
+def test_nested_step_is_a_plain_call() -> None:
     @step(key="outer")
     async def outer() -> int:
         return (await charge("o")).cents + charge_here("p").cents
@@ -596,7 +596,7 @@ def test_a_step_within_a_step_is_a_plain_call() -> None:
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio"])
-def test_a_plain_function_as_a_step_of_a_coroutine_is_refused(loop: Loop) -> None:
+def test_sync_step_in_an_async_task_is_rejected(loop: Loop) -> None:
     async def sell() -> None:
         with pytest.raises(InvalidState, match="to_thread"):
             charge_here("o")
@@ -605,8 +605,8 @@ def test_a_plain_function_as_a_step_of_a_coroutine_is_refused(loop: Loop) -> Non
 
 
 @pytest.mark.parametrize("is_of_test", [False, True])
-def test_a_step_within_a_transaction_of_django_is_refused(monkeypatch: pytest.MonkeyPatch, is_of_test: bool) -> None:
-    """But for the one that a TestCase is in."""
+def test_step_in_a_django_transaction_is_rejected(monkeypatch: pytest.MonkeyPatch, is_of_test: bool) -> None:
+    """The transaction that Django's TestCase opens is allowed."""
     connection = SimpleNamespace(atomic_blocks=[SimpleNamespace(_from_testcase=is_of_test)])
     connections = SimpleNamespace(all=lambda initialized_only: [connection])
     _import_django(monkeypatch, connections, is_configured=True)
@@ -619,7 +619,7 @@ def test_a_step_within_a_transaction_of_django_is_refused(monkeypatch: pytest.Mo
     assert bool(done) is is_of_test
 
 
-def test_a_django_that_is_imported_and_not_configured_has_no_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unconfigured_django_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     _import_django(monkeypatch, None, is_configured=False)
     assert DurableTaskRig(lambda: charge_here("o").cents, loop="thread").run()[0] == COMPLETE
 
@@ -630,13 +630,13 @@ def _import_django(monkeypatch: pytest.MonkeyPatch, connections: Any, *, is_conf
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
 
 
-def test_outside_of_a_worker_a_step_is_its_function() -> None:
+def test_step_outside_a_worker_is_a_plain_call() -> None:
     assert charge_here("o") == Receipt("o", 500)
     assert trio.run(charge, "o") == Receipt("o", 500)
     assert done[0][1] != done[1][1]
 
 
-def test_what_goes_on_when_its_function_has_ended_begins_nothing() -> None:
+def test_leftover_branch_starts_no_step_after_the_task_ends() -> None:
     @step(key="slow")
     async def slow() -> None:
         for _ in range(9):
@@ -656,9 +656,9 @@ def test_what_goes_on_when_its_function_has_ended_begins_nothing() -> None:
     assert [step.name for step in runs.steps] == [slow.identity.name]
 
 
-def test_a_step_that_waits_for_the_broker_when_its_function_ends_does_not_begin() -> None:
+def test_step_waiting_for_a_flush_does_not_start_after_the_task_ends() -> None:
     class Late(DurableTaskRig):
-        """The broker answers when the function has failed."""
+        """A broker that replies only after the task function has failed."""
 
         def append_steps(self, *args: Any) -> None:
             answer = partial(super().append_steps, *args)
@@ -679,7 +679,7 @@ def test_a_step_that_waits_for_the_broker_when_its_function_ends_does_not_begin(
 
 
 @pytest.mark.parametrize(("error", "is_permanent"), [(InternalError("a bug"), False), (InvalidRequest("no"), True)])
-def test_a_fault_of_the_broker_costs_one_attempt(error: TqError, is_permanent: bool) -> None:
+def test_broker_error_costs_one_attempt(error: TqError, is_permanent: bool) -> None:
     class Refused(DurableTaskRig):
         def append_steps(self, _context: Any, _number: int, _rows: Any, done: WriteCallback) -> None:
             done(error)
@@ -692,10 +692,10 @@ def test_a_fault_of_the_broker_costs_one_attempt(error: TqError, is_permanent: b
     assert str(error) in body[0][1]
 
 
-# ---- attempts ------------------------------------------------------------------------------------------
+# ---- Attempt counting --------------------------------------------------------------------------------
 
 
-def test_attempts_are_counted_anew_when_a_run_came_further() -> None:
+def test_progress_resets_the_attempt_count() -> None:
     async def sell() -> None:
         await breaks_first("a")
         await breaks_first("b")
@@ -708,7 +708,7 @@ def test_attempts_are_counted_anew_when_a_run_came_further() -> None:
     assert runs.progress_flags == [True, True, True]
 
 
-def test_a_run_with_other_arguments_each_time_came_no_further() -> None:
+def test_changing_arguments_do_not_count_as_progress() -> None:
     async def sell() -> None:
         await charge(str(uuid.uuid4()))
         raise OSError
@@ -719,7 +719,7 @@ def test_a_run_with_other_arguments_each_time_came_no_further() -> None:
     assert not any(runs.progress_flags)
 
 
-def test_the_log_names_steps_that_were_done_in_vain() -> None:
+def test_unused_steps_are_logged() -> None:
     async def sell() -> None:
         await charge(str(uuid.uuid4()))
         await breaks_first("mail")
@@ -731,7 +731,7 @@ def test_the_log_names_steps_that_were_done_in_vain() -> None:
     assert [one["steps"] for one in logs] == [["charge"]]
 
 
-def test_new_code_that_drops_a_step_still_comes_further() -> None:
+def test_new_code_that_drops_a_step_still_makes_progress() -> None:
     async def sell() -> None:
         if len(done) < 2:
             await charge("old")

@@ -1,13 +1,13 @@
-"""Random functions with steps and sleeps, whose workers die at random writes, and which are put aside at each sleep:
-all must end as if nothing had gone wrong.
+"""Random durable tasks must finish correctly, although their workers crash at random writes and every sleep suspends
+them.
 
-A program is made of a seed: steps that return chance or fail by chance, ways that depend on what they returned, ``try``
-round some, and branches that run side by side. In each run these take turns in another order. It must hold that
+A seed generates a program with steps that return random values or fail randomly, conditions on their results, ``try``
+blocks and concurrent branches. The branches interleave differently in each run. The test checks that:
 
-- what was stored is not done again;
-- the last run passes all that earlier ones had stored: none of them went a way that was taken back;
-- each program ends;
-- all of that also when it then runs again from one of its steps on.
+- a stored step is not repeated;
+- the last run replays everything that earlier runs stored, so no run took a path that was later abandoned;
+- every program finishes;
+- all of this also holds when the task is rerun from one of its steps.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Failed(Exception):
 
 
 class Play:
-    """A program, and what its steps do."""
+    """A generated program, and the side effects of its steps."""
 
     def __init__(self, seed: int, loop: Loop) -> None:
         self.chance = Random(seed)
@@ -53,7 +53,7 @@ class Play:
         self.runs = DurableTaskRig(self.run_plainly if loop == "thread" else self.run, loop=loop)
         self.runs.crash_point = lambda: self.chance.choice(["", "", "", "", "", "before", "after"])
 
-    # ---- the program -------------------------------------------------------------------------------------
+    # ---- The program ---------------------------------------------------------------------------------
 
     def _node(self, depth: int) -> Node:
         kinds = ["step", "step", "step", "fresh", "sleep", "if", "try", "try"] + ["all"] * (self.loop != "thread")
@@ -73,11 +73,11 @@ class Play:
         return ("do", [self._node(depth - 1) for _ in range(self.chance.randint(1, 2))])
 
     def _branch(self, depth: int) -> Node:
-        """Begins with a step by which it is known."""
+        """Run a branch, starting with a step that identifies it."""
         self.count += 1
         return ("do", [("step", self.count), *self._nodes(depth)[1]])
 
-    # ---- a run of it -------------------------------------------------------------------------------------
+    # ---- Running the program -------------------------------------------------------------------------
 
     async def run(self) -> int:
         return await self.play(self.program)
@@ -126,7 +126,7 @@ class Play:
         return results
 
     async def turns(self) -> None:
-        """Others may go first."""
+        """Yield to the event loop, so that other branches may run first."""
         for _ in range(self.chance.randrange(4)):
             if self.loop != "thread":
                 await (trio.lowlevel.checkpoint() if self.loop == "trio" else asyncio.sleep(0))
@@ -138,13 +138,13 @@ class Play:
             await sleep(5)
 
     def begin_again(self) -> None:
-        """As a new task, from any step on."""
+        """Restart the program as a new task from a random step."""
         rows, steps = self.runs.rows, self.runs.steps
         keys = [one.key for one in steps if one.key]
         taken = (rows_finished_before(steps, self.chance.choice(keys)) or []) if keys else []
         self.runs.rows = [rows[number] for number in taken]
 
-    # ---- steps -------------------------------------------------------------------------------------------
+    # ---- Steps ---------------------------------------------------------------------------------------
 
     async def call(self, *number: int) -> int:
         if self.loop == "thread":
@@ -166,7 +166,7 @@ class Play:
 
 
 def plainly(coroutine: Coroutine[Any, Any, int]) -> int:
-    """What waits for nothing needs no loop."""
+    """Run a coroutine that never waits, without an event loop."""
     try:
         coroutine.send(None)
     except StopIteration as over:
@@ -175,7 +175,7 @@ def plainly(coroutine: Coroutine[Any, Any, int]) -> int:
 
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio", "thread"])
-def test_functions_end_as_if_no_worker_had_died(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_tasks_finish_as_if_no_worker_had_crashed(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(effects, "async_sleep", lambda _seconds: effects.yield_to_loop())
     left = []
     for seed in range(PROGRAMS):
@@ -191,6 +191,6 @@ def test_functions_end_as_if_no_worker_had_died(loop: Loop, monkeypatch: pytest.
                     raise AssertionError(f"{seed} does not end: {play.program}")
             if play.runs.context.is_rerun:
                 left.append((seed, is_again))
-    # Branches that fail at the same time may cut each other off in another order, and then what came of it counts for
-    # nothing either way.
+    # Branches that fail simultaneously may cancel each other in a different order. Their results do not matter in
+    # either case.
     assert len(left) <= PROGRAMS / 100, f"these did not pass all that was stored: {left}"

@@ -1,4 +1,4 @@
-"""What a function did is undone if its task does not complete."""
+"""Compensation: a task's steps are undone if it does not complete."""
 
 from __future__ import annotations
 
@@ -53,11 +53,12 @@ def undone() -> list[Any]:
     return [one[1:] for one in done if one[0] == "refund"]
 
 
-def test_undos_run_last_first_and_know_what_their_step_returned(broker: MemoryBroker) -> None:
+def test_compensations_run_in_reverse_with_their_step_results(broker: MemoryBroker) -> None:
     sell.submit("a", "b", ends="fails")
     broker.advance(10)
     assert undone() == [("b", 500, "receipt of b"), ("a", 500, "receipt of a")]
-    assert all(first == second for first, second in ids.values())  # one key for the bank
+    # The step and its compensation share one idempotency key.
+    assert all(first == second for first, second in ids.values())
 
 
 @app.task
@@ -77,10 +78,10 @@ async def buy() -> None:
 
 
 @pytest.mark.parametrize("page_bytes", [limits.STEP_LOG_PAGE_BYTES, 1])
-def test_an_undo_on_an_event_loop_does_not_block_it(
+def test_async_compensation_does_not_block_the_loop(
     broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, page_bytes: int
 ) -> None:
-    """However many pages its step is on."""
+    """This holds however many pages of the step log must be read."""
     monkeypatch.setattr(limits, "STEP_LOG_PAGE_BYTES", page_bytes)
     monkeypatch.setattr(type(broker.client), "steps", None)
     buy.submit()
@@ -88,13 +89,13 @@ def test_an_undo_on_an_event_loop_does_not_block_it(
     assert undone() == [("a", "receipt of a")]
 
 
-def test_a_task_that_completes_is_not_undone(broker: MemoryBroker) -> None:
+def test_completed_task_is_not_compensated(broker: MemoryBroker) -> None:
     sell.submit("a")
     broker.advance(100_000)
     assert done == [("charge", "a")]
 
 
-def test_a_cancel_of_a_function_that_waits_undoes_it(broker: MemoryBroker) -> None:
+def test_cancelling_a_suspended_task_compensates_it(broker: MemoryBroker) -> None:
     handle = sell.submit("a", ends="waits")
     broker.advance(20)
     handle.cancel()
@@ -119,9 +120,7 @@ async def sell_by_mail(fatal: bool, deep: bool) -> None:
 
 
 @pytest.mark.parametrize("deep", [False, True])
-def test_an_awaited_task_without_attempts_leaves_time_to_retry_before_all_is_undone(
-    broker: MemoryBroker, deep: bool
-) -> None:
+def test_exhausted_child_leaves_time_to_retry_before_compensation(broker: MemoryBroker, deep: bool) -> None:
     handle = sell_by_mail.submit(False, deep)
     broker.advance(3_600)
     assert (handle.status().state, handle.status().reason, handle.status().attempt) == ("dead", "unmet", 1)
@@ -131,7 +130,7 @@ def test_an_awaited_task_without_attempts_leaves_time_to_retry_before_all_is_und
 
 
 @pytest.mark.parametrize("deep", [False, True])
-def test_one_that_says_that_no_retry_can_help_has_all_undone_at_once(broker: MemoryBroker, deep: bool) -> None:
+def test_fatal_child_triggers_compensation_immediately(broker: MemoryBroker, deep: bool) -> None:
     handle = sell_by_mail.submit(True, deep)
     broker.advance(60)
     assert (handle.status().state, handle.status().reason) == ("dead", "permanent")
@@ -157,9 +156,7 @@ async def sell_badly(fails: str, place: str) -> Any:
 
 @pytest.mark.parametrize("fails", ["size", "type"])
 @pytest.mark.parametrize(("place", "reason"), [("function", "futile"), ("step", "futile"), ("task", "unmet")])
-def test_what_tq_cannot_keep_leaves_time_to_mend_the_function(
-    broker: MemoryBroker, fails: str, place: str, reason: str
-) -> None:
+def test_futile_failure_leaves_time_to_fix_the_code(broker: MemoryBroker, fails: str, place: str, reason: str) -> None:
     handle = sell_badly.submit(fails, place)
     broker.advance(3_600)
     assert (handle.status().state, handle.status().reason) == ("dead", reason)
@@ -168,10 +165,10 @@ def test_what_tq_cannot_keep_leaves_time_to_mend_the_function(
     assert undone() == [("a", 500, "receipt of a")]
 
 
-def test_a_step_that_has_begun_is_undone_too(broker: MemoryBroker) -> None:
+def test_unfinished_step_is_compensated(broker: MemoryBroker) -> None:
     handle = sell.submit("breaks")
     broker.advance(10)
-    assert undone() == []  # it may be retried
+    assert undone() == []  # The task can still be retried.
     handle.cancel()
     broker.advance(10)
     assert undone() == [("breaks", 500, None)]
@@ -190,7 +187,7 @@ async def wrong() -> None:
         charge.result()
 
 
-def test_a_step_with_an_undo_is_no_part_of_another_one(broker: MemoryBroker) -> None:
+def test_step_with_undo_cannot_be_nested(broker: MemoryBroker) -> None:
     wrong.submit().result(timeout=10)
 
 
@@ -204,7 +201,7 @@ async def sell_two() -> None:
     raise Fatal("not delivered")
 
 
-def test_an_undo_that_is_refused_is_named(broker: MemoryBroker) -> None:
+def test_rejected_compensation_is_reported(broker: MemoryBroker) -> None:
     handle = sell_two.submit()
     broker.advance(10)
     assert [order for order, *_ in undone()] == ["b"]
@@ -214,7 +211,7 @@ def test_an_undo_that_is_refused_is_named(broker: MemoryBroker) -> None:
     assert [steps[id] for id, *_ in facts["refused_undos"]] == ["charge"]
 
 
-# ---- tasks ----------------------------------------------------------------------------------------------
+# ---- Compensating tasks ------------------------------------------------------------------------------
 
 
 @app.task
@@ -238,7 +235,7 @@ async def travel(*hotels: str, ends: str) -> None:
 
 
 @pytest.mark.parametrize("ends", ["", "ill"])
-def test_tasks_that_a_function_awaited_are_undone_last_first(broker: MemoryBroker, ends: str) -> None:
+def test_awaited_tasks_are_compensated_in_reverse(broker: MemoryBroker, ends: str) -> None:
     travel.submit("ritz", "astoria", ends=ends)
     broker.run_until_done(300)
     booked = [one[1:] for one in done if one[0] == "booked"]
@@ -248,7 +245,7 @@ def test_tasks_that_a_function_awaited_are_undone_last_first(broker: MemoryBroke
         assert (undo.headers["tq-step"], "done") in undo.depends_on, "a task may run for longer than who submitted it"
 
 
-def test_an_undo_needs_the_arguments_of_its_task(broker: MemoryBroker) -> None:
+def test_undo_needs_known_arguments(broker: MemoryBroker) -> None:
     with pytest.raises(InvalidRequest, match="submit_many"):
         book.options(undo=unbook).submit_many([("ritz",)])
 
@@ -265,6 +262,6 @@ async def books_in_a_step() -> None:
     await books()
 
 
-def test_a_step_submits_nothing_that_has_an_undo(broker: MemoryBroker) -> None:
+def test_step_cannot_submit_a_task_with_undo(broker: MemoryBroker) -> None:
     books_in_a_step.submit().result(timeout=5)
     assert done == ["refused"]

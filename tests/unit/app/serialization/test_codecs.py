@@ -1,4 +1,4 @@
-"""Calls and results as JSON; bytes left alone; what is refused names its argument."""
+"""``JsonCodec``: calls and results become JSON, bytes pass through, and errors name the argument."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def call(hints: Hints, **arguments: Any) -> Any:
     return JsonCodec().decode(data, content_type, hints)
 
 
-def test_a_call_is_one_object() -> None:
+def test_call_is_encoded_as_one_object() -> None:
     content_type, data = CODEC.encode({"to": ["a"], "body": "ü"}, SEND)
     assert content_type == JSON
     assert data == '{"to":["a"],"body":"ü"}'.encode()
@@ -31,7 +31,7 @@ def test_a_call_is_one_object() -> None:
 
 
 @pytest.mark.parametrize(("hint", "value"), ROUND_TRIPS, ids=lambda part: str(part)[:60])
-def test_arguments_and_results_of_each_type(hint: Any, value: Any) -> None:
+def test_arguments_and_results_round_trip(hint: Any, value: Any) -> None:
     hints = Hints(first=int, value=hint)
     assert call(hints, first=1, value=value) == {"first": 1, "value": value}
     content_type, data = CODEC.encode(value, hint)
@@ -40,7 +40,7 @@ def test_arguments_and_results_of_each_type(hint: Any, value: Any) -> None:
     assert type(back) is type(value)
 
 
-def test_the_argument_and_the_place_are_named() -> None:
+def test_error_names_the_argument_and_location() -> None:
     with pytest.raises(InvalidRequest) as caught:
         CODEC.encode({"body": "x", "to": [0, 1, 2, {"x": {1}}]}, SEND)
     assert caught.value.message.startswith("argument 'to'[3].x: a value of type set ")
@@ -59,7 +59,7 @@ def test_the_argument_and_the_place_are_named() -> None:
         CODEC.encode({"to": [], "body": "\ud800"}, SEND)
 
 
-def test_one_argument_of_bytes_is_the_payload() -> None:
+def test_single_bytes_argument_is_the_raw_payload() -> None:
     hints = Hints(data=bytes)
     raw = bytes(range(256))
     assert CODEC.encode({"data": raw}, hints) == (BYTES, raw)
@@ -72,7 +72,7 @@ def test_one_argument_of_bytes_is_the_payload() -> None:
         CODEC.encode({}, hints)
 
 
-def test_bytes_beside_others_are_base64() -> None:
+def test_bytes_among_other_arguments_use_base64() -> None:
     hints = Hints(name=str, data=bytes)
     _, data = CODEC.encode({"name": "a", "data": b"\x00\xff"}, hints)
     assert json.loads(data) == {"name": "a", "data": "AP8="}
@@ -80,14 +80,14 @@ def test_bytes_beside_others_are_base64() -> None:
 
 
 @pytest.mark.parametrize("hint", [bytes, Any, bytes | None], ids=str)
-def test_a_result_of_bytes_stays_as_it_is(hint: Any) -> None:
+def test_bytes_result_is_not_encoded(hint: Any) -> None:
     assert CODEC.encode(b"\x00\xff", hint) == (BYTES, b"\x00\xff")
     assert CODEC.decode(b"\x00\xff", BYTES, hint) == b"\x00\xff"
     assert CODEC.decode(b"", BYTES, hint) == b""
     assert CODEC.encode(memoryview(b"ab"), hint) == (BYTES, b"ab")
 
 
-def test_a_result_by_its_content_type() -> None:
+def test_result_is_decoded_by_content_type() -> None:
     assert CODEC.decode(b"5", JSON, int) == 5
     assert CODEC.decode(b"5", "application/json; charset=utf-8", int) == 5
     assert CODEC.decode(b"", JSON, Any) is None
@@ -105,25 +105,25 @@ def test_a_result_by_its_content_type() -> None:
         (b"[" * 100_000, "the payload is not valid JSON"), (b'{"body":5}', "argument 'body': must be str, not a number"),
     ],
 )  # fmt: skip
-def test_a_payload_that_is_none(data: bytes, why: str) -> None:
+def test_invalid_payload_is_rejected(data: bytes, why: str) -> None:
     with pytest.raises(InvalidRequest, match=why):
         CODEC.decode(data, JSON, SEND)
 
 
-def test_payloads_of_other_kinds() -> None:
-    """From a shell there is no content type to go by; what says that it is something else is believed."""
+def test_payload_content_type_is_checked() -> None:
+    """A payload from a shell has no useful content type. An explicit non-JSON type is rejected."""
     assert CODEC.decode(b'{"body":"a"}', BYTES, SEND) == {"body": "a"}
     assert CODEC.decode(b"", "", SEND) == {}
     with pytest.raises(InvalidRequest, match=r"the payload .*application/msgpack"):
         CODEC.decode(b"x", "application/msgpack", SEND)
 
 
-def test_what_is_unknown_is_passed_on() -> None:
-    """It is for the function's signature to say no."""
+def test_unknown_arguments_are_passed_on() -> None:
+    """Binding to the function's signature rejects them later."""
     assert CODEC.decode(b'{"cc":[1],"body":"a"}', JSON, SEND) == {"cc": [1], "body": "a"}
 
 
-def test_types_that_can_never_be_carried() -> None:
+def test_check_rejects_unserializable_types() -> None:
     CODEC.check(Order, "x")
     with pytest.raises(InvalidRequest, match="argument 'x': the type type cannot be serialized"):
         CODEC.check(type, "argument 'x'")

@@ -1,4 +1,4 @@
-"""The JSON of a type, as forms are made of it."""
+"""The JSON Schemas from which promise forms are rendered."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ TEXT = {"type": "string"}
         (datetime.datetime, {"type": "string", "format": "date-time"}),
     ],
 )
-def test_schema(hint: Any, schema: dict[str, Any]) -> None:
+def test_schema_of_each_type(hint: Any, schema: dict[str, Any]) -> None:
     assert build_schema(hint) == schema
 
 
-def test_a_record_has_its_fields_and_may_hold_itself() -> None:
+def test_record_schema_lists_fields_and_allows_recursion() -> None:
     schema = build_schema(Delivery)
     assert schema["required"] == ["signature"]
     assert schema["properties"]["signature"] == TEXT

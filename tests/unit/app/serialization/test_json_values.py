@@ -1,4 +1,4 @@
-"""What JSON carries exactly passes, all else is found with its place."""
+"""Untyped values are accepted only if JSON preserves them. Problems are reported with their location."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CARRIED: list[Any] = [
 
 
 @pytest.mark.parametrize("value", CARRIED, ids=repr)
-def test_what_comes_back_as_it_was_passes(value: Any) -> None:
+def test_plain_json_is_accepted(value: Any) -> None:
     assert find_problem(value) is None
     assert json.loads(json.dumps(value)) == value
 
@@ -55,14 +55,14 @@ def test_what_comes_back_as_it_was_passes(value: Any) -> None:
         ([len], "[0]", "type builtin_function_or_method"),
     ],
 )
-def test_what_does_not_is_found_with_its_place(value: Any, place: str, why: str) -> None:
+def test_problem_is_reported_with_its_location(value: Any, place: str, why: str) -> None:
     fault = find_problem(value)
     assert fault is not None
     assert fault.location == place
     assert why in fault.reason
 
 
-def test_a_value_that_holds_itself_ends() -> None:
+def test_self_containing_value_is_rejected() -> None:
     loop: list[Any] = []
     loop.append(loop)
     fault = find_problem(loop)

@@ -1,4 +1,4 @@
-"""What comes back other than it was is found with its place."""
+"""Differences between a value and its deserialized copy are reported with their location."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Point:
 
 @dataclasses.dataclass(eq=False)
 class Bag:
-    """Without equality: its fields are compared."""
+    """A class without ``__eq__``, whose fields are compared instead."""
 
     items: list[Any]
 
@@ -46,7 +46,7 @@ class Kind(enum.IntEnum):
         (Point(1, [2]), Point(1, [2])), (Bag([Point(1)]), Bag([Point(1)])), ([], []), (2, 2.0),
     ],
 )  # fmt: skip
-def test_alike(sent: Any, back: Any) -> None:
+def test_equivalent_values_have_no_difference(sent: Any, back: Any) -> None:
     assert find_difference(sent, back) is None
 
 
@@ -73,7 +73,7 @@ def test_alike(sent: Any, back: Any) -> None:
         (Point(1), {"x": 1, "y": 0}, "", "a Point would be deserialized as a dict"),
     ],
 )
-def test_not_alike(sent: Any, back: Any, place: str, why: str) -> None:
+def test_difference_is_reported_with_its_location(sent: Any, back: Any, place: str, why: str) -> None:
     fault = find_difference(sent, back)
     assert fault is not None
     assert fault.location == place

@@ -1,4 +1,4 @@
-"""Values as the first release wrote and read them: its tasks are still in the queues, and its workers read ours."""
+"""The JSON format of release 0.1.0 must not change: its tasks may still be queued, and its workers read ours."""
 
 import collections
 import dataclasses
@@ -39,7 +39,7 @@ class Listed:
     payload: list[Any]
 
 
-KEPT: list[tuple[Any, Any, str]] = [
+STORED_VALUES: list[tuple[Any, Any, str]] = [
     (int, 2**70, "1180591620717411303424"), (float, 1, "1"), (float, 1.5, "1.5"), (int, True, "true"), (str | None, None, "null"),
     (Handle, Handle("a"), '"a"'), (Handle, "a", '"a"'), (str, Handle("a"), '"a"'), (list[bytes], [b"\xff"], '["/w=="]'), (UUID, ID, f'"{ID}"'),
     (Decimal, Decimal("1.10"), '"1.10"'), (Path, Path("/a/b"), '"/a/b"'), (date, date(2026, 1, 2), '"2026-01-02"'), (time, time(1, 2, tzinfo=UTC), '"01:02:00+00:00"'),
@@ -60,18 +60,18 @@ KEPT: list[tuple[Any, Any, str]] = [
     (datetime | date, date(2026, 1, 2), '"2026-01-02"'), (datetime | date, datetime(2026, 1, 2, tzinfo=UTC), '"2026-01-02T00:00:00+00:00"'),
     (timedelta | str, "1.50", '"1.50"'), (timedelta | str, timedelta(seconds=1.5), "1.5"), (Colour | Level | None, Level.LOW, "1"), (Literal[1] | Level, 1, "1"),
     (Level | float, 1.0, "1.0"), (Level | int, 1, "1"), (Level | int, 3, "3"),
-    # where a list might be read as a map, or as a set
+    # A list could be read as a mapping or a set here.
     (dict[str, Any] | list[Any], [], "[]"), (dict[str, Any] | list[Any], [["a", 1]], '[["a",1]]'), (dict[str, Any] | list[Any], {}, "{}"), (dict[str, int] | tuple[int, ...], (), "[]"),
     (Mapped | Listed, Listed([]), '{"payload":[]}'), (Mapped | Listed, Listed([["a", 1]]), '{"payload":[["a",1]]}'), (set[Any] | list[list[int]], [[1]], "[[1]]"),
-    # lists and tuples pass for each other
+    # Lists and tuples are interchangeable.
     (list[int], (1, 2), "[1,2]"), (tuple[int, ...], [1, 2], "[1,2]"), (list[int] | tuple[int, ...], (1, 2), "[1,2]"), (tuple[int, ...] | list[int], [1, 2], "[1,2]"),
     (dict[str, int] | typing.OrderedDict[str, int], collections.OrderedDict(a=1), '{"a":1}'),
 ]  # fmt: skip
-"""(declared, value, its JSON)"""
+"""Rows of (type hint, value, JSON)."""
 
 
-@pytest.mark.parametrize(("hint", "value", "text"), KEPT, ids=lambda part: str(part)[:40])
-def test_written_and_read_as_ever(hint: Any, value: Any, text: str) -> None:
+@pytest.mark.parametrize(("hint", "value", "text"), STORED_VALUES, ids=lambda part: str(part)[:40])
+def test_format_is_unchanged(hint: Any, value: Any, text: str) -> None:
     codec = JsonCodec()
     assert codec.encode(value, hint) == ("application/json", text.encode())
     back = codec.decode(text.encode(), "application/json", hint)

@@ -1,4 +1,4 @@
-"""Hints are found late, each for itself."""
+"""Type hints are resolved lazily and independently of each other."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tq.app.serialization.typed_json import UnresolvedHint
 
 
 def plain(a: int, b: Item, c, d: str = None, *e: int, f: Later = 5, **g: str) -> list[Item]:  # type: ignore[no-untyped-def, assignment]  # noqa: RUF013
-    """Of every kind; c declares nothing."""
+    """Has every kind of parameter. ``c`` has no type hint."""
 
 
 class Later:
-    """Defined behind the function that names it."""
+    """Defined after the function that refers to it."""
 
 
-def test_of_every_kind() -> None:
+def test_hints_of_every_parameter_kind() -> None:
     hints, result = resolve_hints(plain)
     assert hints == {
         "a": int, "b": Item, "c": Any, "d": str | None, "e": list[int], "f": Later, "g": dict[str, str],
@@ -31,7 +31,7 @@ def test_of_every_kind() -> None:
     assert resolve_hints(plain, {"b", "g"})[0].keys() == {"a", "c", "d", "e", "f"}
 
 
-def test_what_cannot_be_found_spoils_no_other() -> None:
+def test_unresolved_hint_does_not_affect_others() -> None:
     hints, result = resolve_hints(shapes.hidden)
     assert hints["a"] is int
     assert hints["b"] == UnresolvedHint("Hidden", "name 'Hidden' is not defined", may_resolve_later=False)
@@ -46,13 +46,13 @@ def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     return outer
 
 
-def test_behind_decorators() -> None:
+def test_hints_are_found_through_decorators() -> None:
     hints, result = resolve_hints(wrapped(plain))
     assert hints["b"] is Item
     assert result == list[Item]
 
 
-def test_classes_of_functions_around() -> None:
+def test_hints_can_use_classes_of_enclosing_functions() -> None:
     class Local:
         pass
 
@@ -69,5 +69,5 @@ def test_classes_of_functions_around() -> None:
 
 
 @pytest.mark.parametrize("function", [len, functools.partial(plain, 1)])
-def test_what_is_no_plain_function(function: Callable[..., Any]) -> None:
+def test_hints_of_other_callables(function: Callable[..., Any]) -> None:
     assert set(resolve_hints(function)[0].values()) >= {Any} or function is not len

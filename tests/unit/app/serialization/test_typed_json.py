@@ -1,5 +1,4 @@
-"""What is declared arrives as it was sent, or is refused at the submit, with its
-place; and what comes is not made to fit."""
+"""A typed value arrives unchanged or is rejected at submission with its location. Incoming data is never coerced."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ def test_round_trip(hint: Any, value: Any) -> None:
 
 
 @pytest.mark.parametrize(("hint", "value"), ROUND_TRIPS, ids=lambda part: str(part)[:60])
-def test_what_needs_no_look_is_carried_as_it_is(hint: Any, value: Any) -> None:
+def test_scalars_pass_through(hint: Any, value: Any) -> None:
     carrier = build_converter(hint)
     if value.__class__ in carrier.passthrough_types:
         assert carrier.to_json(value) is value
@@ -48,7 +47,7 @@ def test_what_needs_no_look_is_carried_as_it_is(hint: Any, value: Any) -> None:
         assert value.__class__ in SCALARS
 
 
-def test_wider_declarations_take_what_type_checkers_take() -> None:
+def test_abstract_types_accept_what_type_checkers_accept() -> None:
     assert travel(Sequence[int], (1, 2)) == [1, 2]
     assert travel(Iterable[int], [1, 2]) == [1, 2]
     assert travel(Mapping[str, int], OrderedDict(a=1)) == {"a": 1}
@@ -59,7 +58,7 @@ def test_wider_declarations_take_what_type_checkers_take() -> None:
     assert travel(typing.NoReturn, None) is None
 
 
-NOW = datetime.datetime(2026, 1, 2)  # without a zone
+NOW = datetime.datetime(2026, 1, 2)  # This datetime is naive.
 
 REFUSED: list[tuple[Any, Any, str, str]] = [
     # Scalars
@@ -71,7 +70,7 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
     (float, float("nan"), "", "JSON cannot represent nan"),
     (None, 1, "", "must be None, not an int"),
     (str, Colour.RED, "", "must be str, not a Colour"),
-    # What JSON does not have
+    # Values that JSON cannot represent
     (Any, {1}, "", "type set cannot be serialized"),
     (list[Any], [1, {2}], "[1]", "type set cannot"),
     (list[Any], [(1,)], "[0]", "type tuple"),
@@ -79,7 +78,7 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
     (Any, {1: "a"}, "", "key 1 is not a string"),
     (list[float], [float("inf")], "[0]", "cannot represent inf"),
     (dict, {"a": object()}, ".a", "type object cannot"),
-    # Other than declared
+    # Values that do not match the hint
     (list[int], ["a"], "[0]", "must be int, not a str ('a')"),
     (list[int], "12", "", "must be list[int], not a str ('12')"),
     (list[str], "ab", "", "must be list[str], not a str"),
@@ -106,7 +105,7 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
     (datetime.date, NOW, "", ""),
     (bytes, bytearray(b"a"), "", "must be bytes, not a bytearray"),
     (uuid.UUID, "00000000-0000-0000-0000-000000000001", "", "must be UUID, not a str"),
-    # Types that are not carried
+    # Unserializable types
     (logging.Logger, logging.getLogger(), "", "the type Logger cannot be serialized as JSON"),
     (UnresolvedHint("Hidden", "name 'Hidden' is not defined"), 1, "", "the type Hidden cannot be found (name 'Hidden' is not defined)"),
 ]  # fmt: skip
@@ -115,7 +114,7 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
 @pytest.mark.parametrize(
     ("hint", "value", "place", "why"), REFUSED, ids=[f"{hint!s:.50}-{why:.50}" for hint, _, _, why in REFUSED]
 )
-def test_refused_where_it_is_sent(hint: Any, value: Any, place: str, why: str) -> None:
+def test_invalid_value_is_rejected_when_serializing(hint: Any, value: Any, place: str, why: str) -> None:
     with pytest.raises(ConversionError) as caught:
         travel(hint, value)
     assert caught.value.problem.location == place
@@ -149,8 +148,8 @@ ARRIVED: list[tuple[Any, Any, str, str]] = [
 
 
 @pytest.mark.parametrize(("hint", "plain", "place", "why"), ARRIVED, ids=lambda part: str(part)[:50])
-def test_refused_where_it_arrives(hint: Any, plain: Any, place: str, why: str) -> None:
-    """From another language, another version of the code, or a shell."""
+def test_invalid_data_is_rejected_when_deserializing(hint: Any, plain: Any, place: str, why: str) -> None:
+    """Such data can come from another language, another version of the code, or a shell."""
     with pytest.raises(ConversionError) as caught:
         build_converter(hint).from_json(plain)
     assert caught.value.problem.location == place
@@ -191,8 +190,8 @@ JSON = st.recursive(
         ]
     ),
 )
-def test_exact_or_refused(value: Any, hint: Any) -> None:
-    """Whatever is given: either it arrives equal, or it is refused. Lists for tuples, by declaration, are equal."""
+def test_any_value_round_trips_or_is_rejected(value: Any, hint: Any) -> None:
+    """A list and a tuple count as equal, because the type hint decides which one is built."""
     try:
         back = travel(hint, value)
     except ConversionError:
@@ -211,7 +210,7 @@ def test_exact_or_refused(value: Any, hint: Any) -> None:
         (dict[str, int], {"a": "b"}, False), (list[int], ["1"], False), (list[float], ["1"], False),
     ],
 )  # fmt: skip
-def test_flat_lists_and_dicts_are_carried_as_they_are(hint: Any, value: Any, is_flat: bool) -> None:
+def test_flat_containers_pass_through(hint: Any, value: Any, is_flat: bool) -> None:
     carrier = build_converter(hint)
     if is_flat:
         assert carrier.to_json(value) is value
@@ -224,12 +223,12 @@ def test_flat_lists_and_dicts_are_carried_as_they_are(hint: Any, value: Any, is_
     assert plain is not value
 
 
-def test_what_says_nothing_of_the_value() -> None:
+def test_qualifiers_are_unwrapped() -> None:
     assert unwrap_hint(typing.Annotated[int, 1]) is int
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="the statement is new in 3.12")
-def test_names_of_types() -> None:
+def test_type_aliases_round_trip() -> None:
     names: dict[str, Any] = {"Item": Item}
     exec(
         "type Cart = list[Item]\ntype Text = str\ntype Pair[T] = tuple[T, T]\ntype Json = dict[str, Json] | list[Json] | int",

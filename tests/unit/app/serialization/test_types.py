@@ -1,7 +1,7 @@
-"""What web applications declare: each type is carried exactly, or refused where its task is declared.
+"""Each type that applications commonly declare either round-trips exactly or is rejected at declaration.
 
-A row is a type and values of it. They go as an argument through one codec, come back as a result through another one,
-and have to be the same in value and class, all the way down.
+Each row has a type and values of it. A value is sent as an argument through one codec and returned as a result through
+another. It must keep its value and class at every level.
 """
 
 import abc
@@ -44,7 +44,7 @@ class Text(enum.StrEnum):
 
 
 class Choices(str, enum.Enum):  # noqa: UP042
-    """As Django has them."""
+    """Modelled on Django's choices."""
 
     NEW = "new"
 
@@ -112,7 +112,7 @@ class Node:
 class Scaled:
     a: int
     factor: dataclasses.InitVar[int] = 2
-    log: typing.ClassVar[Callable[[], int]] = dict  # no field
+    log: typing.ClassVar[Callable[[], int]] = dict  # This is not a field.
     parent: typing.Self | None = None
 
 
@@ -141,7 +141,7 @@ class Items(Page[Plain]):
 
 @dataclasses.dataclass
 class Labelled(Page[int], Generic[T]):
-    """The name of the variable stands for two types."""
+    """Uses one type variable name for two types."""
 
     label: T | None = None
 
@@ -217,7 +217,7 @@ CARRIED: list[tuple[Any, list[Any]]] = [
     # Time
     (dt.date, [dt.date(1, 1, 1)]), (dt.time, [dt.time(2, 30, fold=1), dt.time(2, 30, tzinfo=dt.UTC)]),
     (dt.timedelta, [dt.timedelta(microseconds=-1), dt.timedelta.max, dt.timedelta.min, dt.timedelta(days=10**8, microseconds=1)]),
-    # What is written as text
+    # Types that are written as strings
     (uuid.UUID, [ID]), (Path, [Path("a/b")]), (PurePosixPath, [PurePosixPath("/a")]), (os.PathLike[str], [Path("a")]), (bytearray, [bytearray(b"a")]),
     (ipaddress.IPv4Address, [ipaddress.ip_address("10.0.0.1")]), (ipaddress.IPv6Network, [ipaddress.ip_network("::/8")]),
     (UserId, [ID]), (typing.Annotated[uuid.UUID, ["unhashable"]], [ID]),
@@ -226,7 +226,7 @@ CARRIED: list[tuple[Any, list[Any]]] = [
     (dict[int, str], [{1: "a", 0: "b"}, {}]), (dict[uuid.UUID, int], [{ID: 1}]), (dict[dt.date, int], [{dt.date(2026, 1, 1): 1}]),
     (dict[tuple[int, int], Plain], [{(1, 2): Plain(1)}]), (dict[int | str, int], [{1: 1, "1": 2}, {"1": 2}]), (collections.Counter[str], [collections.Counter("ab")]),
     (collections.deque[int], [collections.deque([1])]), (list[bytes], [[b"\xff"]]), (Literal[b"a", "a", 1], [b"a", "a", 1]), (Literal[Text.A, "b"], [Text.A, "b"]),
-    # Unions, also where another member could read it
+    # Unions, including ambiguous ones
     (int | float, [1, 1.0]), (float | int, [1, 1.0]), (str | uuid.UUID, [str(ID), ID]), (uuid.UUID | str, [str(ID), ID]), (str | Text, ["a", Text.A]),
     (Text | str, ["a", Text.A]), (int | Number, [1, Number.ONE]), (Plain | Other, [Plain(1), Other(1)]), (Other | Plain, [Plain(1), Other(1)]),
     (Plain | More, [Plain(1), More(1)]), (Text | Plain, [Text.A]), (set[int] | frozenset[int], [{1}, frozenset({1})]), (dict[str, int] | Other, [{"x": 1}, Other(1), {"tq:Other": 1}]),
@@ -243,7 +243,7 @@ CARRIED: list[tuple[Any, list[Any]]] = [
 
 
 def same(one: Any, other: Any) -> bool:
-    """Stricter than ``==``: of one class all the way down, and NaN is itself."""
+    """Compare more strictly than ``==``: classes must match at every level, and NaN equals itself."""
     if type(one) is not type(other):
         return False
     match one:
@@ -287,7 +287,7 @@ CONTEXT = Context(b"i" * 16, "echo", "q", 1, 0, 5, None, {})
 
 
 def travel(hint: Any, value: Any) -> Any:
-    """As the argument of a call and its result, each side with a codec of its own."""
+    """Send a value as an argument and back as a result, with a separate codec on each side."""
     SENT[:] = [value]
     submitter, worker = echo_of(hint), echo_of(hint)
     worker.check_declared()
@@ -296,7 +296,7 @@ def travel(hint: Any, value: Any) -> Any:
 
 
 @pytest.mark.parametrize(("hint", "values"), CARRIED, ids=[str(hint)[:70] for hint, _values in CARRIED])
-def test_carried_exactly(hint: Any, values: list[Any]) -> None:
+def test_values_round_trip_exactly(hint: Any, values: list[Any]) -> None:
     for value in values:
         back = travel(hint, value)
         assert same(back, value), f"{value!r} came back as {back!r}"
@@ -306,8 +306,8 @@ def test_carried_exactly(hint: Any, values: list[Any]) -> None:
 @pytest.mark.parametrize(
     "day", [dt.date(2026, 10, 25), dt.date(2026, 3, 29), dt.date(2026, 6, 1), dt.date(1890, 1, 1)], ids=str
 )
-def test_a_moment_of_a_clock_change(day: dt.date, fold: int) -> None:
-    """The same moment and the same time on the wall, with a fixed offset."""
+def test_datetime_during_a_dst_change_round_trips(day: dt.date, fold: int) -> None:
+    """It keeps its instant and its wall-clock time, with a fixed offset."""
     moment = dt.datetime.combine(day, dt.time(2, 30, fold=fold), BERLIN)
     for hint, value in (
         (dt.datetime, moment), (dt.datetime | None, moment), (list[dt.datetime], [moment]), (dict[dt.datetime, int], {moment: 1}),
@@ -336,7 +336,7 @@ REFUSED: list[tuple[Any, str]] = [
 
 
 @pytest.mark.parametrize(("hint", "instead"), REFUSED, ids=lambda part: str(part)[:50])
-def test_refused_where_it_is_declared(hint: Any, instead: str) -> None:
+def test_unserializable_type_is_rejected_at_declaration(hint: Any, instead: str) -> None:
     def task(amount): ...  # type: ignore[no-untyped-def]
 
     task.__annotations__ = {"amount": hint}
@@ -347,10 +347,10 @@ def test_refused_where_it_is_declared(hint: Any, instead: str) -> None:
         App().task(task)
     task.__annotations__ = {"amount": hint}
     task.__defaults__ = (None,)
-    App().task(task)  # it need not be sent
+    App().task(task)  # A parameter with a default may never be sent.
 
 
-def test_a_name_that_only_type_checkers_see() -> None:
+def test_type_checking_only_name_is_rejected() -> None:
     with pytest.raises(
         ConfigError,
         match=r"argument 'b': the type Hidden cannot be found .*TYPE_CHECKING",
@@ -362,8 +362,8 @@ def later(order: "Later", orders: list["Later"]) -> "Later":
     return orders[0]
 
 
-def test_a_class_further_down() -> None:
-    """When the task is declared it is not there yet."""
+def test_class_can_be_defined_after_the_task() -> None:
+    """The class does not exist yet when the task is declared."""
     names = {name: value for name, value in globals().items() if name != "Later"}
     here = type(later)(later.__code__, names, "later")
     here.__annotations__ = later.__annotations__
@@ -381,7 +381,7 @@ class Later:
     x: int
 
 
-def test_a_class_in_a_function_that_names_itself() -> None:
+def test_local_recursive_class_round_trips() -> None:
     @dataclasses.dataclass
     class Local:
         x: int
@@ -399,8 +399,8 @@ VALUES: list[tuple[Any, Any, str]] = [
 
 
 @pytest.mark.parametrize(("hint", "value", "why"), VALUES, ids=lambda part: type(part).__name__)
-def test_a_value_that_cannot_be_carried(hint: Any, value: Any, why: str) -> None:
-    """As an argument it is refused by name, as a result no other attempt is made."""
+def test_unserializable_value_is_rejected(hint: Any, value: Any, why: str) -> None:
+    """An argument is rejected by name, and a result fails the task permanently."""
 
     def takes(beside, value):  # type: ignore[no-untyped-def]
         pass
@@ -416,14 +416,14 @@ def test_a_value_that_cannot_be_carried(hint: Any, value: Any, why: str) -> None
         make_handler(Definition("task", returns, JsonCodec()))(b"", CONTEXT)
 
 
-def test_equal_sets_are_equal_bytes() -> None:
-    """Else a task that is submitted again by its key would be another one."""
+def test_equal_sets_give_equal_bytes() -> None:
+    """Otherwise a resubmission with the same idempotency key would conflict."""
     codec = JsonCodec()
     assert codec.encode({"bb", "a", "c"}, set[str])[1] == b'["a","bb","c"]'
     assert codec.encode({1, "a"}, set)[1] == codec.encode({"a", 1}, set)[1]
 
 
-def test_options_by_name() -> None:
+def test_unpacked_args_and_kwargs_are_typed() -> None:
     class Options(TypedDict, total=False):
         size: int
         kinds: set[Text]
@@ -438,7 +438,7 @@ def test_options_by_name() -> None:
     assert make_handler(definition)(payload, CONTEXT)[1] == b"[1,2,3,1]"
 
 
-def test_what_the_wider_declarations_take() -> None:
+def test_abstract_types_accept_concrete_values() -> None:
     assert isinstance(
         JsonCodec().decode(*reversed(JsonCodec().encode({1: 2}, Mapping[int, int])), Mapping[int, int]), dict
     )

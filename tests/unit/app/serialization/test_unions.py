@@ -1,4 +1,4 @@
-"""How the members of a union are told apart; more in test_types.py, by values."""
+"""How union members are distinguished. ``test_types.py`` has more cases."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Wolf:
     ],
     ids=str,
 )  # fmt: skip
-def test_the_member_is_named_where_another_would_take_it(union: Any, value: Any, plain: Any) -> None:
+def test_ambiguous_value_is_tagged(union: Any, value: Any, plain: Any) -> None:
     carrier = build_converter(union)
     assert carrier.to_json(value) == plain
     back = carrier.from_json(plain)
@@ -42,22 +42,22 @@ def test_the_member_is_named_where_another_would_take_it(union: Any, value: Any,
     assert type(back) is type(value)
 
 
-def test_the_order_of_the_declaration_counts() -> None:
-    """``A | B`` and ``B | A`` are equal to Python, and read the same object differently."""
+def test_declaration_order_decides() -> None:
+    """Python considers ``A | B`` and ``B | A`` equal, but they read the same object differently."""
     assert build_converter(Cat | Wolf).from_json({"lives": 1}) == Cat(1)
     assert build_converter(Wolf | Cat).from_json({"lives": 1}) == Wolf(1)
     assert build_converter(list[Cat | Wolf]).from_json([{"lives": 1}]) == [Cat(1)]
     assert build_converter(list[Wolf | Cat]).from_json([{"lives": 1}]) == [Wolf(1)]
 
 
-def test_two_members_of_one_name() -> None:
+def test_members_with_the_same_name_are_numbered() -> None:
     other = dataclasses.make_dataclass("Wolf", [("lives", int)])
     carrier = build_converter(Wolf | other)
     assert carrier.to_json(other(1)) == {"tq:Wolf#2": {"lives": 1}}
     assert carrier.from_json({"tq:Wolf#2": {"lives": 1}}) == other(1)
 
 
-def test_what_fits_no_member() -> None:
+def test_value_matching_no_member_is_rejected() -> None:
     carrier = build_converter(Cat | Dog | Level | None)
     with pytest.raises(ConversionError, match=r"'x' does not match Cat \| Dog \| Level \| None"):
         carrier.from_json("x")
@@ -68,7 +68,7 @@ def test_what_fits_no_member() -> None:
     assert caught.value.problem == (".bark", "must be str, not an int (5)")
 
 
-def test_what_a_member_may_be() -> None:
+def test_members_of_any_supported_type() -> None:
     carrier = build_converter(UserId | list[int] | typing.Literal["all"] | Colour)
     for value in (5, [5], "all", Colour.RED):
         assert carrier.from_json(carrier.to_json(value)) == value
@@ -76,7 +76,7 @@ def test_what_a_member_may_be() -> None:
         carrier.to_json("none")
 
 
-def test_which_hints_are_unions() -> None:
+def test_union_detection() -> None:
     assert [is_union(hint) for hint in (int | str, typing.Optional[int], typing.Union[int, str], int, list[int])] == [  # noqa: UP007, UP045
         True, True, True, False, False,
     ]  # fmt: skip
@@ -87,8 +87,8 @@ Ways = list["Ways"] | tuple["Ways", ...] | int
 
 
 @pytest.mark.parametrize("leaf", [1, "x"])
-def test_a_type_that_holds_itself_takes_no_time(leaf: Any) -> None:
-    """Each level doubled it, also for a payload that somebody wrote by hand."""
+def test_recursive_union_does_not_take_exponential_time(leaf: Any) -> None:
+    """Without memoization, each level doubles the time, even for a manually written payload."""
     value = plain = leaf
     for _ in range(60):
         value, plain = (value,), [plain]

@@ -1,4 +1,4 @@
-"""Handlers that return a workflow: their task ends when that has, with its result."""
+"""A task that returns a workflow finishes when that workflow does, with its result."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-def test_its_result_is_that_of_the_workflow(broker: MemoryBroker) -> None:
+def test_result_is_the_workflows_result(broker: MemoryBroker) -> None:
     handle = split.submit("a bc def")
     assert handle.result() == 6
     info = handle.status()
@@ -89,7 +89,7 @@ def test_its_result_is_that_of_the_workflow(broker: MemoryBroker) -> None:
     assert table.submit("a bc//def").result() == [[1, 2], [], [3]]
 
 
-def test_it_waits_meanwhile_and_so_does_what_follows(broker: MemoryBroker) -> None:
+def test_task_and_its_dependents_wait_for_the_workflow(broker: MemoryBroker) -> None:
     handle = later.task("four").then(double).submit()
     broker.advance(1)
     assert [step.status().state for step in handle.steps] == ["waiting", "waiting"]
@@ -97,7 +97,7 @@ def test_it_waits_meanwhile_and_so_does_what_follows(broker: MemoryBroker) -> No
     assert handle.result(timeout=100) == 8
 
 
-def test_it_fails_with_it_and_a_retry_goes_on_with_it(broker: MemoryBroker) -> None:
+def test_workflow_failure_fails_the_task_and_retry_resumes_it(broker: MemoryBroker) -> None:
     handle = split.submit("a  b")
     with pytest.raises(TaskFailed, match="empty"):
         handle.result()
@@ -110,15 +110,15 @@ def test_it_fails_with_it_and_a_retry_goes_on_with_it(broker: MemoryBroker) -> N
     assert attempts == {"completed": 0, "dead": 2}
 
 
-def test_a_cancel_reaches_it_while_it_waits(broker: MemoryBroker) -> None:
+def test_cancellation_cascades_to_the_workflow(broker: MemoryBroker) -> None:
     handle = later.submit("four")
     broker.advance(1)
     assert handle.cancel() == "cancelled"
     assert {task.state for task in app.client.list().tasks} == {"cancelled"}, "what it has returned, too"
 
 
-def test_what_it_returns_runs_in_its_turn(broker: MemoryBroker) -> None:
-    """With the same order key it would wait for ever, so nothing of it is submitted."""
+def test_workflow_runs_within_the_tasks_order_key(broker: MemoryBroker) -> None:
+    """A workflow with the same order key would deadlock, so it is not submitted."""
     first, second = in_turn.submit("ana", ["a", "b"]), in_turn.submit("ana", [])
     assert (first.result(), second.result()) == (2, 0)
     assert calls == ["ana"] * 4
@@ -127,12 +127,12 @@ def test_what_it_returns_runs_in_its_turn(broker: MemoryBroker) -> None:
     assert calls == ["ana"] * 5
 
 
-def test_it_cannot_return_itself(broker: MemoryBroker) -> None:
+def test_task_cannot_delegate_to_itself(broker: MemoryBroker) -> None:
     with pytest.raises(TaskFailed, match="delegate to itself"):
         again.submit().result(timeout=100)
 
 
-def test_a_function_that_declares_no_result_may_leave_its_task_to_anything(broker: MemoryBroker) -> None:
+def test_task_without_a_result_can_delegate_to_any_workflow(broker: MemoryBroker) -> None:
     @app.task(name="starts")
     def starts(text: str) -> None:
         return length.task(text) if text == "one" else group([length.task(text)])  # type: ignore[return-value]

@@ -1,4 +1,4 @@
-"""Groups of calls: their results as a list, or page by page; what failed; and larger ones than fit into a request."""
+"""Groups: results as a list or page by page, failed members, and groups that need several requests."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ async def behind_the_first(texts: AsyncIterator[str]) -> list[int]:
 
 @app.task
 def spreading(depth: int, width: int = 2) -> int:
-    """Adds to its own group what it finds."""
+    """Add further tasks to this task's own group."""
     for _ in range(width if depth else 0):
         current().group.submit(spreading.task(depth - 1, width))
     return depth
@@ -119,7 +119,7 @@ def spreading(depth: int, width: int = 2) -> int:
 
 @app.task
 async def aspreading(flow: str) -> int:
-    """A workflow of several requests."""
+    """Add a workflow that takes several requests to this task's own group."""
     calls = group(half.task(2) for _ in range(1_010))
     await current().group.asubmit(
         half.task(8).then(half).then(calls) if flow == "group" else calls.then(total).then(half)
@@ -134,7 +134,7 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-def test_results_in_the_order_of_the_calls(broker: MemoryBroker) -> None:
+def test_results_are_in_call_order(broker: MemoryBroker) -> None:
     handle = group(half.options(delay=10 - n).task(n) for n in (8, 2, 4)).submit()
     broker.run_until_idle()
     assert handle.progress().members["scheduled"] == 3
@@ -148,26 +148,26 @@ def test_results_in_the_order_of_the_calls(broker: MemoryBroker) -> None:
 
 
 @pytest.mark.parametrize("then", [total, largest, added, first], ids=lambda task: task.function.__name__)
-def test_what_follows_gets_them(broker: MemoryBroker, then: Any) -> None:
+def test_next_task_receives_the_results(broker: MemoryBroker, then: Any) -> None:
     flow = group(half.task(n) for n in (8, 2, 4)).then(then)
     assert flow.submit().result() == {total: 7, largest: 4, added: 7, first: 4}[then]
 
 
 @pytest.mark.parametrize("size", [1, 40_000], ids=["with the grant", "by pages"])
-def test_results_may_be_read_more_than_once(broker: MemoryBroker, size: int) -> None:
-    """As the list may that an ``Iterable`` is for who submits one."""
+def test_streamed_results_can_be_iterated_repeatedly(broker: MemoryBroker, size: int) -> None:
+    """An ``Iterable`` parameter must behave the same as when it receives a list."""
     texts = group(same.task("x" * size) for _ in range(5))
     assert texts.then(lengths).submit().result() == [5 * size] * 2
     assert texts.then(alengths).submit().result() == [5 * size] * 2
     assert texts.then(behind_the_first).submit().result() == [size, 4 * size]
 
 
-def test_there_may_be_nothing_to_do(broker: MemoryBroker) -> None:
-    """What is to be done is often found out at run time."""
+def test_empty_group_can_be_followed_by_a_task(broker: MemoryBroker) -> None:
+    """A group's members are often determined at run time."""
     assert group([half.task(n) for n in range(0)]).then(total, 7).submit().result() == 7
 
 
-def test_more_arguments_and_steps(broker: MemoryBroker) -> None:
+def test_group_works_within_a_chain(broker: MemoryBroker) -> None:
     flow = half.task(4).then(group([half.task(4), half.task(8).then(half)])).then(total, 10).then(half)
     handle = flow.submit()
     assert handle.result() == 7
@@ -175,7 +175,7 @@ def test_more_arguments_and_steps(broker: MemoryBroker) -> None:
     assert handle.steps[1].result() == [2, 2]
 
 
-def test_one_that_fails(broker: MemoryBroker) -> None:
+def test_failed_member_follows_the_failure_policy(broker: MemoryBroker) -> None:
     calls = [half.task(n) for n in (8, 3, 4)]
     handle = group(calls).then(total).submit()
     with pytest.raises(TaskFailed, match="3 is odd"):
@@ -189,7 +189,7 @@ def test_one_that_fails(broker: MemoryBroker) -> None:
     assert isinstance(kept.results()[1], RemoteError)
 
 
-def test_what_failed_is_run_again(broker: MemoryBroker) -> None:
+def test_failed_members_can_be_retried(broker: MemoryBroker) -> None:
     handle = group(half.task(n) for n in (8, 3)).submit()
     with pytest.raises(TaskFailed):
         handle.results()
@@ -206,7 +206,7 @@ def test_cancel(broker: MemoryBroker) -> None:
     assert {info.state for info in broker.client.list().tasks} == {"cancelled"}
 
 
-def test_groups_within_groups(broker: MemoryBroker) -> None:
+def test_nested_groups(broker: MemoryBroker) -> None:
     rows = [group([half.task(2), half.task(4)]), group([half.task(6)])]
     assert group(rows).submit().results() == [[1, 2], [3]]
     assert group(rows).then(by_row).submit().result() == [3, 3]
@@ -219,7 +219,7 @@ def test_groups_within_groups(broker: MemoryBroker) -> None:
     assert deep.then(as_text).submit().result() == "[[1, [2], 3], [], 4]"
 
 
-def test_one_that_fails_in_a_group_within_a_group(broker: MemoryBroker) -> None:
+def test_failure_in_a_nested_group(broker: MemoryBroker) -> None:
     rows = [group([half.task(2), half.task(4)]), group([half.task(6), half.task(5)])]
     with pytest.raises(TaskFailed, match="5 is odd"):
         group(rows).submit().results()
@@ -233,7 +233,7 @@ def told(answers: list[Any]) -> list[str]:
     return [one.type if isinstance(one, RemoteError) else str(one) for one in answers]
 
 
-def test_who_ended_without_its_handler_is_kept_as_an_error_like_any_other(broker: MemoryBroker) -> None:
+def test_member_that_never_ran_is_kept_as_an_error(broker: MemoryBroker) -> None:
     late = half.options(delay=60)
     calls = [half.task(2), half.task(3), late.options(deadline=1).task(4), late.options(expires_in=1).task(6)]
     wanted = ["1", "ValueError", "DeadlinePassed", "TaskExpired"]
@@ -243,12 +243,12 @@ def test_who_ended_without_its_handler_is_kept_as_an_error_like_any_other(broker
     assert told(flow.submit().results(timeout=90)) == wanted
 
 
-def test_results_of_groups_within_groups_come_page_by_page(broker: MemoryBroker) -> None:
+def test_nested_group_results_are_streamed(broker: MemoryBroker) -> None:
     rows = [group([same.task(name * 30_000) for name in names]) for names in ("abc", "de", "", "f")]
     assert group(rows).then(widths).submit().result() == [90_000, 60_000, 0, 30_000]
 
 
-def test_a_member_that_was_replaced_has_the_result_of_the_later_one(broker: MemoryBroker) -> None:
+def test_replaced_member_has_its_replacements_result(broker: MemoryBroker) -> None:
     late = half.options(unique=Debounce("k", 5))
     handle = group([late.task(2), half.task(4)], failed="keep").submit()
     follows = group([late.task(6), half.task(8)]).then(total).submit()
@@ -269,7 +269,7 @@ def report(lines: list[Any]) -> list[str]:
     return [one.message if isinstance(one, RemoteError) else one for one in lines]
 
 
-def test_each_call_has_its_result_though_some_are_one_task(broker: MemoryBroker) -> None:
+def test_deduplicated_calls_each_have_a_result(broker: MemoryBroker) -> None:
     cities = ["Oslo", "Rome", "Oslo", "Kyiv", "Rome"]
     calls = group(weather.task(city) for city in cities)
     wanted = [weather(city) for city in cities]
@@ -282,7 +282,7 @@ def test_each_call_has_its_result_though_some_are_one_task(broker: MemoryBroker)
     assert kept.then(report).submit().result() == ["sun over Oslo", "nowhere", "sun over Rome", "nowhere"]
 
 
-def test_who_has_only_the_id_says_what_becomes_of_failures(broker: MemoryBroker) -> None:
+def test_handle_from_an_id_accepts_a_failure_policy(broker: MemoryBroker) -> None:
     handle = app.group(group([half.task(2), half.task(3), half.task(4)]).submit().id)
     with pytest.raises(TaskFailed, match="3 is odd"):
         handle.results()
@@ -292,7 +292,7 @@ def test_who_has_only_the_id_says_what_becomes_of_failures(broker: MemoryBroker)
         handle.results(failed="no")  # type: ignore[call-overload]
 
 
-def test_a_result_that_was_purged_is_said(broker: MemoryBroker) -> None:
+def test_purged_result_raises_not_found(broker: MemoryBroker) -> None:
     calls = [half.task(2), half.task(4), half.task(6)]
     handle, kept = group(calls).submit(), group(calls, failed="keep").submit()
     assert handle.results() == kept.results()
@@ -304,14 +304,14 @@ def test_a_result_that_was_purged_is_said(broker: MemoryBroker) -> None:
     assert (first, type(second), third) == (1, RemoteError, 3)
 
 
-def test_a_member_that_was_replaced_gives_its_place(broker: MemoryBroker) -> None:
+def test_replacement_takes_the_members_position(broker: MemoryBroker) -> None:
     late = half.options(unique=Debounce("k", 5))
     handle = group([late.task(2), half.task(4)]).then(total).submit()
     late.submit(20)
     assert handle.result() == 12
 
 
-def test_a_task_adds_to_its_own_group(broker: MemoryBroker) -> None:
+def test_task_can_add_to_its_own_group(broker: MemoryBroker) -> None:
     handle = group([spreading.task(2), half.task(8)]).submit()
     assert handle.results() == [2, 4, 1, 1, 0, 0, 0, 0]
     alone = spreading.submit(1)
@@ -320,17 +320,17 @@ def test_a_task_adds_to_its_own_group(broker: MemoryBroker) -> None:
 
 
 @pytest.mark.parametrize(("flow", "result"), [("group", [1] * 1_010), ("total", 505)])
-def test_it_adds_more_than_one_request_takes(broker: MemoryBroker, flow: str, result: object) -> None:
+def test_task_can_add_more_than_one_batch_to_its_group(broker: MemoryBroker, flow: str, result: object) -> None:
     assert group([aspreading.task(flow)]).submit().results() == [0, result]
 
 
-def test_results_come_page_by_page(broker: MemoryBroker) -> None:
+def test_results_are_streamed_page_by_page(broker: MemoryBroker) -> None:
     flow = group(same.task("x" * 40_000) for _ in range(5)).then(length)
     assert flow.submit().result() == 200_000
 
 
-def test_what_is_in_is_taken_back_when_the_rest_is_refused() -> None:
-    """Who is told of an error submits all of it again."""
+def test_partial_submission_is_cancelled_on_rejection() -> None:
+    """After an error, the caller submits the whole group again."""
     with memory_broker() as broker, app.use(broker.client):
         broker.client.set_queue("default", max_length=1_500)
         many = group(half.task(2) for _ in range(2_500))
@@ -342,27 +342,27 @@ def test_what_is_in_is_taken_back_when_the_rest_is_refused() -> None:
         assert {info.state for info in broker.client.list_all()} == {"cancelled", "skipped"}
 
 
-def test_more_than_one_request_takes(broker: MemoryBroker) -> None:
+def test_large_group_is_submitted_in_batches(broker: MemoryBroker) -> None:
     handle = group(half.task(2) for _ in range(2_500)).then(total).submit()
     assert handle.result() == 2_500
 
 
-def test_more_than_one_request_takes_within_another_group(broker: MemoryBroker) -> None:
+def test_large_nested_group_is_submitted_in_batches(broker: MemoryBroker) -> None:
     rows = [group(half.task(2) for _ in range(size)) for size in (3, 1_010, 0, 2)]
     assert group(rows).then(by_row).submit().result() == [3, 1_010, 0, 2]
 
 
-def test_more_than_one_request_takes_behind_others(broker: MemoryBroker) -> None:
+def test_large_group_after_other_tasks_is_submitted_in_batches(broker: MemoryBroker) -> None:
     handle = half.task(4).then(half).then(group(half.task(2) for _ in range(1_010))).submit()
     assert handle.results() == [1] * 1_010
 
 
-def test_inline() -> None:
+def test_groups_work_inline() -> None:
     with inline(app):
         assert group(half.task(n) for n in (2, 4)).then(total, more=1).submit().result() == 4
 
 
-def test_what_is_refused() -> None:
+def test_invalid_groups_are_rejected() -> None:
     with pytest.raises(InvalidRequest, match="at least one"):
         half.task(2).then(group([]))
     with pytest.raises(InvalidRequest, match="empty group"):

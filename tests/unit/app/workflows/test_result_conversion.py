@@ -1,4 +1,4 @@
-"""What a step declares it gets: from one task, from a group, and from a function that returned a group."""
+"""Results are converted to the declared type, whether they come from a task, a group or a returned workflow."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ CASES: list[tuple[Any, Any, Any]] = [
     (tuple[str, str, str], word, ("a", "b", "a")),
     (collections.deque[str], word, collections.deque(["a", "b", "a"])),
     (list[str] | None, word, ["a", "b", "a"]),
-    (Optional[set[str]], word, {"a", "b"}),  # noqa: UP045 - the older way to write it
+    (Optional[set[str]], word, {"a", "b"}),  # noqa: UP045  # the older spelling must work too
     (Sequence[str] | None, word, ["a", "b", "a"]),
     (int | set[str], word, {"a", "b"}),
     (dict[str, int] | tuple[str, ...], word, ("a", "b", "a")),
@@ -131,7 +131,7 @@ CASES: list[tuple[Any, Any, Any]] = [
 
 
 def taking(hint: Any, got: list[Any], name: str) -> Any:
-    """A task whose argument is declared so."""
+    """Return a task whose parameter has this type hint."""
 
     def takes(values: Any) -> None:
         got.append(values)
@@ -147,7 +147,9 @@ def broker() -> Iterator[MemoryBroker]:
 
 
 @pytest.mark.parametrize(("number", "hint", "call", "wanted"), [(n, *case) for n, case in enumerate(CASES)])
-def test_a_step_gets_what_it_declares(broker: MemoryBroker, number: int, hint: Any, call: Any, wanted: Any) -> None:
+def test_group_results_get_the_declared_type(
+    broker: MemoryBroker, number: int, hint: Any, call: Any, wanted: Any
+) -> None:
     got: list[Any] = []
     step = taking(hint, got, f"takes-{number}")
     broker.worker(app)
@@ -173,7 +175,9 @@ SINGLE: list[tuple[Any, Any, Any]] = [
 
 
 @pytest.mark.parametrize(("number", "hint", "call", "wanted"), [(n, *case) for n, case in enumerate(SINGLE)])
-def test_so_it_does_of_one_task(broker: MemoryBroker, number: int, hint: Any, call: Any, wanted: Any) -> None:
+def test_task_result_gets_the_declared_type(
+    broker: MemoryBroker, number: int, hint: Any, call: Any, wanted: Any
+) -> None:
     got: list[Any] = []
     step = taking(hint, got, f"takes-one-{number}")
     broker.worker(app)
@@ -182,7 +186,7 @@ def test_so_it_does_of_one_task(broker: MemoryBroker, number: int, hint: Any, ca
     assert type(got[0]) is type(wanted)
 
 
-def test_groups_within_groups(broker: MemoryBroker) -> None:
+def test_nested_group_results_get_the_declared_type(broker: MemoryBroker) -> None:
     got: list[Any] = []
     rows = group(group(word.task(text) for text in line.split()) for line in ("a a", "", "b"))
     wanted: list[tuple[Any, Any]] = [
@@ -199,7 +203,7 @@ def test_groups_within_groups(broker: MemoryBroker) -> None:
     assert got == [value for _, value in wanted]
 
 
-def test_errors_stand_beside_values(broker: MemoryBroker) -> None:
+def test_errors_are_kept_among_values(broker: MemoryBroker) -> None:
     got: list[Any] = []
     hints = (list[str | RemoteError], set[str | RemoteError], tuple[str, RemoteError], list, list[str])
     steps = [taking(hint, got, f"takes-errors-{number}") for number, hint in enumerate(hints)]
@@ -235,7 +239,7 @@ def count(pages: set[Page]) -> int:
     return len(pages)
 
 
-def test_what_a_function_left_to_a_group_is_what_it_declares(broker: MemoryBroker) -> None:
+def test_delegated_group_result_gets_the_declared_type(broker: MemoryBroker) -> None:
     broker.worker(app)
     assert crawl.submit("x").result() == [Page("x/a", 3), Page("x/b", 3)]
     assert crawl.task("x").then(count).submit().result() == 2  # type: ignore[call-overload]
@@ -246,8 +250,8 @@ def test_what_a_function_left_to_a_group_is_what_it_declares(broker: MemoryBroke
         wrong.submit("a").result()
 
 
-def test_a_group_of_one_by_the_client(broker: MemoryBroker) -> None:
-    """Its one result looks like that of a task."""
+def test_single_member_group_from_the_low_level_client(broker: MemoryBroker) -> None:
+    """Its only result looks like the result of a task."""
     got: list[Any] = []
     step = taking(set[str], got, "takes-of-one")
     broker.worker(app)
@@ -256,7 +260,7 @@ def test_a_group_of_one_by_the_client(broker: MemoryBroker) -> None:
     assert got == [{"a"}]
 
 
-def test_the_error_of_one_task_where_there_is_room_for_it(broker: MemoryBroker) -> None:
+def test_task_error_is_passed_if_the_type_allows_it(broker: MemoryBroker) -> None:
     got: list[Any] = []
     steps = [taking(hint, got, f"takes-error-{hint}") for hint in (str | RemoteError, str)]
     broker.worker(app)
@@ -278,7 +282,7 @@ async def read(pages: AsyncIterable[str], more: str = "") -> list[str]:
     return [one async for one in pages] + [more]
 
 
-def test_a_stream_beside_another_result(broker: MemoryBroker) -> None:
+def test_iterable_parameter_alongside_another_input(broker: MemoryBroker) -> None:
     broker.worker(app)
     calls, other = group([word.task("a"), word.task("b")]).submit(), word.submit("c")
     edges = [After(calls.id, result_to="pages"), After(other.id, result_to="more")]
@@ -312,7 +316,7 @@ def test_a_stream_beside_another_result(broker: MemoryBroker) -> None:
     ],
     ids=str,
 )
-def test_what_cannot_fit_is_refused_when_it_is_put_together(calls: Any, hint: Any) -> None:
+def test_incompatible_types_are_rejected_when_chaining(calls: Any, hint: Any) -> None:
     mine = App()
 
     def takes(values: Any) -> None: ...
@@ -324,7 +328,7 @@ def test_what_cannot_fit_is_refused_when_it_is_put_together(calls: Any, hint: An
         flow.then(step)
 
 
-def test_the_number_of_results_is_named_where_it_is_wrong() -> None:
+def test_wrong_result_count_is_reported() -> None:
     mine = App()
 
     @mine.task
@@ -336,7 +340,7 @@ def test_the_number_of_results_is_named_where_it_is_wrong() -> None:
         group(word.task(text) for text in "abc").then(pair)
 
 
-def test_an_error_that_nobody_declares_is_refused_with_advice(broker: MemoryBroker) -> None:
+def test_undeclared_error_type_is_rejected_with_advice(broker: MemoryBroker) -> None:
     @app.task(retry=once, name="tried-untyped")
     def untyped() -> Any:
         return group([word.task("")], failed="keep")

@@ -1,4 +1,4 @@
-"""Workflows: steps that get the result of the one before, errors, cancels, and what is refused."""
+"""Chains: passing results, handling errors, cancelling, and rejecting invalid workflows."""
 
 from __future__ import annotations
 
@@ -101,19 +101,19 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-def test_each_step_gets_the_result_of_the_one_before(broker: MemoryBroker) -> None:
+def test_each_task_receives_the_previous_result(broker: MemoryBroker) -> None:
     handle = fetch.task("a.org").then(parse).then(store, table="pages", times=2).submit()
     assert handle.result() == ["pages.a.org=5", "pages.a.org=5"]
     assert [step.result() for step in handle.steps] == [b"a.org", {"a.org": 5}, ["pages.a.org=5"] * 2]
     assert [step.status().type.rpartition(".")[2] for step in handle.steps] == ["fetch", "parse", "store"]
 
 
-def test_coroutines_on_both_loops(broker: MemoryBroker) -> None:
+def test_async_tasks_chain_on_both_event_loops(broker: MemoryBroker) -> None:
     flow = fetch.task("a").then(parse).then(store).then(on_trio, "end").then(on_asyncio)
     assert flow.submit().result() == len("rows.a=1,end")
 
 
-def test_inline_and_on_a_cluster() -> None:
+def test_chain_runs_inline_and_on_a_cluster() -> None:
     with inline(app):
         assert add.task(2, 2).then(add, 4).submit().result() == 8
     with cluster() as nodes, app.use(nodes.client):
@@ -121,7 +121,7 @@ def test_inline_and_on_a_cluster() -> None:
         assert add.task(2, 2).then(add, 4).submit().result() == 8
 
 
-def test_the_leader_dies_between_two_steps() -> None:
+def test_chain_survives_a_leader_crash() -> None:
     with cluster() as nodes, app.use(nodes.client):
         nodes.worker(app)
         handle = add.task(2, 2).then(add.options(delay=5), 4).then(add, 1).submit()
@@ -130,23 +130,23 @@ def test_the_leader_dies_between_two_steps() -> None:
         assert handle.result(timeout=100) == 9
 
 
-def test_a_delay_between_steps_and_a_parameter_by_name(broker: MemoryBroker) -> None:
+def test_chain_supports_delays_and_result_to(broker: MemoryBroker) -> None:
     handle = add.task(2, 2).then(add.options(delay=60), 5).then(add, 1, result_to="b").submit()
     broker.run_until_idle()
     assert [step.status().state for step in handle.steps] == ["completed", "scheduled", "waiting"]
     assert handle.result(timeout=100) == 10
 
 
-def test_a_complete_call_takes_no_result(broker: MemoryBroker) -> None:
+def test_prepared_call_receives_no_result(broker: MemoryBroker) -> None:
     assert add.task(1, 1).then(ping.task().then(on_asyncio)).submit().result() == 4
 
 
-def test_bare_bytes_beside_a_result(broker: MemoryBroker) -> None:
+def test_raw_bytes_argument_alongside_a_result(broker: MemoryBroker) -> None:
     assert fetch.task("a").then(joined, b"b").submit().result() == b"ab"
     assert fetch.task("a").then(joined, b"b", result_to="second").submit().result() == b"ba"
 
 
-def test_the_step_that_failed_says_why_and_a_rescue_hears_of_it(broker: MemoryBroker) -> None:
+def test_failure_is_raised_and_passed_to_the_error_handler(broker: MemoryBroker) -> None:
     flow = charge.task("visa").then(add, 1).then(add, 2).on_failure(refund, "visa")
     handle = flow.submit()
     with pytest.raises(TaskFailed, match="visa was declined"):
@@ -157,7 +157,7 @@ def test_the_step_that_failed_says_why_and_a_rescue_hears_of_it(broker: MemoryBr
 
 
 @pytest.mark.parametrize("limit", ["deadline", "expires_in"])
-def test_a_rescue_hears_of_who_never_began(broker: MemoryBroker, limit: Any) -> None:
+def test_error_handler_runs_for_a_task_that_never_started(broker: MemoryBroker, limit: Any) -> None:
     late = ping.options(delay=60, **{limit: 1}).task()
     handle = late.on_failure(refund, "visa").submit()
     broker.run_until_done()
@@ -168,13 +168,13 @@ def test_a_rescue_hears_of_who_never_began(broker: MemoryBroker, limit: Any) -> 
     assert isinstance(raised.value.__cause__, RemoteError)
 
 
-def test_a_rescue_that_is_not_needed_is_skipped(broker: MemoryBroker) -> None:
+def test_unneeded_error_handler_is_skipped(broker: MemoryBroker) -> None:
     assert add.task(1, 2).on_failure(refund, "visa").then(add, 3).submit().result() == 6
     (rescue,) = [info for info in broker.client.list().tasks if info.type.endswith("refund")]
     assert (rescue.state, rescue.reason) == ("skipped", "unneeded")
 
 
-def test_cancel_ends_all_that_has_not_ended(broker: MemoryBroker) -> None:
+def test_cancel_cancels_all_unfinished_tasks(broker: MemoryBroker) -> None:
     handle = add.options(delay=5).task(1, 1).then(add, 1).on_failure(refund, "visa").submit()
     assert handle.cancel() == "cancelled"
     broker.run_until_idle()
@@ -185,7 +185,7 @@ def test_cancel_ends_all_that_has_not_ended(broker: MemoryBroker) -> None:
         handle.result()
 
 
-def test_retry_goes_on_where_it_has_failed_or_was_cancelled(broker: MemoryBroker) -> None:
+def test_retry_resumes_at_the_failed_or_cancelled_task(broker: MemoryBroker) -> None:
     flow = add.task(1, 1).then(once, "visa").then(add, 5)
     CARDS.clear()
     handle = flow.submit()
@@ -204,12 +204,12 @@ def test_retry_goes_on_where_it_has_failed_or_was_cancelled(broker: MemoryBroker
     assert several.result() == 6
 
 
-def test_results_that_do_not_fit_into_the_grant(broker: MemoryBroker) -> None:
+def test_large_result_is_fetched_separately(broker: MemoryBroker) -> None:
     large = "x" * 200_000
     assert fetch.task(large).then(joined, b"y").submit().result() == large.encode() + b"y"
 
 
-def test_what_is_refused() -> None:
+def test_invalid_chains_are_rejected() -> None:
     with pytest.raises(InvalidRequest, match=r"fetch\(\) returns bytes, but argument 'a' of .*add\(\) is int"):
         fetch.task("a").then(add, 1)  # type: ignore[call-overload]
     with pytest.raises(InvalidRequest, match="no parameter left"):
@@ -224,14 +224,14 @@ def test_what_is_refused() -> None:
         add.task(1, 1).then(ping.task(), 1)  # type: ignore[call-overload]
 
 
-def test_handles_travel(broker: MemoryBroker) -> None:
+def test_handles_can_be_copied_and_pickled(broker: MemoryBroker) -> None:
     handle = add.task(1, 1).then(add, 1).submit()
     again: Any = pickle.loads(pickle.dumps(handle))
     assert copy.copy(handle) is handle
     assert (again, again.steps, again.result()) == (handle, handle.steps, 3)
 
 
-def test_a_task_may_depend_on_others_by_option(broker: MemoryBroker) -> None:
+def test_depends_on_option_delays_a_task(broker: MemoryBroker) -> None:
     first = add.options(delay=5).submit(1, 1)
     then = ping.options(depends_on=[first.id]).submit()
     assert then.status().state == "waiting"

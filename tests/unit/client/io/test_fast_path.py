@@ -1,4 +1,4 @@
-"""A lent connection: what its callers have done of a call, and what is left of it when the I/O thread takes it back."""
+"""The fast path: what a caller does on a lent connection, and what it leaves to the I/O thread."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.protocol.codec import encode
 
 
 class Lent:
-    """A loan, and the broker's end of its connection."""
+    """A connection loan, with the broker's end of the connection."""
 
     def __init__(self) -> None:
         self.core = CoreRig().core
@@ -52,7 +52,7 @@ def begin(here: Lent) -> tuple[Call, Any]:
     return call, trip
 
 
-def test_callers_write_and_read_one_after_the_other(here: Lent) -> None:
+def test_callers_use_the_connection_one_at_a_time(here: Lent) -> None:
     for index in (7, 6, 9):
         call, trip = begin(here)
         assert here.loan.begin(here.call()) is None, "one is under way"
@@ -66,7 +66,7 @@ def test_callers_write_and_read_one_after_the_other(here: Lent) -> None:
     assert here.loan.begin(here.call()) is None, "it is lent no more"
 
 
-def test_what_is_taken_back_before_it_is_written_never_is(here: Lent) -> None:
+def test_request_is_not_written_after_the_loan_ends(here: Lent) -> None:
     call, trip = begin(here)
     assert here.loan.end() == UnfinishedTrip(call, 0)
     here.loan.perform(trip, 0)
@@ -76,7 +76,7 @@ def test_what_is_taken_back_before_it_is_written_never_is(here: Lent) -> None:
         here.far.recv(1)
 
 
-def test_what_is_taken_back_before_it_is_read_stays_for_the_thread(here: Lent) -> None:
+def test_reply_is_not_read_after_the_loan_ends(here: Lent) -> None:
     call, trip = begin(here)
     here.loan.perform(trip, 0)
     assert here.loan.end() == UnfinishedTrip(call, trip.size)
@@ -87,7 +87,7 @@ def test_what_is_taken_back_before_it_is_read_stays_for_the_thread(here: Lent) -
 
 
 @pytest.mark.parametrize("what", ["more", "less", "another", "nonsense", "the end"])
-def test_all_but_the_answer_alone_is_left_to_the_thread(here: Lent, what: str) -> None:
+def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, what: str) -> None:
     call, trip = begin(here)
     whole = encode(m.QueuesReply(call.number + 1, 5, []))
     data = {
@@ -102,7 +102,7 @@ def test_all_but_the_answer_alone_is_left_to_the_thread(here: Lent, what: str) -
     assert here.loan.end() == UnfinishedTrip(call, trip.size, data)
 
 
-def test_a_lost_connection_is_left_to_the_thread(here: Lent) -> None:
+def test_lost_connection_is_left_to_the_io_thread(here: Lent) -> None:
     here.far.close()
     call, trip = begin(here)
     here.loan.perform(trip, 10_000)
@@ -110,10 +110,8 @@ def test_a_lost_connection_is_left_to_the_thread(here: Lent) -> None:
 
 
 @pytest.mark.parametrize("act", ["frames", "reads"])
-def test_an_act_without_a_note_makes_the_connection_doubtful(
-    here: Lent, act: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It failed, and its caller was interrupted before he noted that."""
+def test_unrecorded_action_leaves_the_state_unknown(here: Lent, act: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The action failed, and its caller was interrupted before recording that."""
     monkeypatch.setattr(fast_path, "RECORD_WAIT_MS_MAX", 1)
     call, trip = begin(here)
     if act == "reads":
@@ -122,7 +120,7 @@ def test_an_act_without_a_note_makes_the_connection_doubtful(
     assert here.loan.end() == UnfinishedTrip(call, None)
 
 
-def test_in_the_child_of_a_fork_nothing_is_done(here: Lent) -> None:
+def test_forked_child_cannot_use_the_loan(here: Lent) -> None:
     call, trip = begin(here)
     here.loan.revoke()
     here.loan.perform(trip, 0)

@@ -1,4 +1,4 @@
-"""Keys and the audit through a client, at a whole broker."""
+"""The client's API key and audit methods, against a complete broker."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq.sim.random import SeededRandom
 from tq.testing import memory_broker
 
 
-def test_a_key_is_made_here_and_registered_there() -> None:
+def test_key_is_generated_locally_and_registered() -> None:
     with memory_broker() as broker:
         client = broker.client
         made = client.create_key("ci", "app", queues=["mail.*"], expires_in=60, rate=500)
@@ -47,7 +47,7 @@ def test_rotate_and_revoke() -> None:
         assert client.audit(by="ben") == client.audit(since=made.created_at + 9_999) == []
 
 
-def test_what_is_wrong_is_told_before_anything_is_sent() -> None:
+def test_invalid_arguments_are_rejected_before_sending() -> None:
     with memory_broker() as broker:
         client = broker.client
         for wrong in ({"role": "boss"}, {"role": ["fly"]}, {"queues": "mail"}, {"rate": 0}, {"key": "secret"}):
@@ -56,11 +56,11 @@ def test_what_is_wrong_is_told_before_anything_is_sent() -> None:
         assert client.list_keys() == []
 
 
-def test_a_role_that_nobody_knows_yet_is_shown_as_it_is() -> None:
+def test_unknown_permissions_are_shown_unchanged() -> None:
     assert KeyInfo("i", "n", ("submit", "fly")).role == "submit,fly"
 
 
-def test_a_leaked_key_is_ended_by_its_text() -> None:
+def test_leaked_key_is_revoked_by_its_text() -> None:
     with memory_broker() as broker:
         client = broker.client
         made = client.create_key("ci")

@@ -1,4 +1,4 @@
-"""Jobs by filter, with today's broker and with those of older releases; the first one lacks most of it."""
+"""Bulk operations against the current broker and older ones, of which 0.1.0 lacks most features."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def client(request: pytest.FixtureRequest) -> Iterator[Client]:
         yield client
 
 
-def test_all_live_tasks_of_a_filter_are_cancelled(client: Client) -> None:
+def test_cancel_where_cancels_all_matching_tasks(client: Client) -> None:
     ids = [client.submit("echo", queue="mail").id for _ in range(5)]
     other = client.submit("echo").id
     session = client.register_worker(["echo"], ["mail"])
@@ -49,19 +49,19 @@ def test_all_live_tasks_of_a_filter_are_cancelled(client: Client) -> None:
 
 
 @pytest.mark.parametrize("verb", ["cancel_where", "purge_where", "retry_where"])
-def test_a_filter_that_was_not_set_does_not_mean_every_task(client: Client, verb: str) -> None:
+def test_filters_that_are_all_none_are_rejected(client: Client, verb: str) -> None:
     with pytest.raises(InvalidRequest, match=rf"{verb}\(queue=None, type=None\) would"):
         getattr(client, verb)(queue=None, type=None)
     assert getattr(client, verb)(queue=None, type="nothing").done == 0
 
 
-def test_a_limit_takes_the_newest(client: Client) -> None:
+def test_limit_selects_the_newest_tasks(client: Client) -> None:
     ids = [client.submit("echo").id for _ in range(5)]
     assert client.cancel_where(limit=2).done == 2
     assert [client.get(id).state for id in ids] == ["pending"] * 3 + ["cancelled"] * 2
 
 
-def test_a_dry_run_counts_and_changes_nothing(client: Client) -> None:
+def test_dry_run_counts_without_changing(client: Client) -> None:
     ids = [client.submit("echo", queue="mail").id for _ in range(5)]
     client.cancel_many(ids[:2])
     dry = client.dry_run("cancel", queue="mail")
@@ -72,13 +72,13 @@ def test_a_dry_run_counts_and_changes_nothing(client: Client) -> None:
         client.dry_run("drop")  # type: ignore[arg-type]
 
 
-def test_what_is_newer_is_left_alone(client: Client) -> None:
+def test_as_of_excludes_newer_tasks(client: Client) -> None:
     client.submit("echo")
     assert client.cancel_where(as_of=1).done == client.purge_where(as_of=1).done == 0
     assert client.cancel_where(as_of=1 << 33).done == client.retry_where(as_of=1 << 33).done == 1
 
 
-def test_a_job_goes_on_behind_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_continues_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk_jobs, "POLL_MS_MIN", 60_000)
     with FakeBroker(MachineBroker()) as broker, Client(broker.address) as client:
         for _ in range(5):
@@ -94,7 +94,7 @@ def test_a_job_goes_on_behind_a_time_out(monkeypatch: pytest.MonkeyPatch) -> Non
             client.get_job(bytes(16))
 
 
-def test_the_filter_of_a_job_asks_for_the_same_again() -> None:
+def test_job_filter_can_be_reused() -> None:
     with FakeBroker(MachineBroker()) as broker, Client(broker.address) as client:
         job = client.purge_where(state=["dead", "expired"], created_since=5, ended_until=7.5, queue="mail")
         assert job.filter == {"state": ["expired", "dead"], "created_since": 5, "ended_until": 7.5, "queue": "mail"}

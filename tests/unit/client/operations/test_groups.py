@@ -1,4 +1,4 @@
-"""Groups from the client's side, against a real broker in memory."""
+"""The client's group methods, against an in-memory broker."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def echo(text: str = "", **more: object) -> TaskSpec:
     return TaskSpec("echo", text.encode(), id=uuid4(), **more)  # type: ignore[arg-type]
 
 
-def test_one_waits_for_all(client: Client, session: Session) -> None:
+def test_dependent_task_waits_for_all_members(client: Client, session: Session) -> None:
     pages = [echo(str(page)) for page in range(3)]
     book = GroupSpec(uuid4(), [page.id for page in pages], name="book")
     total = echo(depends_on=[book.id])
@@ -51,7 +51,7 @@ def test_one_waits_for_all(client: Client, session: Session) -> None:
     assert {item.outcome for item in [*again.tasks, *again.groups]} == {"duplicate"}
 
 
-def test_what_is_done_to_all(client: Client, session: Session) -> None:
+def test_cancel_retry_and_purge_apply_to_the_group(client: Client, session: Session) -> None:
     pages = [echo() for _ in range(3)]
     book = GroupSpec(uuid4(), [page.id for page in pages], name="book")
     client.submit_groups(pages, [book])
@@ -71,7 +71,7 @@ def test_what_is_done_to_all(client: Client, session: Session) -> None:
     assert caught.value.detail["purged"]
 
 
-def test_a_group_that_grows(client: Client, session: Session) -> None:
+def test_open_group_accepts_more_members(client: Client, session: Session) -> None:
     parts, id = [echo() for _ in range(3)], uuid4()
     client.submit_groups(parts[:1], [GroupSpec(id, [parts[0].id], name="many", open_for=60)])
     client.submit_groups(parts[1:2], [GroupSpec(id, [parts[1].id], open_for=60)])
@@ -87,7 +87,7 @@ def test_a_group_that_grows(client: Client, session: Session) -> None:
     assert (client.group(id).state, client.group(id).total) == ("completed", 3)
 
 
-def test_groups_in_each_other(client: Client, session: Session) -> None:
+def test_nested_groups(client: Client, session: Session) -> None:
     leaf, inner, outer = echo(), uuid4(), uuid4()
     client.submit_groups([leaf], [GroupSpec(outer, [inner], name="outer"), GroupSpec(inner, [leaf.id], name="inner")])
     (member,) = client.group_members(outer).tasks
@@ -96,7 +96,7 @@ def test_groups_in_each_other(client: Client, session: Session) -> None:
     assert client.group(outer).state == "completed"
 
 
-def test_what_is_wrong_is_said(client: Client) -> None:
+def test_invalid_groups_are_rejected(client: Client) -> None:
     task = echo()
     with pytest.raises(InvalidRequest, match="GroupSpec"):
         client.submit_groups([task], [])
@@ -110,8 +110,8 @@ def test_what_is_wrong_is_said(client: Client) -> None:
         client.group(task.id)  # type: ignore[arg-type]
 
 
-def test_the_reason_of_a_refusal_is_named_and_not_what_followed() -> None:
-    """A broker of an older version refuses what depends on the one to blame as well."""
+def test_rejection_reports_the_root_cause() -> None:
+    """Older brokers also reject the items that depend on the cause."""
     reason, followed = Conflict("it is in another group"), InvalidRequest("its member 00 was refused")
     undone = Submitted(bytes(16), "not_done", None, NotDone("another item was refused"))
     items = [

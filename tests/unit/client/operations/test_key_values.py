@@ -1,4 +1,4 @@
-"""Notes with a rank, and clusters that do not know ranks yet."""
+"""Ranked key-value writes on clusters that do not support ranks yet."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.errors import InvalidRequest, Unsupported, to_wire
 from tq.protocol import messages as m
 
 
-def test_a_cluster_with_an_older_node_sets_notes_without_ranks() -> None:
+def test_ranks_are_dropped_for_an_older_cluster() -> None:
     asked: list[m.ChangeNotes] = []
 
     def answer(request: Any) -> m.Message:

@@ -1,4 +1,4 @@
-"""Pause, resume and settings of queues: what is asked for, what comes back, and what is there then."""
+"""Pausing, resuming and configuring queues: the requests, the replies and the resulting state."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def client() -> Iterator[Client]:
         yield broker.client
 
 
-def asked(verb: str, *args: Any, **kwargs: Any) -> Any:
-    """The one request that a verb makes."""
+def request_of(verb: str, *args: Any, **kwargs: Any) -> Any:
+    """Return the single request that a client method sends."""
     rig = CoreRig()
     verbs = Operations(rig.core, rig.clock, rig.random, 1_000)
     talk = ScriptedRunner(
@@ -40,31 +40,31 @@ def asked(verb: str, *args: Any, **kwargs: Any) -> Any:
     return request
 
 
-def test_what_is_asked_for() -> None:
-    request = asked("pause", "mail", "deploy", by="ana")
+def test_request_contains_the_changes() -> None:
+    request = request_of("pause", "mail", "deploy", by="ana")
     assert (request.queue, request.by, request.changes) == ("mail", "ana", {"paused": True, "reason": "deploy"})
     assert len(request.operation) == 16
-    assert asked("resume", "mail").changes == {"paused": False}
-    assert asked("resume", "mail").by == "unknown"
-    assert asked("set_queue", "mail").changes == {}
+    assert request_of("resume", "mail").changes == {"paused": False}
+    assert request_of("resume", "mail").by == "unknown"
+    assert request_of("set_queue", "mail").changes == {}
 
 
-def test_seconds_become_milliseconds_and_none_is_the_default_again() -> None:
+def test_seconds_become_milliseconds_and_none_resets() -> None:
     retry = Retry(max_attempts=3, backoff_base=0.5, factor=1.5, cap=9, jitter=0.1)
-    request = asked(
+    request = request_of(
         "set_queue", "mail", max_length=5, timeout=1.5, expires_in=2, result_ttl=None, retry=retry, finished_keep=0, dead_keep=None
     )  # fmt: skip
     assert request.changes == {
         "max_length": 5, "timeout_ms": 1_500, "expires_in_ms": 2_000, "result_ttl_ms": None, "finished_keep_ms": 0,
         "dead_keep_ms": None, "retry": [3, 500, 1_500, 9_000, 100],
     }  # fmt: skip
-    assert asked("set_queue", "mail", retry=None, max_length=None).changes == {"retry": None, "max_length": None}
+    assert request_of("set_queue", "mail", retry=None, max_length=None).changes == {"retry": None, "max_length": None}
 
 
-def test_what_is_no_number_is_refused_before_it_is_sent() -> None:
+def test_non_numeric_setting_is_rejected_before_sending() -> None:
     for field in ("timeout", "expires_in", "result_ttl", "finished_keep", "dead_keep"):
         with pytest.raises(InvalidRequest, match=field):
-            asked("set_queue", "mail", **{field: "soon"})
+            request_of("set_queue", "mail", **{field: "soon"})
 
 
 def test_pause_and_resume(client: Client) -> None:
@@ -80,7 +80,7 @@ def test_pause_and_resume(client: Client) -> None:
     assert [grant.id for grant in session.claim()] == [task.id]
 
 
-def test_who_asks_is_the_user_unless_another_is_named(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_author_defaults_to_the_current_user(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     paused = client.pause("mail").paused
     assert paused is not None
     assert paused.by.endswith("@" + socket.gethostname())
@@ -89,7 +89,7 @@ def test_who_asks_is_the_user_unless_another_is_named(client: Client, monkeypatc
         assert other._operations.caller_name == f"ana@{socket.gethostname()}"
 
 
-def test_settings_come_back_as_they_were_given(client: Client) -> None:
+def test_settings_round_trip(client: Client) -> None:
     retry = Retry(max_attempts=3, backoff_base=0.5)
     given = client.set_queue(
         "mail", max_length=2, timeout=1.5, expires_in=60, result_ttl=0, retry=retry, finished_keep=3_600
@@ -105,7 +105,7 @@ def test_settings_come_back_as_they_were_given(client: Client) -> None:
     assert client.set_queue("mail").timeout == 1.5
 
 
-def test_a_full_queue_raises_or_is_told_by_item(client: Client) -> None:
+def test_full_queue_raises_or_is_reported_per_item(client: Client) -> None:
     client.set_queue("mail", max_length=1)
     first = client.submit("echo", queue="mail", idempotency_key="k")
     with pytest.raises(QueueFull, match=r"'mail' is full \(1 of 1") as error:
@@ -125,7 +125,7 @@ def test_a_full_queue_raises_or_is_told_by_item(client: Client) -> None:
     assert [item.outcome for item in batch.value.items] == ["not_done", "queue_full"]
 
 
-def test_a_retry_that_is_named_is_not_the_queue_s_whatever_it_says(client: Client) -> None:
+def test_explicit_retry_policy_overrides_the_queue_default(client: Client) -> None:
     client.set_queue("mail", retry=Retry(max_attempts=1), timeout=9)
     said = client.submit("echo", queue="mail", retry=Retry())
     unsaid = client.submit("echo", queue="mail", tags=["t"])
@@ -133,7 +133,7 @@ def test_a_retry_that_is_named_is_not_the_queue_s_whatever_it_says(client: Clien
     assert client.get(said.id).timeout == client.get(unsaid.id).timeout == 9
 
 
-def test_limits(client: Client) -> None:
+def test_limits_can_be_set_and_reset(client: Client) -> None:
     wanted: dict[str, Any] = {
         "concurrency": 8,
         "rate": "100/s",
@@ -149,20 +149,20 @@ def test_limits(client: Client) -> None:
 @pytest.mark.parametrize(
     "wrong", [{"rate": "often"}, {"rate": 100}, {"concurrency": 0}, {"key_rate": "0/s"}, {"wait_max": 0}]
 )
-def test_limits_that_cannot_be_are_named(client: Client, wrong: dict[str, Any]) -> None:
+def test_invalid_limits_are_rejected_by_name(client: Client, wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest, match=next(iter(wrong))):
         client.set_queue("mail", max_length=5, **wrong)
     assert client.queues() == []
 
 
-def test_settings_of_a_later_broker_are_kept(client: Client) -> None:
+def test_unknown_settings_are_preserved(client: Client) -> None:
     assert decode.queue_settings({"max_length": 1, "colour": "red"}) == QueueSettings(
         max_length=1, more={"colour": "red"}
     )
     assert decode.queue_info({"name": "mail"}) == QueueInfo("mail"), "one of an earlier broker has none"
 
 
-def test_who_waits_for_a_task_waits_for_the_one_that_took_its_place(client: Client) -> None:
+def test_wait_follows_a_debounced_replacement(client: Client) -> None:
     first = client.submit("echo", b"1", unique=Debounce("k", 0.001))
     last = client.submit("echo", b"2", unique=Debounce("k", 0.001))
     assert client.get(first.id).replaced_by == last.id

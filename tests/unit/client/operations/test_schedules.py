@@ -1,4 +1,4 @@
-"""Schedules through a client, on a whole broker in memory."""
+"""The client's schedule methods, against an in-memory broker."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def at(*moment: int) -> float:
     return datetime(*moment, tzinfo=UTC).timestamp()  # type: ignore[arg-type, misc]
 
 
-def test_a_schedule_from_its_birth_to_its_end(broker: MemoryBroker) -> None:
+def test_schedule_lifecycle(broker: MemoryBroker) -> None:
     client = broker.client
     made = client.set_cron(
         "report", "30 2 * * *", "report", b"x", tz="Europe/Berlin", overlap="allow", priority=200, by="ana"
@@ -60,14 +60,14 @@ def test_a_schedule_from_its_birth_to_its_end(broker: MemoryBroker) -> None:
             gone("report")
 
 
-def test_a_run_by_hand_that_gets_no_task_says_why(broker: MemoryBroker) -> None:
+def test_manual_run_reports_a_rejected_task(broker: MemoryBroker) -> None:
     broker.client.set_cron("c", "@daily", "work", queue="full")
     broker.client.set_queue("full", max_length=0)
     with pytest.raises(QueueFull):
         broker.client.run_cron("c")
 
 
-def test_what_makes_no_sense_is_said_in_the_words_of_the_caller(broker: MemoryBroker) -> None:
+def test_invalid_schedule_errors_use_the_callers_names(broker: MemoryBroker) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"tz": "Europe/Berln"}, "tz is 'Europe/Berln'.*'Europe/Berlin'"),
         ({"overlap": "maybe"}, "overlap is 'maybe': must be one of skip, queue"),
@@ -87,7 +87,7 @@ def test_what_makes_no_sense_is_said_in_the_words_of_the_caller(broker: MemoryBr
     assert broker.client.crons() == []
 
 
-def test_a_zone_may_be_an_object() -> None:
+def test_time_zone_can_be_an_object() -> None:
     with memory_broker(start=START) as broker:
         spec = CronSpec("c", "0 3 * * *", TaskSpec("work"), tz=ZoneInfo("Europe/Berlin"))
         assert broker.client.set_cron_spec(spec).tz == "Europe/Berlin"
@@ -100,7 +100,7 @@ def with_five(client: Any) -> list[str]:
     return names
 
 
-def test_all_come_in_pages_or_one_page(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_schedules_are_paged(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     client = broker.client
     names = with_five(client)
     monkeypatch.setattr(schedules, "PAGE_SIZE", 2)
@@ -109,7 +109,7 @@ def test_all_come_in_pages_or_one_page(broker: MemoryBroker, monkeypatch: pytest
     assert [one.name for one in client.crons(limit=3, after="cron-2")] == names[3:]
 
 
-def test_an_older_broker_is_asked_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_broker_returns_all_schedules_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     crons = ReadHandlers.list_crons
 
     def of_0_2_0(self: ReadHandlers, asker: Any, message: m.Crons) -> None:

@@ -1,4 +1,4 @@
-"""The states of many tasks: one request, where the broker knows it."""
+"""Reading the states of many tasks, in one request if the broker supports it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.protocol import messages as m
 IDS = [bytes([number]) * 16 for number in range(1, 4)]
 
 
-def test_one_request_for_a_thousand() -> None:
+def test_states_uses_one_request_per_thousand_ids() -> None:
     def answer(request: Any) -> m.Message:
         return m.StatesReply(request.rid, 1, ["running"] * len(request.ids))
 
@@ -21,7 +21,7 @@ def test_one_request_for_a_thousand() -> None:
         assert [len(request.ids) for request in broker.requests] == [1_000, 1]
 
 
-def test_an_older_broker_is_asked_for_each() -> None:
+def test_states_falls_back_to_one_request_per_task() -> None:
     def answer(request: Any) -> m.Message:
         if isinstance(request, m.GetStates):
             return m.ErrorReply(request.rid, to_wire(Unsupported("request type 0x3d is not known")))

@@ -1,4 +1,4 @@
-"""What clients make of the rows that a task remembers."""
+"""Decoding of step history rows."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ UNDO, TASK = bytes(15) + b"u", bytes(15) + b"t"
 A, B, C, D = (bytes(15) + name for name in (b"a", b"b", b"c", b"d"))
 
 
-def test_a_step_is_one_from_its_beginning_to_its_result() -> None:
+def test_start_and_result_merge_into_one_step() -> None:
     rows = [
         (1_000, step_record.encode_begun(A, "charge", UNDO)),
         (2_000, step_record.encode_sleep(B, 5_000, None)),
@@ -30,7 +30,7 @@ def test_a_step_is_one_from_its_beginning_to_its_result() -> None:
     assert merge_by_key(merge_by_key(found)) == merge_by_key(found)
 
 
-def test_a_wait_began_when_it_was_first_asked_for() -> None:
+def test_wait_keeps_its_first_start_time() -> None:
     rows = [
         (5_000, step_record.encode_tasks(D, "allowed", [TASK])),
         (99_000, step_record.encode_result(D, "allowed", 10, "", None)),
@@ -39,5 +39,5 @@ def test_a_wait_began_when_it_was_first_asked_for() -> None:
     assert merge_by_key(found) == [StepInfo(D.hex(), "task", "allowed", 5.0, 99.0, "completed", tasks=(to_text(TASK),))]
 
 
-def test_rows_of_a_later_version_are_passed_over() -> None:
+def test_rows_of_a_newer_version_are_skipped() -> None:
     assert decode_step_info(1, b"\x84\x18\x63\x40\x61x\x00") is None
