@@ -15,7 +15,7 @@ import pytest
 from tq.bench import failover, scenarios
 from tq.bench.processes import TQ_COMMAND
 
-TINY = attrs.evolve(scenarios.QUICK, samples=5, drain=300)
+TINY = attrs.evolve(scenarios.QUICK, samples=5, drain_tasks=300)
 
 
 def test_the_command_measures_and_prints_one_document() -> None:
