@@ -1,4 +1,4 @@
-"""``tq-client`` (deploy/client/pyproject.toml) has few packages: these are enough for who submits."""
+"""The dependencies of ``tq-client`` (deploy/client/pyproject.toml) are enough to submit tasks."""
 
 from __future__ import annotations
 
@@ -48,18 +48,18 @@ for submit in (lambda: work.submit(2), lambda: group(work.task(n) for n in range
 """
 
 
-def alone(code: str) -> subprocess.CompletedProcess[str]:
+def run_with_client_dependencies(code: str) -> subprocess.CompletedProcess[str]:
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.run([sys.executable, "-c", ALONE + code], env=environ, capture_output=True, text=True, timeout=60)
 
 
-def test_an_app_submits() -> None:
-    done = alone(SUBMITS)
+def test_app_submits_with_client_dependencies_only() -> None:
+    done = run_with_client_dependencies(SUBMITS)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_command_says_what_it_lacks() -> None:
-    done = alone("from tq.cli import program; program()")
+def test_command_names_the_missing_package() -> None:
+    done = run_with_client_dependencies("from tq.cli import program; program()")
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.startswith("tq: typer is not installed")
     assert "./deploy/client[worker]" in done.stderr

@@ -1,5 +1,4 @@
-"""The order of the house: how tests are written, what the pages name is there, and
-the product speaks of itself alone."""
+"""Repository conventions: rules for tests, links and paths in the documentation, and make targets."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ FOLDERS = ["tq", "tests", "docs", "cluster", "deploy", ".ci"]
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 TEXTS = {".py", ".md", ".txt", ".toml", ".yml", ".yaml", ".json", ".sh", ".cfg", ""}
 
-# ---- how tests are written -----------------------------------------------------------------------------------
+# ---- Rules for tests ---------------------------------------------------------------------------------
 
 REAL_TIME = [
     "tests/integration/celery_guide/*",
@@ -30,36 +29,38 @@ REAL_TIME = [
     "tests/system/powerloss/*",
 ]  # real processes
 REAL_THREADS = [
-    "tests/unit/client/test_sync_client.py",  # polls, with an end, until a thread of the client got there
-    "tests/unit/worker/process_handlers.py",  # runs in a child, where it plays a handler that is busy
+    "tests/unit/client/test_sync_client.py",  # Polls, with a timeout, for a thread of the client.
+    "tests/unit/worker/process_handlers.py",  # Simulates a busy handler in a child process.
 ]
 
 
-def breaches_of(path: str, text: str) -> Iterator[str]:
+def find_violations(path: str, text: str) -> Iterator[str]:
     for line, name in parse(path, text).uses:
         if name.startswith(("unittest.mock", "mock.", "pytest_mock")):
-            yield f"{path}:{line}: {name}: play it with a fake"
+            yield f"{path}:{line}: {name}: use a fake instead of a mock"
         if name == "time.sleep" and not any(fnmatch(path, pattern) for pattern in REAL_TIME + REAL_THREADS):
-            yield f"{path}:{line}: a test never sleeps: it waits for the event, or moves a virtual clock"
+            yield f"{path}:{line}: do not sleep; wait for an event or advance a virtual clock"
 
 
 def test_tests_neither_sleep_nor_mock() -> None:
     paths = sorted((ROOT / "tests").rglob("*.py"))
-    found = [
-        b for path in paths for b in breaches_of(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8"))
+    actual = [
+        b
+        for path in paths
+        for b in find_violations(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8"))
     ]
-    assert found == []
+    assert actual == []
 
 
-def test_sleeps_and_mocks_are_seen() -> None:
-    assert list(breaches_of("tests/unit/x.py", "import time as t\nt.sleep(1)"))
-    assert list(breaches_of("tests/unit/x.py", "from unittest.mock import Mock"))
-    assert not list(breaches_of("tests/integration/cluster/x.py", "import time\ntime.sleep(1)"))
+def test_sleeps_and_mocks_are_detected() -> None:
+    assert list(find_violations("tests/unit/x.py", "import time as t\nt.sleep(1)"))
+    assert list(find_violations("tests/unit/x.py", "from unittest.mock import Mock"))
+    assert not list(find_violations("tests/integration/cluster/x.py", "import time\ntime.sleep(1)"))
 
 
-# ---- the product speaks of itself alone ------------------------------------------------------------------
+# ---- External references -----------------------------------------------------------------------------
 
-ELSEWHERE = [
+EXTERNAL_LOCATIONS = [
     "shared" + "/design",
     "../" + "shared",
     "/" + "work/",
@@ -70,28 +71,28 @@ ELSEWHERE = [
 
 
 def texts() -> list[Path]:
-    found = [path for path in ROOT.iterdir() if path.is_file() and path.suffix in TEXTS and path.name != ".git"]
-    for folder in FOLDERS:
-        found += [path for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix in TEXTS]
-    return sorted(path for path in found if "__pycache__" not in path.parts)
+    actual = [path for path in ROOT.iterdir() if path.is_file() and path.suffix in TEXTS and path.name != ".git"]
+    for directory in FOLDERS:
+        actual += [path for path in (ROOT / directory).rglob("*") if path.is_file() and path.suffix in TEXTS]
+    return sorted(path for path in actual if "__pycache__" not in path.parts)
 
 
-def test_nothing_refers_to_places_outside() -> None:
-    found = [
+def test_no_file_refers_to_external_locations() -> None:
+    actual = [
         f"{path.relative_to(ROOT)}: {word}"
         for path in texts()
-        for word in ELSEWHERE
+        for word in EXTERNAL_LOCATIONS
         if word in path.read_text(encoding="utf-8", errors="replace")
     ]
     assert len(texts()) > 100
-    assert not found
+    assert not actual
 
 
-# ---- what the pages name is there --------------------------------------------------------------------------
+# ---- Links and paths in the documentation ------------------------------------------------------------
 
 
 def prose(page: Path) -> str:
-    """Without blocks of code."""
+    """Return the page's text without code blocks."""
     return re.sub(r"^```.*?^```$", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
 
 
@@ -121,12 +122,12 @@ def missing_paths(page: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_pages_name_what_is_there(page: Path) -> None:
+def test_links_and_paths_in_pages_exist(page: Path) -> None:
     assert broken_links(page) == []
     assert missing_paths(page) == []
 
 
-def test_each_page_can_be_reached_from_the_readme() -> None:
+def test_every_page_is_reachable_from_the_readme() -> None:
     reached: set[Path] = set()
     todo = [ROOT / "README.md"]
     while todo:
@@ -136,18 +137,18 @@ def test_each_page_can_be_reached_from_the_readme() -> None:
         reached.add(page)
         targets = re.findall(r"\]\(([^)#\s]+)(?:#[\w.-]*)?\)", prose(page))
         todo += [(page.parent / target).resolve() for target in targets if not re.match(r"[a-z]+:", target)]
-    lonely = sorted(page.relative_to(ROOT).as_posix() for page in set(PAGES) - reached)
-    assert not lonely, "give them a row in README.md, under Documentation"
+    unreachable = sorted(page.relative_to(ROOT).as_posix() for page in set(PAGES) - reached)
+    assert not unreachable, "link these pages from README.md"
 
 
-def test_each_page_is_in_the_navigation_of_the_site() -> None:
+def test_every_page_is_in_the_site_navigation() -> None:
     config = (ROOT / "docs" / "site" / "mkdocs.yml").read_text(encoding="utf-8")
     listed = {ROOT / name for name in re.findall(r"(\S+\.md)$", config, re.MULTILINE)}
     decision_records = set((ROOT / "docs" / "decisions").glob("0*.md"))  # Their index page lists them.
     assert listed == set(PAGES) - decision_records
 
 
-def test_broken_links_are_seen(tmp_path: Path) -> None:
+def test_broken_links_are_detected(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(
         "# A first, `b`\n[x](#a-first-b) [y](#gone) [z](no.md) [w](page.md#no) [ok](https://example.org)\n`tq/no.py`"
@@ -162,28 +163,28 @@ MAKEFILE = (ROOT / "Makefile").read_text(encoding="utf-8")
 TARGETS = set(re.findall(r"^([a-z-]+):", MAKEFILE, re.MULTILINE))
 
 
-def test_help_shows_each_target_and_no_other() -> None:
+def test_help_lists_exactly_the_targets() -> None:
     phony = set(" ".join(re.findall(r"^\.PHONY:(.*)$", MAKEFILE, re.MULTILINE)).split())
     shown = set(re.findall(r"^([a-z-]+):.*##", MAKEFILE, re.MULTILINE))
     assert shown == phony == TARGETS
 
 
-@pytest.mark.skipif(shutil.which("make") is None, reason="no make here")
-def test_help_is_printed() -> None:
+@pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
+def test_make_help_prints_the_targets() -> None:
     done = subprocess.run(
         ["make", "--no-print-directory", "help"], cwd=ROOT, capture_output=True, text=True, timeout=60, check=True
     )
     assert set(re.findall(r"make ([a-z-]+)", done.stdout)) == TARGETS
 
 
-def test_targets_run_modules_that_are_there() -> None:
+def test_targets_run_existing_modules() -> None:
     modules = set(re.findall(r"-m ((?:cluster|tests|tq)[\w.]*)", MAKEFILE))
     gone = {m for m in modules if not any((ROOT / m.replace(".", "/")).with_suffix(s).exists() for s in (".py", ""))}
     assert not gone
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_pages_name_targets_that_are_there(page: Path) -> None:
+def test_pages_name_existing_targets(page: Path) -> None:
     named = set(re.findall(r"`make ([a-z-]+)", page.read_text(encoding="utf-8")))
     named |= set(re.findall(r"^\$? ?make ([a-z-]+)", page.read_text(encoding="utf-8"), re.MULTILINE))
     assert named <= TARGETS

@@ -1,8 +1,8 @@
-"""tq beside applications that many know: what they have installed can stay as it is.
+"""tq can be installed alongside well-known applications without changing their dependencies.
 
-The lists are facts of their releases: versions as their lock files have them, or as pip chose them in December 2026, of
-the packages that tq or one of its own needs. ``TQ_RESOLVE=1`` asks pip for versions of tq and tq-client that go with
-each list, which takes minutes and the network.
+Each list has the versions, from the application's lock file or as pip chose them in December 2026, of the packages that
+tq needs directly or indirectly. With ``TQ_RESOLVE=1``, pip resolves tq and tq-client against each list, which takes
+minutes and needs the network.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
-THERE = {
+INSTALLED = {
     "Dispatch dd2837e8": """
         annotated-doc==0.0.7 annotated-types==0.8.0 anyio==4.14.2 attrs==26.1.0 bcrypt==5.1.0 click==8.5.1
         h11==0.16.0 idna==3.22 jinja2==3.1.6 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2
@@ -42,7 +42,7 @@ THERE = {
         h11==0.16.0 idna==3.15 jinja2==3.1.6 markdown-it-py==4.0.0 markupsafe==3.0.3 mdurl==0.1.2
         pydantic==2.12.5 pydantic-core==2.41.5 pygments==2.20.0 pyyaml==6.0.3 rich==14.3.1 shellingham==1.5.4
         sniffio==1.3.1 typer==0.26.8 typing-extensions==4.15.0 typing-inspection==0.4.2 tzdata==2025.3
-    """,  # the lock file has cbor2 5.9.0; autobahn takes any since 5.2
+    """,  # The lock file has cbor2 5.9.0, but autobahn accepts any version from 5.2 on.
     "Polar c6c3645e": """
         annotated-doc==0.0.5 annotated-types==0.8.0 anyio==4.14.2 attrs==26.1.0 click==8.4.2 h11==0.16.0
         idna==3.18 jinja2==3.1.6 markdown-it-py==4.2.0 markupsafe==3.0.3 mdurl==0.1.2 outcome==1.3.0.post0
@@ -75,26 +75,28 @@ THERE = {
         pyyaml==6.0.5 typing-extensions==4.16.0 tzdata==2026.6
     """,
 }
-NEEDS = [
+REQUIREMENTS = [
     Requirement(line) for line in tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"]
 ]
 
 
-@pytest.mark.parametrize("application", THERE)
-def test_what_is_installed_can_stay(application: str) -> None:
-    there = dict(item.split("==") for item in THERE[application].split() if "==" in item)
-    found = [
-        str(need) for need in NEEDS if need.name in there and not need.specifier.contains(Version(there[need.name]))
+@pytest.mark.parametrize("application", INSTALLED)
+def test_bounds_allow_the_installed_versions(application: str) -> None:
+    installed = dict(item.split("==") for item in INSTALLED[application].split() if "==" in item)
+    actual = [
+        str(need)
+        for need in REQUIREMENTS
+        if need.name in installed and not need.specifier.contains(Version(installed[need.name]))
     ]
-    assert found == []
+    assert actual == []
 
 
 @pytest.mark.skipif("TQ_RESOLVE" not in os.environ, reason="TQ_RESOLVE=1 asks the package index")
-@pytest.mark.parametrize("what", [".", "./deploy/client[worker]"])
-@pytest.mark.parametrize("application", THERE)
-def test_pip_finds_versions_for_both(application: str, what: str, tmp_path: Path) -> None:
-    (tmp_path / "there.txt").write_text("\n".join(THERE[application].split()))
-    command = [sys.executable, "-m", "pip", "install", "--dry-run", "--ignore-installed", "--quiet", what]
+@pytest.mark.parametrize("project", [".", "./deploy/client[worker]"])
+@pytest.mark.parametrize("application", INSTALLED)
+def test_pip_resolves_tq_with_the_application(application: str, project: str, tmp_path: Path) -> None:
+    (tmp_path / "there.txt").write_text("\n".join(INSTALLED[application].split()))
+    command = [sys.executable, "-m", "pip", "install", "--dry-run", "--ignore-installed", "--quiet", project]
     done = subprocess.run(
         [*command, "--constraint", tmp_path / "there.txt"], cwd=ROOT, capture_output=True, text=True, check=False
     )

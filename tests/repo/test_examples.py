@@ -14,26 +14,26 @@ SHOP = ROOT / "docs" / "examples" / "shop"
 LONG_WORK = ROOT / "docs" / "examples" / "long_work"
 
 
-def run_pytest(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """As a user does, in a process of its own; the plugin is loaded by its entry point if tq is installed with it."""
+def run_pytest(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run pytest in a subprocess. The plugin is named explicitly unless its entry point is installed."""
     installed = {point.name for point in importlib.metadata.entry_points(group="pytest11")}
     plugin = [] if "tq" in installed else ["-p", "tq.testing.plugin"]
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *plugin, *arguments]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=240, check=False)
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=240, check=False)
 
 
-def test_the_shop() -> None:
+def test_shop_example_passes() -> None:
     done = run_pytest(SHOP)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search(r"^14 passed", done.stdout, re.MULTILINE), done.stdout
 
 
-def test_long_work() -> None:
+def test_durable_execution_example_passes() -> None:
     done = run_pytest(LONG_WORK)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_page(tmp_path: Path) -> None:
+def test_testing_guide_examples_pass(tmp_path: Path) -> None:
     blocks = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     assert len(blocks) >= 5
     (tmp_path / "test_page.py").write_text("\n\n".join(blocks), encoding="utf-8")
@@ -44,8 +44,8 @@ def test_the_page(tmp_path: Path) -> None:
     assert f"{tests} passed" in done.stdout
 
 
-def test_a_slip_of_the_shop_is_seen(tmp_path: Path) -> None:
-    """Its tests are tests: without the key the right task is as wrong as the naive one."""
+def test_shop_tests_detect_a_missing_idempotency_key(tmp_path: Path) -> None:
+    """Without its idempotency key, the example's task must fail the example's fault tests."""
     for path in SHOP.rglob("*.py"):
         target = tmp_path / path.relative_to(SHOP)
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -27,12 +27,12 @@ BY_NAME = re.compile(
 
 def test_nothing_installs_tq_by_name() -> None:
     files = {*texts(), *ROOT.glob("tq/web/templates/*")} - {Path(__file__)}
-    found = [
+    matches = [
         f"{file.relative_to(ROOT)}: {match[0]}"
         for file in sorted(files)
         for match in BY_NAME.finditer(file.read_text("utf-8", "replace"))
     ]
-    assert found == []
+    assert matches == []
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
-"""Bugs can only be planted while the source reads as it did. So this belongs to the long run (``TQ_LONG=1``), and does
-not hold up who changes the source. ``make mutants`` shows what catches them."""
+"""Every mutation still applies to the source. ``make mutants`` shows which tests catch them.
+
+Mutations match source text, so this runs only with ``TQ_LONG=1`` and does not block ordinary changes.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def copy() -> Iterator[Path]:
 
 @pytest.mark.skipif(not os.environ.get("TQ_LONG"), reason="for the long run")
 @pytest.mark.parametrize("suite", SUITES)
-def test_each_bug_can_be_planted(copy: Path, suite: str) -> None:
+def test_every_mutation_applies(copy: Path, suite: str) -> None:
     for name, changes in SUITES[suite]:
         for file, text in plant(copy, name, changes).items():
             file.write_text(text)

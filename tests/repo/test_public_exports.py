@@ -1,4 +1,4 @@
-"""What users import from ``tq`` and ``tq.testing`` is there, and type checkers see the same."""
+"""The names that ``tq`` and ``tq.testing`` export exist, and type checkers see the same names."""
 
 from __future__ import annotations
 
@@ -12,18 +12,17 @@ import tq
 from tq import testing
 
 
-@pytest.mark.parametrize("door", [tq, testing], ids=lambda door: door.__name__)
-def test_a_name_stands_in_all_lists_of_its_door(door: ModuleType) -> None:
-    """For type checkers under TYPE_CHECKING, for who looks it up in ``__all__``, and
-    with the module that it is loaded from."""
-    tree = ast.parse(Path(str(door.__file__)).read_text(encoding="utf-8"))
+@pytest.mark.parametrize("package", [tq, testing], ids=lambda package: package.__name__)
+def test_export_lists_agree(package: ModuleType) -> None:
+    """Each name is imported under ``TYPE_CHECKING``, is listed in ``__all__``, and is mapped to its module."""
+    tree = ast.parse(Path(str(package.__file__)).read_text(encoding="utf-8"))
     typed = {
         alias.name: node.module
         for node in ast.walk(tree)
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("tq.")
         for alias in node.names
     }
-    assert typed == door._MODULE_BY_NAME
-    assert set(door.__all__) == set(typed)
-    for name in door.__all__:
-        assert getattr(door, name) is not None
+    assert typed == package._MODULE_BY_NAME
+    assert set(package.__all__) == set(typed)
+    for name in package.__all__:
+        assert getattr(package, name) is not None

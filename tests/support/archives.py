@@ -1,4 +1,4 @@
-"""Unpacks tar archives of tests."""
+"""Extraction of tar archives for tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def unpack_all(archive: tarfile.TarFile, folder: Path) -> None:
-    """The first patches of Python 3.11 know no filters; later versions warn of who names none."""
+    """Extract with the data filter if it exists. Early 3.11 releases lack it, and later ones warn without it."""
     if hasattr(tarfile, "data_filter"):
         archive.extractall(folder, filter="data")
     else:

@@ -1,4 +1,4 @@
-"""Certificates for tests: a signer with a folder, and what it issues as files."""
+"""A certificate authority for tests, which writes its certificates to a directory."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import trustme
 
 
 class Signer:
-    """
+    """A certificate authority.
+
     Attributes:
-        ca_file: what clients and nodes need to know it.
+        ca_file: The CA certificate that clients and nodes trust.
     """
 
     def __init__(self, folder: Path, name: str = "signer") -> None:
@@ -24,7 +25,7 @@ class Signer:
         self._numbers = itertools.count(1)
 
     def pair(self, *hosts: str, **more: Any) -> tuple[str, str]:
-        """New files of a certificate and its key. more: as ``trustme.CA.issue_cert`` has it, ``not_after`` for one."""
+        """Issue a certificate, and return its path and its key's path. ``more`` goes to ``CA.issue_cert``."""
         leaf = self.ca.issue_cert(*hosts, **more)
         number = next(self._numbers)
         cert, key = f"{self._stem}-{number}.pem", f"{self._stem}-{number}.key"
@@ -35,10 +36,10 @@ class Signer:
         return cert, key
 
     def section(self, *hosts: str, clients: str = "true") -> dict[str, Any]:
-        """``[tls]`` of a node at 127.0.0.1, or at these hosts: for the other nodes, and for clients."""
+        """Return the ``[tls]`` section of a node at ``hosts``, which default to the loopback address."""
         cert, key = self.pair(*(hosts or ("127.0.0.1", "localhost")))
         return {"ca_file": self.ca_file, "cert_file": cert, "key_file": key, "clients": clients}
 
     def client(self) -> ssl.SSLContext:
-        """Of one who trusts this signer alone."""
+        """Return a client context that trusts only this authority."""
         return ssl.create_default_context(cafile=self.ca_file)

@@ -1,4 +1,4 @@
-"""A real PostgreSQL server for a test, with a socket of its own in a temporary folder."""
+"""A real PostgreSQL server for tests, which listens on a Unix socket in a temporary directory."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from pathlib import Path
 
 from tests.support.programs import program
 
-NOBODY = 65_534  # the server refuses to run as root
+NOBODY = 65_534  # The server cannot run as root.
 ENVIRON = {"PATH": os.environ["PATH"], "LC_ALL": "C"}
 DEBIAN = Path("/usr/lib/postgresql")
-"""Where Debian has the programs of the server, which are not on the path."""
+"""Where Debian installs the server's programs, which are not on the path."""
 
 
 def _run(*argv: str) -> None:
@@ -25,8 +25,8 @@ def _run(*argv: str) -> None:
 
 
 def _programs() -> Path:
-    known = sorted(DEBIAN.glob("*/bin/postgres"))
-    return (known[-1] if known else Path(program("postgres")).resolve()).parent
+    installed = sorted(DEBIAN.glob("*/bin/postgres"))
+    return (installed[-1] if installed else Path(program("postgres")).resolve()).parent
 
 
 def version() -> str:
@@ -34,9 +34,11 @@ def version() -> str:
 
 
 class Server:
-    """
+    """A PostgreSQL server.
+
     Attributes:
-        url: of its one database. folder: has its socket.
+        url: The URL of its only database.
+        folder: The directory that contains its socket.
     """
 
     def __init__(self, programs: Path, folder: str, settings: str) -> None:
@@ -60,9 +62,9 @@ class Server:
 
 @contextmanager
 def postgresql(settings: str = "-c fsync=off") -> Iterator[Server]:
-    """Skips the test where there is none; see ``program``."""
+    """Run a server. If PostgreSQL is not installed, see ``program``."""
     programs = _programs()
-    folder = tempfile.mkdtemp(prefix="tq-pg-")  # not below tmp_path: the path of a socket must be short
+    folder = tempfile.mkdtemp(prefix="tq-pg-")  # Paths under tmp_path are too long for a socket.
     server = Server(programs, folder, settings)
     try:
         if os.geteuid() == 0:

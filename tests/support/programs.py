@@ -1,4 +1,4 @@
-"""Programs that some tests need, and that are not of Python."""
+"""Lookup of the external programs that some tests need."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ import pytest
 
 
 def program(*names: str) -> str:
-    """The path of the first that is installed. Without any the test is skipped, but fails where ``.ci/run`` has
-    installed what tests need, and says so (``CI``)."""
-    found = next(filter(None, map(shutil.which, names)), None)
-    if found is None:
-        told = f"no {' or '.join(names)} here"
+    """Return the path of the first installed program.
+
+    If none is installed, skip the test. In CI, fail it instead, because ``.ci/run`` installs them all.
+    """
+    path = next(filter(None, map(shutil.which, names)), None)
+    if path is None:
+        message = f"no {' or '.join(names)} here"
         if os.environ.get("CI"):
-            pytest.fail(f"{told}: .ci/run installs what tests need")
-        pytest.skip(told)
-    return found
+            pytest.fail(f"{message}: .ci/run installs what tests need")
+        pytest.skip(message)
+    return path

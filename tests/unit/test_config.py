@@ -1,4 +1,4 @@
-"""Layers, origins, refusals; and that the examples of docs/configuration.md can be used."""
+"""Configuration loading: precedence, origins, validation, and the examples in docs/configuration.md."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def load(tmp_path: Path, text: str = "", flags: dict[str, Any] | None = None, **
     return c.load(file, environ, flags)
 
 
-def refusal(tmp_path: Path, text: str = "", **environ: str) -> list[str]:
-    """What is said of a configuration that cannot be used, less the first line."""
+def load_errors(tmp_path: Path, text: str = "", **environ: str) -> list[str]:
+    """Return the errors of an invalid configuration, without the heading line."""
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, text, **environ)
     first, *lines = caught.value.message.splitlines()
@@ -42,17 +42,17 @@ def assert_mention(errors: list[str], *expected: tuple[str, ...]) -> None:
         assert [term for term in terms if term not in error] == [], error
 
 
-# ---- layers ----------------------------------------------------------------------------------------
+# ---- Precedence --------------------------------------------------------------------------------------
 
 
-def test_defaults_can_be_used() -> None:
+def test_defaults_are_valid() -> None:
     loaded = c.load(None, {})
     assert loaded.config == c.Config()
     assert set(loaded.origins) == set(KEYS)
     assert set(loaded.origins.values()) == {"default"}
 
 
-def test_file_below_environment_below_flag(tmp_path: Path) -> None:
+def test_flags_override_environment_which_overrides_file(tmp_path: Path) -> None:
     text = '[node]\nid = "file"\nlisten = "127.0.0.1:1"\n[log]\nlevel = "error"\n'
     flags = {"node.listen": "127.0.0.1:3", "log.format": None}
     loaded = load(tmp_path, text, flags, TQ_NODE__LISTEN="127.0.0.1:2", TQ_LOG__LEVEL="debug")
@@ -64,35 +64,35 @@ def test_file_below_environment_below_flag(tmp_path: Path) -> None:
     )  # fmt: skip
 
 
-def test_only_the_environment_has_numbers_as_text(tmp_path: Path) -> None:
+def test_only_environment_values_convert_from_strings(tmp_path: Path) -> None:
     assert load(tmp_path, TQ_LEASES__CRASHES_MAX="7").config.leases.crashes_max == 7
-    assert_mention(refusal(tmp_path, '[leases]\ncrashes_max = "7"'), ('leases.crashes_max = "7"', "integer"))
+    assert_mention(load_errors(tmp_path, '[leases]\ncrashes_max = "7"'), ('leases.crashes_max = "7"', "integer"))
 
 
-def test_other_variables_are_not_looked_at(tmp_path: Path) -> None:
+def test_unrelated_variables_are_ignored(tmp_path: Path) -> None:
     loaded = load(tmp_path, TQ_BROKERS="somewhere", PATH="/bin", NODE__ID="x", MYTQ_NODE__ID="x")
     assert loaded.config.node.id == "n1"
 
 
-def test_values_are_plain(tmp_path: Path) -> None:
+def test_values_are_plain_types(tmp_path: Path) -> None:
     node = load(tmp_path, TQ_NODE__ID="from-outside").config.node
     assert type(node.id) is str
     assert c.as_tree(c.Config())["leases"]["lease_ms"] == 30_000
     assert [f"{section}.{name}" for section, values in c.as_tree(c.Config()).items() for name in values] == list(KEYS)
 
 
-# ---- the data directory ----------------------------------------------------------------------------
+# ---- The data directory ------------------------------------------------------------------------------
 
 
-def test_data_dir_of_the_file_is_beside_the_file(tmp_path: Path) -> None:
+def test_data_dir_from_file_is_relative_to_the_file(tmp_path: Path) -> None:
     assert load(tmp_path, '[node]\ndata_dir = "d"').config.node.data_dir == str(tmp_path / "d")
     assert load(tmp_path).config.node.data_dir == str(tmp_path / "tq-data")
     assert load(tmp_path, '[node]\ndata_dir = "/srv/tq"').config.node.data_dir == "/srv/tq"
 
 
 @pytest.mark.parametrize("typed", ["~/tq", "$HOME/tq", "${HOME}/tq"])
-def test_a_folder_at_home_is_found_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
-    """A shell leaves ``--data-dir=~/tq`` as it is, and reads no files."""
+def test_home_directory_is_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
+    """A shell does not expand the tilde in ``--data-dir=~/tq`` or in a configuration file."""
     monkeypatch.setenv("HOME", "/home/ann")
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "n1.toml"
@@ -101,21 +101,21 @@ def test_a_folder_at_home_is_found_there(tmp_path: Path, monkeypatch: pytest.Mon
     assert c.load(None, {"TQ_NODE__DATA_DIR": typed}).config.node.data_dir == "/home/ann/tq"
     with pytest.raises(ConfigError, match="/home/ann/tq does not exist"):
         c.load(Path(typed), {})
-    (tmp_path / typed).mkdir(parents=True)  # an earlier version has made it
+    (tmp_path / typed).mkdir(parents=True)  # An earlier version created the literal directory.
     assert c.load(file, {}).config.node.data_dir == str(tmp_path / typed)
     assert c.load(None, {"TQ_NODE__DATA_DIR": typed}).config.node.data_dir == typed
 
 
-def test_data_dir_typed_by_hand_is_below_the_current_folder(tmp_path: Path) -> None:
+def test_data_dir_from_flag_or_environment_stays_relative(tmp_path: Path) -> None:
     assert load(tmp_path, flags={"node.data_dir": "d"}).config.node.data_dir == "d"
     assert load(tmp_path, TQ_NODE__DATA_DIR="d").config.node.data_dir == "d"
     assert c.load(None, {}).config.node.data_dir == "tq-data"
 
 
-# ---- refusals --------------------------------------------------------------------------------------
+# ---- Validation --------------------------------------------------------------------------------------
 
 
-def test_all_that_is_wrong_is_told_at_once(tmp_path: Path) -> None:
+def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     text = """
 [nod]
 id = "x"
@@ -126,7 +126,7 @@ metrics_listen = 9091
 lease_ms = 5
 crashes_max = 0
 """
-    errors = refusal(tmp_path, text, TQ_LOG__LEVEL="warn", TQ_STORAGE__SYNK="auto", TQ_LOGS__LEVEL="info")
+    errors = load_errors(tmp_path, text, TQ_LOG__LEVEL="warn", TQ_STORAGE__SYNK="auto", TQ_LOGS__LEVEL="info")
     assert_mention(
         errors,
         ("[nod]", "node?"),
@@ -163,18 +163,18 @@ INVALID_FILES = [
 
 
 @pytest.mark.parametrize(("text", "terms"), INVALID_FILES)
-def test_refused(tmp_path: Path, text: str, terms: tuple[str, ...]) -> None:
-    assert_mention(refusal(tmp_path, text), terms)
+def test_invalid_setting_is_rejected(tmp_path: Path, text: str, terms: tuple[str, ...]) -> None:
+    assert_mention(load_errors(tmp_path, text), terms)
 
 
 @pytest.mark.parametrize(
     "value", ["7379", "127.0.0.1", "127.0.0.1:", ":7379", "127.0.0.1:x", "127.0.0.1:0", "127.0.0.1:65536", "::1:7379",
               "127.0.0.1:\u00b2", "127.0.0.1:-1", "", "[]:1", "127.0.0.1:" + "9" * 5_000]
 )  # fmt: skip
-def test_addresses_that_are_none(tmp_path: Path, value: str) -> None:
-    (told,) = refusal(tmp_path, f'[node]\nlisten = "{value}"')
-    assert told.startswith("node.listen = ")
-    assert "host:port" in told
+def test_invalid_address_is_rejected(tmp_path: Path, value: str) -> None:
+    (error,) = load_errors(tmp_path, f'[node]\nlisten = "{value}"')
+    assert error.startswith("node.listen = ")
+    assert "host:port" in error
 
 
 @pytest.mark.parametrize(
@@ -186,25 +186,25 @@ def test_addresses_that_are_none(tmp_path: Path, value: str) -> None:
         ("tq-0.tq:7379", "tq-0.tq", 7379),
     ],
 )
-def test_addresses(tmp_path: Path, value: str, host: str, port: int) -> None:
+def test_valid_address_is_parsed(tmp_path: Path, value: str, host: str, port: int) -> None:
     listen = load(tmp_path, f'[node]\nlisten = "{value}"').config.node.listen
     assert c.parse_address("node.listen", listen) == (host, port)
 
 
 @pytest.mark.parametrize("text", ["\u00b2", "7.0", "0x10", "", " 7", "1_000", "9" * 5_000])
-def test_text_that_is_no_number(tmp_path: Path, text: str) -> None:
-    (told,) = refusal(tmp_path, TQ_LEASES__CRASHES_MAX=text)
-    assert told.startswith("leases.crashes_max = ")
-    assert "integer" in told
-    assert "TQ_LEASES__CRASHES_MAX" in told
-    assert len(told) < 200
+def test_invalid_integer_variable_is_rejected(tmp_path: Path, text: str) -> None:
+    (error,) = load_errors(tmp_path, TQ_LEASES__CRASHES_MAX=text)
+    assert error.startswith("leases.crashes_max = ")
+    assert "integer" in error
+    assert "TQ_LEASES__CRASHES_MAX" in error
+    assert len(error) < 200
 
 
-def test_a_variable_in_small_letters_would_be_overlooked_by_people(tmp_path: Path) -> None:
-    assert_mention(refusal(tmp_path, TQ_node__id="x"), ("TQ_node__id", "TQ_NODE__ID"))
+def test_lower_case_variable_is_rejected(tmp_path: Path) -> None:
+    assert_mention(load_errors(tmp_path, TQ_node__id="x"), ("TQ_node__id", "TQ_NODE__ID"))
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"missing.toml .*tq config init"):
         c.load(tmp_path / "missing.toml", {})
     with pytest.raises(ConfigError, match="cannot read the configuration file"):
@@ -217,13 +217,13 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_are_read_as_windows_saves_them(tmp_path: Path, encoding: str) -> None:
+def test_windows_encodings_are_accepted(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "n1.toml").write_bytes('[node]\r\nid = "grün"  \r\n[log]\r\nlevel = "INFO"\r\n'.encode(encoding))
-    found = c.load(tmp_path / "n1.toml", {}).config
-    assert (found.node.id, found.log.level) == ("grün", "info")
+    actual = c.load(tmp_path / "n1.toml", {}).config
+    assert (actual.node.id, actual.log.level) == ("grün", "info")
 
 
-def test_what_is_copied_from_a_web_page_and_cannot_be_seen_is_named(tmp_path: Path) -> None:
+def test_confusable_character_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"line 2.* no-break space"):
         load(tmp_path, "\nid\xa0=\xa05")
     with pytest.raises(ConfigError, match="typographic quote"):
@@ -231,13 +231,13 @@ def test_what_is_copied_from_a_web_page_and_cannot_be_seen_is_named(tmp_path: Pa
 
 
 @pytest.mark.parametrize("host", ["no such host", "a..b", "", "x" * 64])
-def test_what_is_no_name_of_a_host(tmp_path: Path, host: str) -> None:
+def test_invalid_host_is_rejected(tmp_path: Path, host: str) -> None:
     with pytest.raises(ConfigError, match="host:port"):
         load(tmp_path, f'[node]\nlisten = "{host}:7379"')
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "says"),
+    ("key", "value", "term"),
     [
         ("origins", "https://dash.example/", "without a path"),
         ("origins", "null", "not a valid origin"),
@@ -245,12 +245,12 @@ def test_what_is_no_name_of_a_host(tmp_path: Path, host: str) -> None:
         ("proxies", "proxy.example", "10.0.0.0/8"),
     ],
 )
-def test_what_no_browser_or_proxy_can_be_is_told(tmp_path: Path, key: str, value: str, says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_origin_or_proxy_is_rejected(tmp_path: Path, key: str, value: str, term: str) -> None:
+    with pytest.raises(ConfigError, match=term):
         load(tmp_path, f'[http]\n{key} = "{value}"')
 
 
-def test_what_browsers_and_proxies_are(tmp_path: Path) -> None:
+def test_valid_hosts_origins_and_proxies_are_accepted(tmp_path: Path) -> None:
     text = """[http]
     hosts = "Tasks.example, tq_web, 10.0.0.7, ::1, xn--mnchen-3ya.example"
     origins = "https://dash.example, http://localhost:3000, http://[::1]:3000, https://dash.example:80"
@@ -259,26 +259,26 @@ def test_what_browsers_and_proxies_are(tmp_path: Path) -> None:
     assert load(tmp_path, text).config.http.host_names[0] == "tasks.example"
 
 
-def test_variables_that_are_no_text(tmp_path: Path) -> None:
+def test_non_utf8_variable_is_accepted_only_as_a_path(tmp_path: Path) -> None:
     typed = os.fsdecode(b"caf\xe9")
-    assert_mention(refusal(tmp_path, TQ_NODE__ID=typed), ("TQ_NODE__ID", "UTF-8"))
-    assert load(tmp_path, TQ_NODE__DATA_DIR=typed).config.node.data_dir == typed, "a folder may have any name"
+    assert_mention(load_errors(tmp_path, TQ_NODE__ID=typed), ("TQ_NODE__ID", "UTF-8"))
+    assert load(tmp_path, TQ_NODE__DATA_DIR=typed).config.node.data_dir == typed, "a path need not be UTF-8"
 
 
-def test_line_ends_of_an_old_mac_are_line_ends(tmp_path: Path) -> None:
+def test_carriage_returns_are_line_ends(tmp_path: Path) -> None:
     (tmp_path / "n1.toml").write_bytes(b'[node]\rid = "n7"\r')
     assert c.load(tmp_path / "n1.toml", {}).config.node.id == "n7"
 
 
 @pytest.mark.parametrize("data", [b'[node]\nid = "gr\xfcn"', '[node]\nid = "n1"'.encode("utf-16-le"), b"[node]\n\0"])
-def test_what_cannot_be_meant_as_text_is_told_how_to_save_it(tmp_path: Path, data: bytes) -> None:
+def test_invalid_encoding_error_suggests_utf8(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "n1.toml").write_bytes(data)
     with pytest.raises(ConfigError, match=r"line [12].* as UTF-8"):
         c.load(tmp_path / "n1.toml", {})
 
 
 @pytest.mark.parametrize("key", [key for key, field in KEYS.items() if field.type is int])
-def test_bounds_are_inclusive(tmp_path: Path, key: str) -> None:
+def test_integer_limits_are_inclusive(tmp_path: Path, key: str) -> None:
     section, _, name = key.partition(".")
     field = KEYS[key]
     bounds = field.validator
@@ -286,13 +286,14 @@ def test_bounds_are_inclusive(tmp_path: Path, key: str) -> None:
     assert bounds.low <= field.default <= bounds.high
     for value in (bounds.low - 1, bounds.high + 1):
         assert any(
-            f"{key} = {value}: must be between" in line for line in refusal(tmp_path, f"[{section}]\n{name} = {value}")
+            f"{key} = {value}: must be between" in line
+            for line in load_errors(tmp_path, f"[{section}]\n{name} = {value}")
         )
     for value in (bounds.low, bounds.high):
         bounds(None, field, value)
 
 
-# ---- nodes of a cluster ----------------------------------------------------------------------------
+# ---- Clusters and TLS --------------------------------------------------------------------------------
 
 
 def entry(number: int, **more: object) -> str:
@@ -304,7 +305,7 @@ def cluster(*entries: str, secret: str = "secret_file = 'secret'\n", node: str =
     return f"[node]\n{node}\n[cluster]\n{secret}peers = [{', '.join(entries)}]\n"
 
 
-def test_a_cluster_names_its_nodes_and_its_secret(tmp_path: Path) -> None:
+def test_cluster_section_is_loaded(tmp_path: Path) -> None:
     config = load(tmp_path, cluster(entry(1), entry(2), entry(3))).config
     assert [peer.id for peer in config.cluster.peers] == ["n1", "n2", "n3"]
     assert config.cluster.secret_file == str(tmp_path / "secret")
@@ -322,71 +323,76 @@ INVALID_CLUSTERS = [
 
 
 @pytest.mark.parametrize(("text", "terms"), INVALID_CLUSTERS)
-def test_a_cluster_that_cannot_be(tmp_path: Path, text: str, terms: tuple[str, ...]) -> None:
-    assert_mention(refusal(tmp_path, text), terms)
+def test_invalid_cluster_is_rejected(tmp_path: Path, text: str, terms: tuple[str, ...]) -> None:
+    assert_mention(load_errors(tmp_path, text), terms)
 
 
 TLS = "\n[tls]\nca_file = 'ca.pem'\ncert_file = 'n1.pem'\nkey_file = '/keys/n1.key'\n"
 
 
-def test_between_machines_the_nodes_need_tls(tmp_path: Path) -> None:
+def test_remote_peers_require_tls(tmp_path: Path) -> None:
     text = cluster(entry(1), entry(2, peer="10.0.0.2:7380"), entry(3), node="peer_listen = '0.0.0.0:7380'")
-    assert_mention(refusal(tmp_path, text), ('node.peer_listen = "0.0.0.0:7380"', "TLS"))
+    assert_mention(load_errors(tmp_path, text), ('node.peer_listen = "0.0.0.0:7380"', "TLS"))
     text = cluster(entry(1), entry(2, peer="10.0.0.2:7380"), entry(3))
-    assert_mention(refusal(tmp_path, text), ('cluster.peers: peer = "10.0.0.2:7380"', "TLS"))
+    assert_mention(load_errors(tmp_path, text), ('cluster.peers: peer = "10.0.0.2:7380"', "TLS"))
     config = load(tmp_path, text + TLS).config
     assert config.tls.is_enabled
     assert (config.tls.ca_file, config.tls.key_file) == (str(tmp_path / "ca.pem"), "/keys/n1.key")
 
 
-def test_what_clients_dial(tmp_path: Path) -> None:
+def test_client_address_is_derived(tmp_path: Path) -> None:
     text = cluster(entry(1), entry(2, client="10.0.0.2:7379"), entry(3, client="tq-3.tq:7379")) + TLS
     assert load(tmp_path, text).config.client_address == "127.0.0.1:7371"
-    alone = load(tmp_path, "[node]\nlisten = '0.0.0.0:7379'" + TLS).config
-    assert (alone.client_address, alone.connectable_address) == ("0.0.0.0:7379", None)
+    run_with_client_dependencies = load(tmp_path, "[node]\nlisten = '0.0.0.0:7379'" + TLS).config
+    assert (run_with_client_dependencies.client_address, run_with_client_dependencies.connectable_address) == (
+        "0.0.0.0:7379",
+        None,
+    )
     named = load(tmp_path, "[node]\nlisten = '0.0.0.0:7379'\nadvertise = 'tq.example:7379'" + TLS).config
     assert named.client_address == named.connectable_address == "tq.example:7379"
-    assert_mention(refusal(tmp_path, "[node]\nadvertise = 'tq'"), ('node.advertise = "tq"', "host:port"))
+    assert_mention(load_errors(tmp_path, "[node]\nadvertise = 'tq'"), ('node.advertise = "tq"', "host:port"))
 
 
-def test_tls_takes_three_files(tmp_path: Path) -> None:
-    assert_mention(refusal(tmp_path, "[tls]\nca_file = 'ca.pem'\nkey_file = 'k'"), ("tls.ca_file", "tls.cert_file"))
-    assert_mention(refusal(tmp_path, "[tls]\nclient_cert_file = 'c'"), ("tls.client_cert_file", "tls.client_key_file"))
+def test_tls_files_must_be_set_together(tmp_path: Path) -> None:
+    assert_mention(load_errors(tmp_path, "[tls]\nca_file = 'ca.pem'\nkey_file = 'k'"), ("tls.ca_file", "tls.cert_file"))
+    assert_mention(
+        load_errors(tmp_path, "[tls]\nclient_cert_file = 'c'"), ("tls.client_cert_file", "tls.client_key_file")
+    )
 
 
 @pytest.mark.parametrize(
     "text", ["[node]\nlisten = '0.0.0.0:7379'", "[tls]\nclients = true", "[tls]\nclients = 'both'"]
 )
-def test_clients_over_tls_need_a_certificate(tmp_path: Path, text: str) -> None:
-    assert_mention(refusal(tmp_path, text), ("tls.cert_file", "`tq certs issue`"))
+def test_client_tls_requires_a_certificate(tmp_path: Path, text: str) -> None:
+    assert_mention(load_errors(tmp_path, text), ("tls.cert_file", "`tq certs issue`"))
 
 
-def test_a_switch_may_be_a_boolean(tmp_path: Path) -> None:
+def test_choice_accepts_a_boolean(tmp_path: Path) -> None:
     assert load(tmp_path, TLS + "clients = true").config.tls.clients == "true"
     assert load(tmp_path, TLS + "clients = 'both'").config.tls.clients == "both"
-    assert_mention(refusal(tmp_path, "[log]\nlevel = true"), ("log.level = true", "debug, info, warning, error"))
+    assert_mention(load_errors(tmp_path, "[log]\nlevel = true"), ("log.level = true", "debug, info, warning, error"))
 
 
 @pytest.mark.parametrize(
     "peers", ["7", "['n1']", "[{id = 'n1'}]", "[{id = 1, peer = 'x', client = 'y'}]", f"[{entry(1, peer='nowhere')}]"]
 )
-def test_what_is_no_list_of_nodes(tmp_path: Path, peers: str) -> None:
-    (line,) = refusal(tmp_path, f"[cluster]\npeers = {peers}")
+def test_malformed_peer_list_is_rejected(tmp_path: Path, peers: str) -> None:
+    (line,) = load_errors(tmp_path, f"[cluster]\npeers = {peers}")
     assert line.startswith("cluster.peer")
 
 
-# ---- the page ------------------------------------------------------------------------------------
+# ---- Documentation, warnings and paths ---------------------------------------------------------------
 
 
-def test_the_example_of_the_page_can_be_used(tmp_path: Path) -> None:
+def test_documented_examples_are_valid(tmp_path: Path) -> None:
     examples = re.findall(r"^```toml\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
     assert examples
     for example in examples:
         load(tmp_path, example)
 
 
-def test_a_variable_with_one_underscore_too_few_is_told() -> None:
-    """A broker of an earlier version started with it, so it is no error."""
+def test_variable_with_one_underscore_causes_a_warning() -> None:
+    """It is only a warning, because brokers of earlier versions started with such a variable."""
     environ = {
         "TQ_NODE_LISTEN": "x",
         "TQ_LEASES_LEASE_MS": "1",
@@ -401,9 +407,11 @@ def test_a_variable_with_one_underscore_too_few_is_told() -> None:
     )
 
 
-def test_files_are_found_by_the_names_that_they_were_given(tmp_path: Path) -> None:
-    """Kubernetes mounts ``node.pem -> ..data/node.pem`` and ``..data -> ..2026``, and removes
-    that folder when it has set the second link to another one."""
+def test_symlinks_in_paths_are_not_resolved(tmp_path: Path) -> None:
+    """Kubernetes mounts ``node.pem -> ..data/node.pem`` and ``..data -> ..2026``.
+
+    On an update, it repoints the second link and removes the old directory.
+    """
     (tmp_path / "..2026").mkdir()
     (tmp_path / "..data").symlink_to("..2026")
     for name in ("n1.toml", "node.pem", "node.key"):

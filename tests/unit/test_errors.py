@@ -1,4 +1,4 @@
-"""Each error survives the wire; codes are one to one and stable."""
+"""Errors survive serialization, and each has a unique, stable code."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CODES = {
 
 
 def test_codes_are_stable() -> None:
-    """A code may be added; taking one away or giving it another meaning breaks clients in the field."""
+    """Codes may be added. Removing one or changing its meaning would break deployed clients."""
     assert set(ERRORS) >= CODES
 
 
@@ -27,7 +27,7 @@ def test_every_class_is_registered_under_its_code() -> None:
 
 
 @pytest.mark.parametrize("cls", ERRORS.values(), ids=ERRORS)
-def test_round_trip(cls: type[TqError]) -> None:
+def test_error_survives_a_round_trip(cls: type[TqError]) -> None:
     error = cls("what happened", retry_after=0.25, leader="127.0.0.1:7379", detail={"field": "id", "value": 7})
     fields = cbor.loads(cbor.dumps(to_wire(error)))
     again = from_wire(fields)
@@ -39,12 +39,12 @@ def test_round_trip(cls: type[TqError]) -> None:
     ]  # fmt: skip
 
 
-def test_what_is_left_out() -> None:
+def test_optional_fields_default_to_none() -> None:
     assert to_wire(NotLeader("not here")) == ["NOT_LEADER", "not here", True, None, None, "cluster", {}]
     assert from_wire(to_wire(NotLeader("not here"))).retry_after is None
 
 
-def test_a_code_of_a_later_version() -> None:
+def test_unknown_code_becomes_a_plain_error() -> None:
     error = from_wire(["NEW_CODE", "something new", True, None, None, "caller", {}])
     assert type(error) is TqError
     assert "NEW_CODE" in str(error)
@@ -53,14 +53,14 @@ def test_a_code_of_a_later_version() -> None:
     assert error.fault == "caller"
 
 
-def test_a_code_is_registered_once() -> None:
+def test_duplicate_code_is_rejected() -> None:
     before = dict(ERRORS)
     with pytest.raises(TypeError, match="twice"):
         type("Again", (TqError,), {"code": "INVALID"})
     assert before == ERRORS
 
 
-def test_invalid_names_field_value_and_bound() -> None:
+def test_invalid_request_names_field_value_and_bound() -> None:
     error = InvalidRequest.of("priority", 300, "0 .. 255")
     assert error.message == "priority is 300: 0 .. 255"
     assert error.detail == {"field": "priority", "value": "300", "bound": "0 .. 255"}
@@ -68,7 +68,7 @@ def test_invalid_names_field_value_and_bound() -> None:
     assert len(long.detail["value"]) == 80
 
 
-def test_fault_and_retryable_are_of_the_known_kinds() -> None:
+def test_fault_and_retryable_have_valid_values() -> None:
     for cls in ERRORS.values():
         assert cls.fault in ("caller", "broker", "cluster")
         assert isinstance(cls.retryable, bool)

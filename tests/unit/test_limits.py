@@ -1,4 +1,4 @@
-"""The bounds hold together where one protocol, one log and one store share them."""
+"""The limits of the protocol, the log and the store are consistent with each other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ID = bytes(16)
 SOURCE = Path(limits.__file__).read_text()
 
 
-def test_the_largest_task_fits_one_submit_and_one_grant() -> None:
+def test_largest_task_fits_a_submission_and_a_grant() -> None:
     payload = bytes(limits.PAYLOAD_BYTES_MAX)
     headers = (("h", "v" * (limits.HEADERS_BYTES_MAX - 1)),)
     tags = tuple("é" * (limits.TAG_CHARS_MAX - 2) + f"{n:02}" for n in range(limits.TAGS_MAX))
@@ -27,8 +27,8 @@ def test_the_largest_task_fits_one_submit_and_one_grant() -> None:
     assert len(encode(m.ClaimReply(1, 1, [grant]))) < limits.FRAME_BYTES_MAX
 
 
-def test_the_largest_batches_fit_a_frame() -> None:
-    """BATCH_BYTES_MAX counts the contents; what surrounds them must fit into the rest of the frame."""
+def test_largest_batches_fit_a_frame() -> None:
+    """``BATCH_BYTES_MAX`` counts only the contents, so the encoding overhead must fit in the rest of the frame."""
     each = limits.BATCH_BYTES_MAX // limits.BATCH_TASKS_MAX
     count = limits.BATCH_TASKS_MAX
     assert len(encode(m.SubmitTask(1, [bytes(each)] * count))) < limits.FRAME_BYTES_MAX
@@ -38,7 +38,7 @@ def test_the_largest_batches_fit_a_frame() -> None:
     assert len(encode(m.ClaimReply(1, 1, grants))) < limits.FRAME_BYTES_MAX
 
 
-def test_a_frame_fits_an_entry() -> None:
+def test_frame_fits_an_entry() -> None:
     entry = cbor.dumps([1, 1 << 47, [[1, [bytes(limits.BATCH_BYTES_MAX)], False]]])
     assert len(entry) < limits.ENTRY_BYTES_MAX < limits.APPEND_BATCH_BYTES
 
@@ -48,7 +48,7 @@ def test_hello_fits_its_frame() -> None:
     assert len(encode(hello)) < limits.FRAME_HELLO_BYTES_MAX
 
 
-def test_each_bound_has_one_line_and_a_unit() -> None:
+def test_limits_are_unique_non_negative_integers() -> None:
     names = re.findall(r"^([A-Z_0-9]+): Final", SOURCE, re.MULTILINE)
     assert len(names) == len(set(names)) > 80
     for name in names:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from syrupy.assertion import SnapshotAssertion
 
-from tests.unit.test_config import INVALID_CLUSTERS, INVALID_FILES, refusal
+from tests.unit.test_config import INVALID_CLUSTERS, INVALID_FILES, load_errors
 
 MORE_FILES = [
     "[node]\nlisten = 'nowhere'",
@@ -22,6 +22,6 @@ MORE_FILES = [
 
 def test_configuration_errors(tmp_path: Path, snapshot: SnapshotAssertion) -> None:
     files = [text for text, _terms in INVALID_FILES + INVALID_CLUSTERS] + MORE_FILES
-    errors = [error for text in files for error in refusal(tmp_path, text)]
-    errors += refusal(tmp_path, TQ_LOG__LEVEL="warn", TQ_LOGS__LEVEL="info", TQ_node__id="x")
+    errors = [error for text in files for error in load_errors(tmp_path, text)]
+    errors += load_errors(tmp_path, TQ_LOG__LEVEL="warn", TQ_LOGS__LEVEL="info", TQ_node__id="x")
     assert "\n".join(errors) == snapshot

@@ -12,7 +12,7 @@ from tq.samples import COMPUTE_BELOW_MAX, HANDLERS, Failed, compute, count_prime
 from tq.verdicts import Fatal, RetryAfter, Stopped
 
 
-def test_they_are_four_and_run_in_all_ways() -> None:
+def test_samples_cover_all_executors() -> None:
     assert {handler.type: handler.executor for handler in HANDLERS} == {
         "echo": "async",
         "sleep": "thread",
@@ -21,18 +21,18 @@ def test_they_are_four_and_run_in_all_ways() -> None:
     }
 
 
-def test_echo() -> None:
+def test_echo_returns_its_payload() -> None:
     assert trio.run(echo, b"\x00hi", create_context()) == b"\x00hi"
 
 
-def test_sleep() -> None:
+def test_sleep_validates_its_duration() -> None:
     assert sleep(b"0.001", create_context()) == b"0.001"
     for wrong in (b"-1", b"nan", b"1e9"):
         with pytest.raises(Fatal, match="cannot sleep"):
             sleep(wrong, create_context())
 
 
-def test_sleep_ends_with_its_cancel() -> None:
+def test_sleep_stops_when_cancelled() -> None:
     context = create_context()
     timer = threading.Timer(0.01, context.cancel)
     timer.start()
@@ -42,12 +42,12 @@ def test_sleep_ends_with_its_cancel() -> None:
 
 
 @pytest.mark.parametrize("bound", [*range(60), 100, 1_000, 7_919, 7_920])
-def test_compute_counts_primes(bound: int) -> None:
+def test_count_primes_matches_trial_division(bound: int) -> None:
     slow = sum(1 for n in range(2, bound) if all(n % d for d in range(2, int(n**0.5) + 1)))
     assert count_primes_below(bound) == slow
 
 
-def test_compute() -> None:
+def test_compute_validates_its_bound() -> None:
     assert compute(b"1000000", create_context()) == b"78498"
     assert compute(b"", create_context()) == b"9592"
     for wrong in (b"-1", b"%d" % (COMPUTE_BELOW_MAX + 1)):
@@ -55,7 +55,7 @@ def test_compute() -> None:
             compute(wrong, create_context())
 
 
-def test_fail() -> None:
+def test_fail_raises_according_to_its_prefix() -> None:
     with pytest.raises(Failed, match="no luck"):
         fail(b"no luck", create_context())
     with pytest.raises(Failed, match="intentional"):

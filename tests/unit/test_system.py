@@ -1,4 +1,4 @@
-"""What only the real world has; tests/integration/conformance/test_disk.py has what the simulated one must do alike."""
+"""The real clock, randomness and disk. tests/integration/conformance/test_disk.py compares the simulated disk."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tq.system import LOCK_NAME, RealClock, RealDisk, RealRandom, find_file_system, is_remote
 
 
-def test_monotonic_time_does_not_go_back() -> None:
+def test_monotonic_time_never_decreases() -> None:
     clock = RealClock()
     readings = [clock.monotonic_ms() for _ in range(1_000)]
     assert readings == sorted(readings)
@@ -24,7 +24,7 @@ def test_wall_time_is_unix_time() -> None:
     assert RealClock().wall_ms() > 1_735_689_600_000  # 2025
 
 
-def test_random_is_of_the_asked_size_and_range() -> None:
+def test_random_respects_size_and_range() -> None:
     random = RealRandom()
     assert len(random.bytes(16)) == 16
     assert len({random.bytes(16) for _ in range(100)}) == 100
@@ -35,7 +35,7 @@ def test_random_is_of_the_asked_size_and_range() -> None:
         random.below(0)
 
 
-def test_only_the_owner_reads_the_data(tmp_path: Path) -> None:
+def test_data_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     root = tmp_path / "above" / "data"
     before = os.umask(0)
     try:
@@ -50,7 +50,7 @@ def test_only_the_owner_reads_the_data(tmp_path: Path) -> None:
         assert path.stat().st_mode & 0o777 == mode, path
 
 
-def test_a_directory_that_is_there_is_taken_as_it_is(tmp_path: Path) -> None:
+def test_existing_directory_is_kept(tmp_path: Path) -> None:
     (tmp_path / "kept").write_text("x")
     disk = RealDisk(str(tmp_path))
     assert disk.list() == ["kept"]
@@ -58,7 +58,7 @@ def test_a_directory_that_is_there_is_taken_as_it_is(tmp_path: Path) -> None:
     assert disk.real_path("a/b") == str(tmp_path / "a" / "b")
 
 
-def test_a_file_in_the_way_is_told(tmp_path: Path) -> None:
+def test_file_in_place_of_the_directory_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(OSError, match="file"):
         RealDisk(str(tmp_path / "file"))
@@ -76,7 +76,7 @@ sys.stdin.read()
 """
 
 
-def test_the_lock_is_between_processes_and_ends_with_its_process(tmp_path: Path) -> None:
+def test_lock_excludes_other_processes_until_its_holder_exits(tmp_path: Path) -> None:
     other = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
@@ -95,7 +95,7 @@ def test_the_lock_is_between_processes_and_ends_with_its_process(tmp_path: Path)
     disk.unlock()
 
 
-def test_a_large_write_is_whole(tmp_path: Path) -> None:
+def test_large_write_is_complete(tmp_path: Path) -> None:
     file = RealDisk(str(tmp_path)).open("big", create=True)
     data = os.urandom(1 << 20) * 8
     file.append(data)
@@ -104,8 +104,8 @@ def test_a_large_write_is_whole(tmp_path: Path) -> None:
     file.close()
 
 
-def test_a_file_does_not_pass_to_children(tmp_path: Path) -> None:
-    """Else a worker's child could keep a lock or a deleted segment alive."""
+def test_descriptors_are_not_inherited(tmp_path: Path) -> None:
+    """Otherwise a child process could keep a lock or a deleted segment alive."""
     disk = RealDisk(str(tmp_path))
     disk.lock()
     file = disk.open("x", create=True)
@@ -121,7 +121,7 @@ def _target(fd: int) -> str:
     try:
         return os.readlink(f"/proc/self/fd/{fd}")
     except FileNotFoundError:
-        return ""  # the listing's own
+        return ""  # The descriptor that listed the directory.
 
 
 # ---- file systems --------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ MOUNTS = r"""
 
 
 @pytest.mark.parametrize(
-    ("path", "kind", "is_far"),
+    ("path", "kind", "expected_remote"),
     [
         ("/", "ext4", False),
         ("/mntx/data", "ext4", False),
@@ -149,19 +149,19 @@ MOUNTS = r"""
         ("/media/disk", "fuseblk", False),
     ],
 )
-def test_the_file_system_of_a_path(path: str, kind: str, is_far: bool) -> None:
+def test_file_system_is_found_by_mount_point(path: str, kind: str, expected_remote: bool) -> None:
     assert find_file_system(MOUNTS, path) == kind
-    assert is_remote(MOUNTS, path) == is_far
+    assert is_remote(MOUNTS, path) == expected_remote
 
 
-def test_a_sandbox_has_a_disk_of_its_own() -> None:
+def test_gvisor_disk_is_not_remote() -> None:
     mounts = "22 1 0:1 / / rw - 9p none rw\n23 22 0:2 / /data rw - 9p none rw\n24 22 0:3 / /nfs rw - nfs a:/ rw"
     assert [is_remote(mounts, path) for path in ("/", "/data", "/nfs")] == [False, False, True]
     assert find_file_system("", "/data") is None
     assert not is_remote("", "/data")
 
 
-def test_a_data_directory_on_the_network_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_remote_data_directory_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text(f"22 1 0:1 / / rw - ext4 none rw\n23 22 0:2 / {tmp_path.resolve()} rw - nfs4 a:/ rw\n")
     monkeypatch.setattr("tq.system.MOUNTS", str(mounts))
@@ -169,13 +169,13 @@ def test_a_data_directory_on_the_network_is_refused(tmp_path: Path, monkeypatch:
     with pytest.raises(OSError, match="of type nfs4"):
         RealDisk(data).lock()
     for is_new in (True, False):
-        disk = RealDisk(data, may_be_remote=is_new)  # what has begun there goes on
+        disk = RealDisk(data, may_be_remote=is_new)  # A directory that already has data stays usable.
         disk.lock()
         disk.unlock()
         assert disk.is_remote
 
 
-def test_only_a_lock_of_another_process_says_that_it_is_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_failure_is_not_reported_as_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_args: object) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 

@@ -1,4 +1,4 @@
-"""The version that is shown is the one that is built."""
+"""The reported version matches the project's version."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tq.version import VERSION
 ROOT = Path(__file__).parents[2]
 
 
-def test_version_is_that_of_the_project() -> None:
+def test_version_matches_pyproject() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert project["version"] == VERSION, "installed from other sources? run: make install"
+    assert project["version"] == VERSION, "run `make install`"
 
 
-def test_version_has_the_form_that_packages_need() -> None:
+def test_version_has_a_valid_form() -> None:
     assert re.fullmatch(r"\d+\.\d+\.\d+((a|b|rc)\d+)?", VERSION)

@@ -1,4 +1,4 @@
-"""Secrets that a person has chosen."""
+"""Hashing and verification of user-chosen passwords."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from tq.auth import passwords
 from tq.errors import InvalidRequest
 
 
-def test_a_hash_knows_its_secret_and_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hash_matches_only_its_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
-    long = "correct horse battery staple " * 4  # more than the 72 bytes that bcrypt itself looks at
+    long = "correct horse battery staple " * 4  # bcrypt itself uses only 72 bytes.
     hash_ = passwords.hash_password(long)
     assert len(hash_) <= 200
     assert passwords.verify(long, hash_)
@@ -25,31 +25,31 @@ def test_a_hash_knows_its_secret_and_no_other(monkeypatch: pytest.MonkeyPatch) -
         ("Grüße aus dem Ofen " * 9, b"$6MAmBVu1/bLtP7Ktr4vlu.$e0lVuQU.sE.mXCBfl5uhc9Ij5/CQUfG"),
     ],
 )
-def test_hashes_that_passlib_made_are_known(secret: str, hash_: bytes) -> None:
-    """As in clusters of 0.2.0."""
+def test_passlib_hashes_are_accepted(secret: str, hash_: bytes) -> None:
+    """Clusters of release 0.2.0 stored such hashes."""
     assert passwords.verify(secret, b"$bcrypt-sha256$v=2,t=2b,r=4" + hash_)
 
 
-def test_a_hash_that_is_none_knows_nothing() -> None:
+def test_malformed_or_slow_hash_never_matches() -> None:
     slow = b"$bcrypt-sha256$v=2,t=2b,r=31$XHxWMb3bM7CHcpL1kV7JPe$Y5MEK1ycr6ooNclzV7EEUB45xOC.BEa"
     for hash_ in (b"", b"\xff", b"password", b"$2b$12$short", slow):
         assert not passwords.verify("correct horse", hash_)
 
 
-def test_whatever_is_typed_is_right_or_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_accepts_any_string(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
     hash_ = passwords.hash_password("correct horse")
     for secret in ("\0" * 20, "\udc80", "x" * 5_000, ""):
         assert not passwords.verify(secret, hash_)
 
 
-def test_what_is_short_is_refused_without_saying_it() -> None:
-    with pytest.raises(InvalidRequest, match="12 to 1000") as told:
+def test_short_password_is_rejected_without_repeating_it() -> None:
+    with pytest.raises(InvalidRequest, match="12 to 1000") as caught:
         passwords.hash_password("hunter2")
-    assert "hunter2" not in told.value.message
+    assert "hunter2" not in caught.value.message
 
 
-def test_name_and_secret() -> None:
+def test_parse_splits_name_and_password() -> None:
     assert passwords.parse("ana:a:b") == passwords.PasswordKey("ana", "a:b")
     assert "a:b" not in repr(passwords.parse("ana:a:b"))
     for text in ("", "ana", "ana:", ":secret", "tq_0123456789ab_" + "0" * 49):

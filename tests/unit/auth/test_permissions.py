@@ -1,4 +1,4 @@
-"""Permissions, roles, and which queues patterns mean."""
+"""Permissions, roles and queue patterns."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tq.auth.permissions import ALL, ALL_QUEUES, NAMES, ROLES, Permission, QueueScope, from_names, names_of
 
 
-def test_who_may_do_all_may_do_each() -> None:
+def test_admin_implies_all_permissions() -> None:
     assert from_names(["admin"]) == ALL == ROLES["admin"]
     assert all(permission in ALL for permission in Permission)
     assert names_of(from_names(["read", "submit"])) == ["submit", "read"]
@@ -27,7 +27,7 @@ def test_who_may_do_all_may_do_each() -> None:
         (("a*", "b"), ["a", "ab", "b"], ["ba"]),
     ],
 )
-def test_patterns(patterns: tuple[str, ...], seen: list[str], hidden: list[str]) -> None:
+def test_queue_scope_matches_patterns(patterns: tuple[str, ...], seen: list[str], hidden: list[str]) -> None:
     queues = QueueScope(patterns)
     assert [queue for queue in seen + hidden if queue in queues] == seen
     assert queues.find_hidden(seen + hidden) == hidden

@@ -1,4 +1,4 @@
-"""Exactly our subset of CBOR gets through; everything else is a ValueError."""
+"""The decoders accept exactly tq's subset of CBOR, and raise ValueError for everything else."""
 
 from __future__ import annotations
 
@@ -28,31 +28,31 @@ GOOD: list[Any] = [
 
 
 @pytest.mark.parametrize("value", GOOD, ids=lambda value: repr(value)[:40])
-def test_what_dumps_writes_loads_reads(value: Any) -> None:
+def test_loads_reads_what_dumps_writes(value: Any) -> None:
     for read in (cbor.loads, cbor.loads_shaped):
-        got = read(cbor.dumps(value))
-        assert got == value
-        assert type(got) is type(value)
+        decoded = read(cbor.dumps(value))
+        assert decoded == value
+        assert type(decoded) is type(value)
 
 
 @pytest.mark.parametrize("value", GOOD, ids=lambda value: repr(value)[:40])
 @pytest.mark.parametrize("tail", [b"\x00", b"\xf6", b"\xff", b"\x40", bytes(2000), b"\x59\x04\x00" + bytes(1024)])
-def test_nothing_may_follow(value: Any, tail: bytes) -> None:
+def test_trailing_data_is_rejected(value: Any, tail: bytes) -> None:
     for read in (cbor.loads, cbor.loads_shaped):
         with pytest.raises(ValueError):
             read(cbor.dumps(value) + tail)
 
 
 @pytest.mark.parametrize("value", GOOD, ids=lambda value: repr(value)[:40])
-def test_nothing_may_lack(value: Any) -> None:
+def test_truncated_data_is_rejected(value: Any) -> None:
     raw = cbor.dumps(value)
     for end in range(max(0, len(raw) - 30), len(raw)):
         with pytest.raises(ValueError):
             cbor.loads(raw[:end])
 
 
-def test_readers_do_not_meet() -> None:
-    """Threads, and what the collector calls in the middle of a read, have readers of their own."""
+def test_threads_do_not_share_decoders() -> None:
+    """Each thread needs its own decoder, and so does a finalizer that runs during decoding."""
     raws = [cbor.dumps([number, bytes(number), {"n": [number] * 9}]) for number in range(200)]
     wrong: list[object] = []
 
@@ -77,7 +77,7 @@ def test_readers_do_not_meet() -> None:
     assert wrong == []
 
 
-def test_no_reader_keeps_what_is_large() -> None:
+def test_pooled_decoder_does_not_retain_large_input() -> None:
     tracemalloc.start()
     try:
         cbor.loads(cbor.dumps(bytes(50_000_000)))
@@ -91,7 +91,7 @@ def _tag(number: int) -> bytes:
 
 
 @pytest.mark.parametrize("padding", [0, 2000], ids=["small", "large"])
-def test_every_tag_is_refused(padding: int) -> None:
+def test_every_tag_is_rejected(padding: int) -> None:
     end = cbor.dumps(bytes(padding))
     numbers = [*range(300 if padding else 66_000), 43_000, 55_799, 1 << 31, 1 << 32, (1 << 64) - 1]
     for number in numbers:
@@ -102,7 +102,7 @@ def test_every_tag_is_refused(padding: int) -> None:
                 break
 
 
-REFUSED = {
+INVALID = {
     "empty": b"",
     "indefinite bytes": b"\x5f\x41a\xff",
     "indefinite text": b"\x7f\x61a\xff",
@@ -136,14 +136,14 @@ REFUSED = {
     "bytes that lie": b"\x5b\x7f" + b"\xff" * 7,
     "text that lies": b"\x7a\xff\xff\xff\xff",
 }
-SHAPED_LETS_BY = {"NaN 16", "NaN 32", "NaN 64", "infinity 16", "-infinity 64", "undefined", "simple 0", "simple 255",
+ACCEPTED_BY_LOADS_SHAPED = {"NaN 16", "NaN 32", "NaN 64", "infinity 16", "-infinity 64", "undefined", "simple 0", "simple 255",
                   "below -2**63", "-2**64", "bytes key"}  # fmt: skip
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", INVALID)
 @pytest.mark.parametrize("where", ["alone", "deep", "in a map", "large"])
-def test_refused(name: str, where: str) -> None:
-    raw = REFUSED[name]
+def test_invalid_cbor_is_rejected(name: str, where: str) -> None:
+    raw = INVALID[name]
     raw = {
         "alone": raw,
         "deep": b"\x82\x00\x81" + raw,
@@ -152,8 +152,8 @@ def test_refused(name: str, where: str) -> None:
     }[where]
     with pytest.raises(ValueError):
         cbor.loads(raw)
-    if name in SHAPED_LETS_BY:
-        cbor.loads_shaped(raw)  # said in its theory
+    if name in ACCEPTED_BY_LOADS_SHAPED:
+        cbor.loads_shaped(raw)  # The module docstring lists these exceptions.
     else:
         with pytest.raises(ValueError):
             cbor.loads_shaped(raw)
@@ -161,7 +161,7 @@ def test_refused(name: str, where: str) -> None:
 
 @pytest.mark.parametrize("padding", [b"", cbor.dumps(bytes(2000))], ids=["small", "large"])
 @pytest.mark.parametrize("nest", [b"\x81", b"\xa1\x61k"], ids=["array", "map"])
-def test_depth_is_bounded(padding: bytes, nest: bytes) -> None:
+def test_depth_is_limited(padding: bytes, nest: bytes) -> None:
     outer = b"\x82" + padding if padding else b"\x81"
     for read in (cbor.loads, cbor.loads_shaped):
         read(outer + nest * (CBOR_DEPTH_MAX - 1) + b"\x00")
@@ -174,7 +174,7 @@ def test_depth_is_bounded(padding: bytes, nest: bytes) -> None:
 @given(st.binary(max_size=200))
 @example(b"\xd8\x1c" * 3000)
 @example(b"\xc4\x82\x1b" + b"\xff" * 8 + b"\x01")
-def test_any_bytes_give_a_value_of_ours_or_value_error(raw: bytes) -> None:
+def test_random_bytes_decode_or_raise_value_error(raw: bytes) -> None:
     try:
         value = cbor.loads(raw)
     except ValueError:
@@ -192,7 +192,7 @@ VALUES = st.recursive(
 
 @settings(max_examples=EXAMPLES_MAX, deadline=None)
 @given(VALUES, st.binary(min_size=1, max_size=2000))
-def test_round_trip_and_tail(value: Any, tail: bytes) -> None:
+def test_random_values_round_trip_without_trailing_data(value: Any, tail: bytes) -> None:
     raw = cbor.dumps([value])
     assert cbor.loads(raw) == [value]
     for read in (cbor.loads, cbor.loads_shaped):
@@ -201,7 +201,7 @@ def test_round_trip_and_tail(value: Any, tail: bytes) -> None:
 
 
 @given(st.lists(st.binary(max_size=12), max_size=4))
-def test_what_is_joined_is_read_as_one_array(datas: list[bytes]) -> None:
+def test_loads_joined_equals_decoding_one_array(datas: list[bytes]) -> None:
     try:
         expected = cbor.loads_shaped(cbor.array_header(len(datas)) + b"".join(datas))
     except ValueError:
@@ -211,12 +211,12 @@ def test_what_is_joined_is_read_as_one_array(datas: list[bytes]) -> None:
         assert repr(cbor.loads_joined(datas)) == repr(expected)  # NaN is not equal to itself
 
 
-def test_each_of_many_is_read_as_alone() -> None:
+def test_loads_joined_returns_each_value() -> None:
     values: list[object] = [[1, b"x"], "text", {"a": [None]}]
     assert cbor.loads_joined([cbor.dumps(value) for value in values]) == values
 
 
-def test_what_is_written_by_hand_is_as_the_library_writes_it() -> None:
+def test_fast_encoders_match_the_library() -> None:
     for size in [*range(300), 65_535, 65_536]:
         data = b"x" * size
         assert cbor.dumps_bytes(data) == cbor.dumps(data)
@@ -232,7 +232,7 @@ def test_what_is_written_by_hand_is_as_the_library_writes_it() -> None:
     [*GOOD, [1.5, -7, 1 << 40, "x" * 300, b"y" * 70_000, {"a": [{"b": []}] * 30}], [[[]]] * 300, {str(n): n for n in range(300)}],
     ids=lambda value: repr(value)[:40],
 )  # fmt: skip
-def test_values_are_counted_by_their_heads(value: Any) -> None:
+def test_check_value_count_counts_nested_values(value: Any) -> None:
     count = values_in(value)
     raw = cbor.dumps(value)
     cbor.check_value_count([raw, raw], 2 * count)

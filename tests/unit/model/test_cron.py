@@ -1,4 +1,4 @@
-"""When schedules are due, above all on the days on which clocks are changed."""
+"""Run times of schedules, especially around daylight saving time changes."""
 
 from __future__ import annotations
 
@@ -17,37 +17,37 @@ def ms(*moment: int) -> int:
     return round(datetime(*moment, tzinfo=UTC).timestamp() * 1000)  # type: ignore[misc, arg-type]
 
 
-def shown(expression: str, zone: str, after_ms: int, count: int) -> list[str]:
-    found = []
+def next_runs(expression: str, zone: str, after_ms: int, count: int) -> list[str]:
+    runs = []
     for _ in range(count):
         next_ms = get_timetable(expression, zone).next_after(after_ms)
         assert next_ms is not None
         assert next_ms > after_ms
         after_ms = next_ms
-        found.append(format_local_time(after_ms, zone))
-    return found
+        runs.append(format_local_time(after_ms, zone))
+    return runs
 
 
-def test_a_skipped_time_runs_right_after_the_gap() -> None:
+def test_skipped_time_runs_after_the_gap() -> None:
     for expression in ("30 2 * * *", "0 30 2 * * *"):
-        assert shown(expression, "Europe/Berlin", ms(2024, 3, 30), 3) == [
+        assert next_runs(expression, "Europe/Berlin", ms(2024, 3, 30), 3) == [
             "2024-03-30 02:30 CET", "2024-03-31 03:00 CEST", "2024-04-01 02:30 CEST",
         ]  # fmt: skip
 
 
-def test_a_time_that_happens_twice_runs_once() -> None:
+def test_repeated_time_runs_once() -> None:
     for expression in ("30 2 * * *", "0 30 2 * * *"):
-        assert shown(expression, "Europe/Berlin", ms(2024, 10, 26), 3) == [
+        assert next_runs(expression, "Europe/Berlin", ms(2024, 10, 26), 3) == [
             "2024-10-26 02:30 CEST", "2024-10-27 02:30 CEST", "2024-10-28 02:30 CET",
         ]  # fmt: skip
     between_both = ms(2024, 10, 27, 1, 10)  # 02:10 for the second time
-    assert shown("30 2 * * *", "Europe/Berlin", between_both, 1) == ["2024-10-28 02:30 CET"]
+    assert next_runs("30 2 * * *", "Europe/Berlin", between_both, 1) == ["2024-10-28 02:30 CET"]
 
 
-def test_elapsed_time_counts_where_there_is_a_star() -> None:
+def test_wildcard_fields_use_elapsed_time() -> None:
     start_ms = ms(2024, 10, 26, 23, 59)
-    found = shown("*/15 * * * *", "Europe/Berlin", start_ms, 16)
-    assert found[3:12:4] == ["2024-10-27 02:45 CEST", "2024-10-27 02:45 CET", "2024-10-27 03:45 CET"]
+    runs = next_runs("*/15 * * * *", "Europe/Berlin", start_ms, 16)
+    assert runs[3:12:4] == ["2024-10-27 02:45 CEST", "2024-10-27 02:45 CET", "2024-10-27 03:45 CET"]
     assert get_timetable("@every 90s", "Europe/Berlin").next_after(ms(2024, 3, 31, 1)) == ms(2024, 3, 31, 1, 1, 30)
 
 
@@ -56,7 +56,7 @@ CHANGES = {
     "America/New_York": [(2024, 3, 10), (2024, 11, 3)],
     "Australia/Lord_Howe": [(2024, 4, 7), (2024, 10, 6)],  # by half an hour
     "America/Havana": [(2024, 3, 10), (2024, 11, 3)],  # at midnight
-    "Pacific/Apia": [(2011, 12, 30)],  # a day that did not happen
+    "Pacific/Apia": [(2011, 12, 30)],  # A whole day was skipped.
 }
 EXPRESSIONS = {
     "30 2 * * *": ({30}, {2}), "0 0 * * *": ({0}, {0}), "15 0,1,2,3 * * *": ({15}, {0, 1, 2, 3}), "*/20 1 * * *": ({0, 20, 40}, {1}),
@@ -65,40 +65,42 @@ EXPRESSIONS = {
 
 
 @pytest.mark.parametrize("zone", CHANGES)
-def test_the_rules_hold_wherever_clocks_are_changed(zone: str) -> None:
-    """Against a look at each minute."""
+def test_clock_changes_match_a_brute_force_model(zone: str) -> None:
+    """Compare with a model that examines every minute."""
     place = ZoneInfo(zone)
     for day in CHANGES[zone]:
         begin = datetime(*day, tzinfo=UTC) - timedelta(hours=24)
         minutes = [begin + timedelta(minutes=n) for n in range(60 * 60)]
         walls = [minute.astimezone(place).replace(tzinfo=None) for minute in minutes]
         for expression, (at_minute, at_hour) in EXPRESSIONS.items():
-            wanted, done = [], walls[0]
+            expected, done = [], walls[0]
             for minute, wall in zip(minutes[1:], walls[1:], strict=True):
                 if "*" in expression[:4]:
                     is_due = wall.minute in at_minute and wall.hour in at_hour
-                else:  # some time that had not been shown before has come, or was jumped over
+                else:  # A run is due if a matching wall-clock time was newly reached or skipped.
                     fresh = [done + timedelta(minutes=n + 1) for n in range(round((wall - done).total_seconds()) // 60)]
                     is_due = any(one.minute in at_minute and one.hour in at_hour for one in fresh)
                     done = max(done, wall)
                 if is_due:
-                    wanted.append(minute)
-            found, after_ms = [], round(begin.timestamp() * 1000)
+                    expected.append(minute)
+            runs, after_ms = [], round(begin.timestamp() * 1000)
             while (next_ms := get_timetable(expression, zone).next_after(after_ms)) is not None and next_ms <= minutes[
                 -1
             ].timestamp() * 1000:
                 after_ms = next_ms
-                found.append(datetime.fromtimestamp(next_ms / 1000, UTC))
-            assert found == wanted, expression
+                runs.append(datetime.fromtimestamp(next_ms / 1000, UTC))
+            assert runs == expected, expression
 
 
 def test_rare_days_are_found() -> None:
-    assert shown("0 12 29 2 *", "UTC", ms(2026, 1, 1), 2) == ["2028-02-29 12:00 UTC", "2032-02-29 12:00 UTC"]
-    assert shown("*/30 2 29 3 *", "Europe/Berlin", ms(2020, 1, 1), 1) == ["2021-03-29 02:00 CEST"]  # 2020: not there
-    assert shown("0 9 L * *", "UTC", ms(2026, 1, 31, 10), 1) == ["2026-02-28 09:00 UTC"]
+    assert next_runs("0 12 29 2 *", "UTC", ms(2026, 1, 1), 2) == ["2028-02-29 12:00 UTC", "2032-02-29 12:00 UTC"]
+    assert next_runs("*/30 2 29 3 *", "Europe/Berlin", ms(2020, 1, 1), 1) == [
+        "2021-03-29 02:00 CEST"
+    ]  # That time was skipped in 2020.
+    assert next_runs("0 9 L * *", "UTC", ms(2026, 1, 31, 10), 1) == ["2026-02-28 09:00 UTC"]
 
 
-def test_start_and_end_bound_the_times() -> None:
+def test_start_and_end_limit_the_runs() -> None:
     start_ms, end_ms = ms(2026, 5, 1), ms(2026, 5, 2)
     daily = get_timetable("@daily", "UTC", start_ms, end_ms)
     assert [daily.next_after(ms(2026, 1, 1)), daily.next_after(start_ms), daily.next_after(end_ms)] == [
@@ -111,7 +113,7 @@ def test_start_and_end_bound_the_times() -> None:
 
 
 @pytest.mark.parametrize(
-    ("expression", "zone", "said"),
+    ("expression", "zone", "pattern"),
     [
         ("61 * * * *", "UTC", "'61' is not a valid minute"),
         ("0 0 3 * * FOO", "UTC", "'FOO' is not a valid day of the week"),
@@ -124,23 +126,23 @@ def test_start_and_end_bound_the_times() -> None:
         ("@daily", "../../etc/passwd", "IANA time zone"),
     ],
 )
-def test_what_makes_no_sense_is_refused(expression: str, zone: str, said: str) -> None:
-    with pytest.raises(InvalidRequest, match=said):
+def test_invalid_schedule_is_rejected(expression: str, zone: str, pattern: str) -> None:
+    with pytest.raises(InvalidRequest, match=pattern):
         get_timetable(expression, zone)
 
 
 @pytest.mark.parametrize("expression", ["0 3 * * *", "* * * * *", "@every 1h", "59 23 31 12 *"])
 @pytest.mark.parametrize("zone", ["UTC", "America/New_York", "Pacific/Kiritimati"])
-def test_there_are_no_times_where_the_calendar_ends(expression: str, zone: str) -> None:
+def test_no_run_is_after_year_9999(expression: str, zone: str) -> None:
     last_ms = ms(9999, 1, 1)
     for moment_ms in (*range(last_ms - 3 * DAY_MS, last_ms + 3 * DAY_MS, HOUR_MS), ms(9999, 12, 31, 23), TIME_MS_MAX):
-        found_ms = get_timetable(expression, zone).next_after(moment_ms)
-        assert found_ms is None or (moment_ms < found_ms <= last_ms and format_local_time(found_ms, zone))
+        next_ms = get_timetable(expression, zone).next_after(moment_ms)
+        assert next_ms is None or (moment_ms < next_ms <= last_ms and format_local_time(next_ms, zone))
     assert get_timetable(expression, zone, TIME_MS_MAX).next_after(0) is None
 
 
 @pytest.mark.parametrize(
-    ("expression", "said"),
+    ("expression", "pattern"),
     [
         ("*/90 * * * *", r"'\*/90' .* minute 0,.*@every 90m"),
         ("0 */36 * * *", "hour 0,.*@every 36h"),
@@ -152,25 +154,25 @@ def test_there_are_no_times_where_the_calendar_ends(expression: str, zone: str) 
         ("0,5/90 * * * *", "minute 5,"),
     ],
 )
-def test_a_step_that_is_longer_than_its_field_is_a_fault_and_runs_as_it_did(expression: str, said: str) -> None:
-    assert re.search(said, describe_mistake(expression, "UTC") or "")
+def test_oversized_step_is_a_mistake_but_still_runs(expression: str, pattern: str) -> None:
+    assert re.search(pattern, describe_mistake(expression, "UTC") or "")
     assert get_timetable(expression, "UTC").next_after(0) is not None
 
 
 @pytest.mark.parametrize(
     "expression", ["*/60 * * * *", "0 */24 * * *", "*/45 9-17 * * MON-FRI", "0 0 */31 * *", "@daily", "@every 90m"]
 )
-def test_what_does_what_it_says(expression: str) -> None:
+def test_correct_schedule_has_no_mistake(expression: str) -> None:
     assert describe_mistake(expression, "UTC", 0, ms(2030, 1, 1)) is None
 
 
-def test_a_window_that_no_run_falls_into() -> None:
+def test_window_without_a_run_is_a_mistake() -> None:
     noon, evening = ms(2026, 5, 1, 12), ms(2026, 5, 1, 18)
     assert "before it starts" in (describe_mistake("@hourly", "UTC", evening, noon) or "")
     for expression in ("0 3 * * *", "@yearly"):
         assert "no run" in (describe_mistake(expression, "UTC", noon, evening) or "")
     assert describe_mistake("@every 5h", "UTC", noon, evening) is None
-    assert describe_mistake("@daily", "UTC", None, ms(1970, 1, 2)) is None, "it is over, and was right"
+    assert describe_mistake("@daily", "UTC", None, ms(1970, 1, 2)) is None, "an expired schedule is not a mistake"
 
 
 @pytest.mark.parametrize(
@@ -184,7 +186,7 @@ def test_a_window_that_no_run_falls_into() -> None:
         *[(typed, None) for typed in ("PST", "AEST", "GMT+2", "UTC+1", "Etc/GMT+15", "Europe/Lublin", "Asia/Bali")],
     ],
 )
-def test_a_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None) -> None:
+def test_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None) -> None:
     with pytest.raises(InvalidRequest) as raised:
         get_timetable("@daily", typed)
     assert raised.value.message.partition("Did you mean ")[2] == (f"{meant!r}?" if meant else "")

@@ -1,4 +1,4 @@
-"""Rates, as they are written, and what may start by them."""
+"""Parsing and evaluation of rate limits."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tq.model.rates import Rate, parse
 
 
 @pytest.mark.parametrize(
-    ("text", "rate", "said"),
+    ("text", "rate", "canonical"),
     [
         ("100/s", Rate(100, 1_000, 10), "100/s"), ("5/m", Rate(5, 60_000, 1), "5/m"), ("5/min", Rate(5, 60_000, 1), "5/m"),
         ("1/10s", Rate(1, 10_000, 1), "1/10s"), ("100/1000ms burst 20", Rate(100, 1_000, 20), "100/s burst 20"), ("3/7ms", Rate(3, 7, 42), "3/7ms"),
     ],
 )  # fmt: skip
-def test_written(text: str, rate: Rate, said: str) -> None:
+def test_rate_is_parsed_and_formatted(text: str, rate: Rate, canonical: str) -> None:
     assert parse("rate", text) == rate
-    assert str(rate) == said
-    assert parse("rate", said) == rate
+    assert str(rate) == canonical
+    assert parse("rate", canonical) == rate
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_written(text: str, rate: Rate, said: str) -> None:
         "١/s",
     ],
 )
-def test_what_is_no_rate_is_refused(text: Any) -> None:
+def test_invalid_rate_is_rejected(text: Any) -> None:
     with pytest.raises(InvalidRequest, match="rate"):
         parse("rate", text)
 
@@ -54,11 +54,11 @@ def test_what_is_no_rate_is_refused(text: Any) -> None:
     st.builds(Rate, st.integers(1, 200), st.integers(1, 2_000), st.integers(1, 20)),
     st.lists(st.tuples(st.integers(0, 500), st.integers(1, 30)), max_size=40),
 )
-def test_no_span_of_time_has_more_than_the_rate_and_the_burst(rate: Rate, asked: list[tuple[int, int]]) -> None:
+def test_no_period_exceeds_the_rate_plus_the_burst(rate: Rate, requests: list[tuple[int, int]]) -> None:
     now, moment, starts = 1_700_000_000_000, 0, []
-    for wait, wanted in asked:
+    for wait, requested in requests:
         now += wait
-        count = min(wanted, rate.available(moment, now))
+        count = min(requested, rate.available(moment, now))
         if count:
             moment = rate.consume(moment, now, count)
             starts.append((now, count))
@@ -73,7 +73,7 @@ def test_no_span_of_time_has_more_than_the_rate_and_the_burst(rate: Rate, asked:
             assert total <= rate.burst + (at - began) * rate.starts / rate.per_ms
 
 
-def test_what_is_given_back_may_start_again() -> None:
+def test_refunded_starts_are_available_again() -> None:
     rate = Rate(10, 1_000, 2)
     moment = rate.consume(0, 1_000, 2)
     assert rate.available(moment, 1_000) == 0

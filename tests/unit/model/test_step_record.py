@@ -1,4 +1,4 @@
-"""Rows of what a task remembers: written and read."""
+"""Encoding and decoding of step records."""
 
 import pytest
 
@@ -22,28 +22,28 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("row", "step"), ROWS, ids=range(len(ROWS)))
-def test_a_row_says_what_was_remembered(row: bytes, step: StepRecord) -> None:
+def test_record_survives_a_round_trip(row: bytes, step: StepRecord) -> None:
     assert step_record.decode(row) == step
 
 
-def test_fields_of_a_later_version_are_passed_over() -> None:
+def test_unknown_trailing_fields_are_ignored() -> None:
     row = cbor.dumps([*cbor.loads(step_record.encode_cut(KEY, "charge", 3)), "more"])
     assert step_record.decode(row) == StepRecord(Kind.CUT, KEY, "charge", 3)
 
 
 @pytest.mark.parametrize("row", [b"", b"\x80", b"\x01", cbor.dumps([99, KEY, "", 0]), cbor.dumps([0])])
-def test_what_is_no_row_is_refused(row: bytes) -> None:
+def test_invalid_row_is_rejected(row: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         step_record.decode(row)
 
 
-def test_a_sleep_ends_at_a_time_or_so_long_after_its_row() -> None:
+def test_ends_ms_is_absolute_or_relative_to_the_row() -> None:
     assert step_record.decode(step_record.encode_sleep(KEY, 5, None)).ends_ms(100) == 105
     assert step_record.decode(step_record.encode_sleep(KEY, None, 300)).ends_ms(100) == 300
     assert step_record.decode(step_record.encode_tasks(KEY, "add", [])).ends_ms(100) is None
 
 
-def test_a_new_task_can_begin_with_what_had_ended_before_a_step() -> None:
+def test_rows_finished_before_excludes_open_steps() -> None:
     a, b, book, undo, wait, f = (bytes([n]) * 16 for n in range(1, 7))
     rows = [
         step_record.encode_result(a, "a", 1, "", None),
@@ -65,10 +65,10 @@ def test_a_new_task_can_begin_with_what_had_ended_before_a_step() -> None:
     }
     assert before == {"a": [], "b": [0], "sleep": [0, 5], "f": list(range(10))}
     assert step_record.rows_finished_before(read[:8], b"none") is None
-    assert step_record.rows_finished_before([*read[:8], read[10]], f) == [0, 2, 3, 5, 6, 7], "b and wait go on there"
+    assert step_record.rows_finished_before([*read[:8], read[10]], f) == [0, 2, 3, 5, 6, 7], "b and wait are still open"
 
 
-def test_nothing_is_cut_off_without_what_had_cut_it_off() -> None:
+def test_rows_finished_before_keeps_a_cut_with_its_error() -> None:
     a, b, c = (bytes([n]) * 16 for n in range(1, 4))
     rows = [
         step_record.encode_cut(a, "a", 1),

@@ -1,4 +1,4 @@
-"""Specs: what is written is read back; what is wrong is refused by name."""
+"""Task specs survive a round trip, and errors name the invalid field."""
 
 from __future__ import annotations
 
@@ -60,17 +60,17 @@ GOOD = {
 
 
 @pytest.mark.parametrize("task", GOOD.values(), ids=GOOD)
-def test_written_and_read(task: Spec) -> None:
+def test_spec_survives_a_round_trip(task: Spec) -> None:
     raw = encode(task)
-    got = parse(raw)
-    assert got == task
-    assert type(got) is Spec
-    assert type(got.retry) is Retry
+    parsed = parse(raw)
+    assert parsed == task
+    assert type(parsed) is Spec
+    assert type(parsed.retry) is Retry
 
 
 @pytest.mark.parametrize("task", GOOD.values(), ids=GOOD)
-def test_defaults_written_out_mean_the_same(task: Spec) -> None:
-    """Every option that has a value, default or not, in any order."""
+def test_explicit_defaults_are_equivalent(task: Spec) -> None:
+    """Encode every option that has a value, including defaults, in reverse order."""
     options: dict[int, Any] = {int(number): task[at] for number, at in task_spec.FIELD_OF.items()}
     options |= {11: dict(reversed(task.headers))}
     options = {number: value for number, value in reversed(options.items()) if value is not None}
@@ -79,15 +79,15 @@ def test_defaults_written_out_mean_the_same(task: Spec) -> None:
     assert parse(cbor.dumps([*task[:5], options])) == task
 
 
-def test_defaults_are_left_out() -> None:
+def test_encode_omits_defaults() -> None:
     assert encode(PLAIN) == b"\x83\x50" + ID + b"\x64echo\x45hello"
     assert parse(cbor.dumps([ID, "echo", b"hello", "default"])) == PLAIN
     assert parse(cbor.dumps([ID, "echo", b"hello", "default", 150])) == PLAIN
     assert parse(cbor.dumps([ID, "echo", b"hello", "default", 150, {}])) == PLAIN
 
 
-def test_heads_may_be_longer_than_they_must() -> None:
-    """Plain CBOR; some encoders do it. Both ways of reading take it."""
+def test_oversized_headers_are_accepted() -> None:
+    """Longer headers are valid CBOR, and some encoders write them. Both decoding paths accept them."""
     five = b"\x58\x10" + ID + b"\x79\x00\x04echo" + b"\x5a\x00\x00\x00\x05hello" + b"\x78\x07default" + b"\x19\x00\x96"
     for head in (b"\x85", b"\x98\x05", b"\x99\x00\x05", b"\x9a\x00\x00\x00\x05", b"\x9b" + bytes(7) + b"\x05"):
         assert parse(head + five) == PLAIN
@@ -96,16 +96,16 @@ def test_heads_may_be_longer_than_they_must() -> None:
             assert parse(head + five + options) == PLAIN._replace(delay_ms=7)
 
 
-def test_nothing_may_follow() -> None:
+def test_trailing_or_missing_bytes_are_rejected() -> None:
     for fields in ([ID, "t", b""], [ID, "t", b"", "q"], [ID, "t", b"", "q", 1], [ID, "t", b"", "q", 1, {2: 7}]):
         raw = cbor.dumps(fields)
         longer_head = bytes((0x98, len(fields))) + raw[1:]
-        for whole in (raw, longer_head):
-            parse(whole)
+        for complete in (raw, longer_head):
+            parse(complete)
             with pytest.raises(InvalidRequest):
-                parse(whole + b"\x00")
+                parse(complete + b"\x00")
             with pytest.raises(InvalidRequest):
-                parse(whole[:-1])
+                parse(complete[:-1])
 
 
 def with_options(options: dict[Any, Any]) -> bytes:
@@ -154,7 +154,7 @@ BAD_FIELDS: list[tuple[str, list[Any], str]] = [
 
 
 @pytest.mark.parametrize(("fields", "named"), [case[1:] for case in BAD_FIELDS], ids=[case[0] for case in BAD_FIELDS])
-def test_bad_fields_are_named(fields: list[Any], named: str) -> None:
+def test_error_names_the_invalid_field(fields: list[Any], named: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse(cbor.dumps(fields))
     assert caught.value.detail["field"] == named
@@ -185,13 +185,13 @@ BAD_OPTIONS: list[tuple[dict[Any, Any], str]] = [
 
 
 @pytest.mark.parametrize(("options", "named"), BAD_OPTIONS, ids=lambda value: repr(value)[:40])
-def test_bad_options_are_named(options: dict[Any, Any], named: str) -> None:
+def test_error_names_the_invalid_option(options: dict[Any, Any], named: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse(with_options(options))
     assert caught.value.detail["field"] == named
 
 
-def test_what_is_later_is_refused_by_name() -> None:
+def test_unknown_option_is_unsupported() -> None:
     for option in Option:
         if option not in task_spec.FIELD_OF:
             with pytest.raises(Unsupported, match=option.name.lower()):
@@ -202,13 +202,13 @@ def test_what_is_later_is_refused_by_name() -> None:
         assert caught.value.detail == {"field": "options", "value": number}
 
 
-def test_sizes() -> None:
-    most = limits.PAYLOAD_BYTES_MAX
-    assert len(parse(cbor.dumps([ID, "t", bytes(most)])).payload) == most
-    assert len(parse(cbor.dumps([ID, "t", bytes(most), "q", 1, {2: 7}])).payload) == most
+def test_size_limits_are_enforced() -> None:
+    maximum = limits.PAYLOAD_BYTES_MAX
+    assert len(parse(cbor.dumps([ID, "t", bytes(maximum)])).payload) == maximum
+    assert len(parse(cbor.dumps([ID, "t", bytes(maximum), "q", 1, {2: 7}])).payload) == maximum
     for raw in (
-        cbor.dumps([ID, "t", bytes(most + 1)]),
-        cbor.dumps([ID, "t", bytes(most + 1), "q", 1, {2: 7}]),
+        cbor.dumps([ID, "t", bytes(maximum + 1)]),
+        cbor.dumps([ID, "t", bytes(maximum + 1), "q", 1, {2: 7}]),
         bytes(limits.SPEC_BYTES_MAX + 1),
         with_options({11: {"a": "v" * limits.HEADERS_BYTES_MAX}}),
         cbor.dumps([ID, "t", b"", "q", 1, {9: "k", 11: {"a": "é" * (limits.HEADERS_BYTES_MAX // 2)}}]),
@@ -219,12 +219,12 @@ def test_sizes() -> None:
     assert parse(with_options({11: {"a": "v" * (limits.HEADERS_BYTES_MAX - 1)}})).headers
 
 
-def test_options_are_read_strictly() -> None:
-    """The map is not built by the decoder, so what the decoder would refuse is refused by us."""
+def test_malformed_options_are_rejected() -> None:
+    """The library does not build the options map, so ``parse`` must reject what the library would."""
     five = cbor.dumps([ID, "t", b"", "q", 1])[1:]
     for options in (
-        b"\xa2\x02\x01\x02\x01",  # twice the same number
-        b"\xa2\x02\x01\x18\x02\x01",  # the same in another length
+        b"\xa2\x02\x01\x02\x01",  # duplicate option
+        b"\xa2\x02\x01\x18\x02\x01",  # duplicate option with a longer header
         b"\xbf\x02\x01\xff",  # indefinite
         b"\xa1\x02",  # no value
         b"\xa1\x02\x01\x00",  # something behind
@@ -232,8 +232,8 @@ def test_options_are_read_strictly() -> None:
         b"\xa1\x02\xf9\x7e\x00",  # NaN
         b"\xa1\x80\x01",  # array as key
         b"\xa1\x0b\xa1\x80\x60",  # array as key of the headers
-        b"\xa1\x0b\xa2\x61a\x60\x61a\x60",  # the same header twice
-        cbor.dumps(dict.fromkeys(range(len(Option) + 1), 0)),  # more than there are
+        b"\xa1\x0b\xa2\x61a\x60\x61a\x60",  # duplicate header
+        cbor.dumps(dict.fromkeys(range(len(Option) + 1), 0)),  # more options than exist
         b"\xbb" + b"\xff" * 8,
         b"",
     ):
@@ -241,8 +241,8 @@ def test_options_are_read_strictly() -> None:
             parse(b"\x86" + five + options)
 
 
-def test_hash_collisions_do_not_hold_the_broker() -> None:
-    """Arrays as keys could be made to collide by the ten thousand; they are refused at the first."""
+def test_array_keys_are_rejected_before_hashing() -> None:
+    """An attacker could make thousands of array keys collide, so the first one is rejected."""
     keys = b"".join(b"\x82" + struct.pack(">BQBQ", 0x1B, n, 0x1B, n) + b"\x00" for n in range(1000))
     five = cbor.dumps([ID, "t", b"", "q", 1])[1:]
     with pytest.raises(InvalidRequest):
@@ -258,7 +258,7 @@ MUTABLE = [encode(task) for task in GOOD.values()]
     st.lists(st.tuples(st.integers(0, 60), st.integers(0, 255)), max_size=2),
     st.integers(0, 3),
 )
-def test_the_short_way_reads_what_the_long_one_does(task: Spec, changes: list[tuple[int, int]], cut: int) -> None:
+def test_read_short_agrees_with_read_general(task: Spec, changes: list[tuple[int, int]], cut: int) -> None:
     raw = bytearray(encode(task))
     for at, byte in changes:
         raw[at % len(raw)] = byte
@@ -271,7 +271,7 @@ def test_the_short_way_reads_what_the_long_one_does(task: Spec, changes: list[tu
 
 @settings(max_examples=EXAMPLES_MAX, deadline=None)
 @given(st.sampled_from(MUTABLE), st.lists(st.tuples(st.integers(0, 200), st.integers(0, 255)), min_size=1, max_size=4))
-def test_damaged_specs_give_a_spec_or_a_typed_error(raw: bytes, changes: list[tuple[int, int]]) -> None:
+def test_corrupt_spec_parses_or_raises_a_typed_error(raw: bytes, changes: list[tuple[int, int]]) -> None:
     damaged = bytearray(raw)
     for at, value in changes:
         damaged[at % len(damaged)] = value
@@ -282,7 +282,7 @@ def test_damaged_specs_give_a_spec_or_a_typed_error(raw: bytes, changes: list[tu
 @given(
     st.binary(max_size=100), st.sampled_from([b"", b"\x83\x50", b"\x86\x50" + ID + b"\x61t\x40\x61q\x01", b"\x98\x06"])
 )
-def test_any_bytes_give_a_spec_or_a_typed_error(raw: bytes, begin: bytes) -> None:
+def test_random_bytes_parse_or_raise_a_typed_error(raw: bytes, begin: bytes) -> None:
     _parse_or_typed(begin + raw)
 
 
@@ -294,13 +294,13 @@ def _parse_or_typed(raw: bytes) -> None:
     assert parse(encode(task)) == task
 
 
-def test_name_rule_does_not_follow_the_interpreter() -> None:
-    """A letter that Unicode got after Python 3.11 is judged alike everywhere."""
+def test_name_validation_ignores_the_unicode_version() -> None:
+    """Characters that were added to Unicode after Python 3.11 are accepted by every interpreter."""
     newer = "\U0001fadc\U0003134f\u0cf3"
     assert parse(encode(PLAIN._replace(type=newer))).type == newer
 
 
-# ---- many at once ----------------------------------------------------------------------------------
+# ---- Batches -----------------------------------------------------------------------------------------
 
 
 def is_only_json(raw: bytes, task: Spec) -> bool:
@@ -308,7 +308,7 @@ def is_only_json(raw: bytes, task: Spec) -> bool:
 
 
 def expected_plain(raws: list[bytes]) -> Any:
-    """By ``parse``: what ``parse_plain`` must say, or None."""
+    """Return the result that ``parse_plain`` must have, derived from ``parse``."""
     try:
         tasks = [parse(raw) for raw in raws]
     except (InvalidRequest, PayloadTooLarge, Unsupported):
@@ -339,22 +339,22 @@ json_only = st.builds(
 
 @settings(max_examples=300)
 @given(st.lists(st.one_of(bare, st.just(encode(Spec(bytes(16), "t", b"p"))), json_only), min_size=1, max_size=4))
-def test_many_at_once_are_read_as_one_by_one(raws: list[bytes]) -> None:
+def test_batch_parsing_agrees_with_parse(raws: list[bytes]) -> None:
     assert parse_plain(raws) == expected_plain(raws)
-    assert [judged(raw) for raw in raws] == [
-        (type(found), found.message) if isinstance(found, TqError) else found for found in parse_each(raws)
+    assert [parse_outcome(raw) for raw in raws] == [
+        (type(actual), actual.message) if isinstance(actual, TqError) else actual for actual in parse_each(raws)
     ]
 
 
-def judged(raw: bytes) -> Any:
-    """What ``parse`` returns or raises."""
+def parse_outcome(raw: bytes) -> Any:
+    """Return the parsed spec, or the error's class and message."""
     try:
         return parse(raw)
     except TqError as error:
         return type(error), error.message
 
 
-def test_each_of_none_is_none() -> None:
+def test_parse_each_accepts_an_empty_batch() -> None:
     assert parse_each([]) == []
 
 
@@ -363,17 +363,17 @@ def test_each_of_none_is_none() -> None:
     st.lists(st.integers(0, 2), min_size=2, max_size=4),
     st.lists(st.tuples(st.integers(0, 200), st.integers(0, 200)), max_size=3),
 )
-def test_tasks_cannot_take_bytes_from_their_neighbours(sizes: list[int], cuts: list[tuple[int, int]]) -> None:
-    """The same bytes, cut at other places, are no tasks."""
+def test_parse_plain_checks_task_boundaries(sizes: list[int], cuts: list[tuple[int, int]]) -> None:
+    """The same bytes are not valid tasks if they are split at other offsets."""
     raws = [encode(Spec(bytes([n]) * 16, "t", b"p" * size * 30)) for n, size in enumerate(sizes)]
-    whole = b"".join(raws)
-    places = sorted({0, len(whole), *(cut % len(whole) for cut, _ in cuts), *(len(raws[0]) for _ in cuts)})
-    pieces = [whole[a:b] for a, b in pairwise(places)]
+    complete = b"".join(raws)
+    places = sorted({0, len(complete), *(cut % len(complete) for cut, _ in cuts), *(len(raws[0]) for _ in cuts)})
+    pieces = [complete[a:b] for a, b in pairwise(places)]
     assert parse_plain(pieces) == expected_plain(pieces)
 
 
-def test_a_neighbour_cannot_be_swallowed() -> None:
-    """The first task says that its payload goes on into the second: together they are well-formed."""
+def test_parse_plain_rejects_a_task_that_overlaps_the_next() -> None:
+    """The first task's payload extends into the second task, and their concatenation is well-formed."""
     second = encode(Spec(bytes(16), "t", b"payload"))
     first = b"\x83" + cbor.dumps(bytes(16)) + cbor.dumps("t") + bytes((0x58, len(second) + 1)) + b"x"
     assert cbor.loads_shaped(first + second)[2] == b"x" + second
@@ -381,19 +381,19 @@ def test_a_neighbour_cannot_be_swallowed() -> None:
     assert parse_plain([first + second]) is not None
 
 
-def test_what_is_not_written_in_the_shortest_way_goes_the_general_one() -> None:
+def test_parse_plain_declines_longer_encodings() -> None:
     raw = b"\x83" + cbor.dumps(bytes(16)) + cbor.dumps("t") + b"\x58\x01p"
     assert parse(raw).payload == b"p"
     assert parse_plain([raw]) is None
     assert parse_each([raw]) == [parse(raw)]
 
 
-def test_a_payload_above_its_bound_is_not_plain() -> None:
+def test_parse_plain_declines_an_oversized_payload() -> None:
     raw = cbor.dumps([bytes(16), "t", bytes(limits.PAYLOAD_BYTES_MAX + 1)])
     assert parse_plain([raw]) is None
 
 
-# ---- shortcuts -------------------------------------------------------------------------------------------
+# ---- Fast paths --------------------------------------------------------------------------------------
 
 
 def raw_of(payload: bytes, options: Any) -> bytes:
@@ -401,9 +401,9 @@ def raw_of(payload: bytes, options: Any) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 30, SMALL_BYTES_MAX, SMALL_BYTES_MAX * 2])
-def test_json_alone_is_read_as_any_other_option(size: int) -> None:
-    """By the shortcut, or by hand where it would copy too much."""
-    payload = (JSON_OPTIONS * size)[:size]  # looks like the end at every place
+def test_json_fast_path_agrees_with_the_general_path(size: int) -> None:
+    """Small specs take the fast path, and large ones the general path."""
+    payload = (JSON_OPTIONS * size)[:size]  # Every part of it looks like the end of the spec.
     raw = raw_of(payload, {1: JSON})
     assert raw.endswith(JSON_OPTIONS)
     assert parse(raw) == Spec(bytes(16), "t", payload, "q", 7, JSON)
@@ -412,8 +412,8 @@ def test_json_alone_is_read_as_any_other_option(size: int) -> None:
     assert encode(parse(raw)) == raw
 
 
-def test_another_text_may_end_like_it() -> None:
-    header = "\u00e1\x01p" + JSON  # its last bytes are those of the option
+def test_option_that_ends_like_json_is_parsed_correctly() -> None:
+    header = "\u00e1\x01p" + JSON  # It ends with the same bytes as JSON_OPTIONS.
     raw = raw_of(b"p", {11: {"h": header}})
     assert raw.endswith(JSON_OPTIONS)
     assert parse(raw).headers == (("h", header),)
@@ -428,13 +428,13 @@ def test_another_text_may_end_like_it() -> None:
         b"\x87" + raw_of(b"p", {1: JSON})[1:], b"\x85" + raw_of(b"p", {1: JSON})[1:],
     ],
 )  # fmt: skip
-def test_what_only_looks_like_it_is_refused(raw: bytes) -> None:
+def test_malformed_spec_that_ends_like_json_is_rejected(raw: bytes) -> None:
     with pytest.raises(InvalidRequest):
         parse(raw)
     assert parse_plain([raw]) is None
 
 
-def test_options_are_remembered_by_their_bytes_alone() -> None:
+def test_option_cache_distinguishes_different_bytes() -> None:
     for timeout in (5, 6, 5):
         assert parse(raw_of(b"p", {5: timeout, 1: "a/b"})).timeout_ms == timeout
     for _ in range(2):

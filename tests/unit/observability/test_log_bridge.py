@@ -1,4 +1,4 @@
-"""Whatever users do to ``logging``: what they say stands in the log once, with the task that says it."""
+"""Each record of ``logging`` appears in the log once, with its task's fields, however ``logging`` is configured."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ TO_FILE = {"class": "logging.FileHandler", "filename": "own.log"}
 TO_CONSOLE = {"class": "logging.StreamHandler", "stream": "ext://sys.stdout"}
 
 
-def said(folder: Path, format_: str, setup: str, end: str = END) -> list[str]:
-    """Lines on both standard streams."""
+def run_program(directory: Path, format_: str, setup: str, end: str = END) -> list[str]:
+    """Run a program with this logging setup, and return the lines of both standard streams."""
     code = f"FORMAT = {format_!r}{BEGIN}{setup}\n{end}"
     done = subprocess.run(
-        [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, cwd=folder,
+        [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60, cwd=directory,
         env={**os.environ, "NO_COLOR": "1"}, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout
@@ -69,40 +69,40 @@ SETUPS = {
     [*(("json", setup) for setup in SETUPS.values()), ("text", SETUPS["none"]), ("text", SETUPS["basic"])],
     ids=[*SETUPS, "none, as text", "basic, as text"],
 )
-def test_it_stands_there_once_with_all_that_belongs_to_it(format_: str, setup: str, tmp_path: Path) -> None:
-    (line,) = said(tmp_path, format_, setup)
+def test_record_appears_once_with_its_fields(format_: str, setup: str, tmp_path: Path) -> None:
+    (line,) = run_program(tmp_path, format_, setup)
     if format_ == "json":
-        found = json.loads(line)
-        assert found.pop("timestamp").endswith("Z")
-        assert found == {"level": "info", "event": "order 7", "logger": "shop", "id": "t1", "of": "ana"}
+        actual = json.loads(line)
+        assert actual.pop("timestamp").endswith("Z")
+        assert actual == {"level": "info", "event": "order 7", "logger": "shop", "id": "t1", "of": "ana"}
     else:
         assert line.split()[1:] == ["[info", "]", "order", "7", "[shop]", "id=t1", "of=ana"]
 
 
-def test_a_file_of_the_users_has_all_of_it(tmp_path: Path) -> None:
-    said(tmp_path, "text", SETUPS["a file"])
+def test_application_log_file_gets_every_record(tmp_path: Path) -> None:
+    run_program(tmp_path, "text", SETUPS["a file"])
     assert (tmp_path / "own.log").read_text() == "order 7\ntoo much\n"
 
 
-def test_a_format_that_somebody_chose_stays(tmp_path: Path) -> None:
+def test_application_format_is_kept(tmp_path: Path) -> None:
     setup = "logging.basicConfig(level='INFO', format='mine %(message)s')"
-    assert said(tmp_path, "text", setup) == ["mine order 7"]
-    (line,) = said(tmp_path, "json", setup)
+    assert run_program(tmp_path, "text", setup) == ["mine order 7"]
+    (line,) = run_program(tmp_path, "json", setup)
     assert json.loads(line)["event"] == "order 7", "in a log of JSON it must be JSON"
     own = """logging.basicConfig(level='INFO', format='{"mine": "%(message)s"}')"""
-    assert said(tmp_path, "json", own) == ['{"mine": "order 7"}']
+    assert run_program(tmp_path, "json", own) == ['{"mine": "order 7"}']
 
 
-def test_levels_that_users_set_count(tmp_path: Path) -> None:
+def test_application_levels_are_respected(tmp_path: Path) -> None:
     quiet = "logging.basicConfig(level='WARNING')"
-    assert said(tmp_path, "text", quiet, "log.info('x')") == []
+    assert run_program(tmp_path, "text", quiet, "log.info('x')") == []
     loud = "logging.getLogger('shop').setLevel('DEBUG')"
-    assert len(said(tmp_path, "text", loud, "log.debug('x')")) == 1
+    assert len(run_program(tmp_path, "text", loud, "log.debug('x')")) == 1
     by_hand = "log.disabled = True"
-    assert said(tmp_path, "text", by_hand, "log.error('x')") == []
+    assert run_program(tmp_path, "text", by_hand, "log.error('x')") == []
 
 
-def test_a_slip_in_a_call_harms_nobody(tmp_path: Path) -> None:
-    lines = said(tmp_path, "text", "", "log.info('%d', 'x'); log.info('goes on')")
+def test_invalid_log_call_does_not_raise(tmp_path: Path) -> None:
+    lines = run_program(tmp_path, "text", "", "log.info('%d', 'x'); log.info('goes on')")
     assert "--- Logging error ---" in lines
     assert "goes on" in lines[-1]

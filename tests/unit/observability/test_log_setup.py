@@ -1,4 +1,4 @@
-"""Logs as another process would read them from standard error."""
+"""The log as another process reads it from standard error."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SECRET = "payload-of-a-customer"
 
 
 def logged(level: str, format_: str, code: str) -> str:
-    """Standard error of a process that configures logs and runs ``code``; standard output must stay empty."""
+    """Run ``code`` in a process with configured logging, and return its standard error."""
     program = f"import structlog; from tq.observability import log_bridge, log_setup; log_setup.configure({level!r}, {format_!r})\n{code}"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, env={**os.environ, "NO_COLOR": "1"}
@@ -43,28 +43,28 @@ except ValueError:
 """
 
 
-def test_json_is_one_object_a_line() -> None:
+def test_json_log_has_one_object_per_line() -> None:
     code = 'log = structlog.get_logger().bind(node="n1"); log.info("serves", index=7, raw=b"x"); log.warning("two\\nlines")'
     first, second = map(json.loads, logged("info", "json", code).splitlines())
     assert (first["event"], first["level"], first["node"], first["index"]) == ("serves", "info", "n1", 7)
-    assert first["raw"] == "b'x'"  # what JSON has no word for is shown, not refused
+    assert first["raw"] == "b'x'"  # A value that JSON cannot encode is logged as its repr.
     assert datetime.fromisoformat(first["timestamp"]).utcoffset() is not None
     assert (second["event"], second["level"]) == ("two\nlines", "warning")
 
 
-def test_text_is_for_people() -> None:
+def test_text_log_is_human_readable() -> None:
     line = logged("info", "text", 'structlog.get_logger().bind(node="n1").info("serves", index=7)')
     assert "[info" in line
     assert "serves" in line
     assert "node=n1" in line
     assert "index=7" in line
-    assert "\x1b" not in line  # no colours where nobody sees them
+    assert "\x1b" not in line  # There are no colours without a terminal.
 
 
 @pytest.mark.parametrize(
     ("environ", "is_coloured"), [({"TERM": "xterm"}, True), ({"TERM": "dumb"}, False), ({"NO_COLOR": "1"}, False)]
 )
-def test_a_terminal_has_colours_if_it_can_show_them(
+def test_colours_depend_on_the_terminal(
     monkeypatch: pytest.MonkeyPatch, environ: dict[str, str], is_coloured: bool
 ) -> None:
     for name in ("TERM", "NO_COLOR"):
@@ -85,23 +85,23 @@ def test_a_terminal_has_colours_if_it_can_show_them(
         ("error", ["error"]),
     ],
 )
-def test_level(level: str, expected: list[str]) -> None:
+def test_level_filters_lines(level: str, expected: list[str]) -> None:
     code = "log = structlog.get_logger()\nfor level in ('debug', 'info', 'warning', 'error'): getattr(log, level)('x')"
     assert [json.loads(line)["level"] for line in logged(level, "json", code).splitlines()] == expected
 
 
-def test_a_logger_made_before_follows() -> None:
+def test_earlier_logger_uses_the_new_settings() -> None:
     code = 'log_setup.configure("error", "json"); log.info("quiet"); log.error("loud")'
     program = f'log = structlog.get_logger("early")\n{code}'
     assert [json.loads(line)["event"] for line in logged("info", "json", program).splitlines()] == ["loud"]
 
 
-def test_context_is_added() -> None:
+def test_context_variables_are_added() -> None:
     code = 'structlog.contextvars.bind_contextvars(task="t1"); structlog.get_logger().info("runs")'
     assert json.loads(logged("info", "json", code))["task"] == "t1"
 
 
-def test_a_traceback_in_json_has_frames_and_no_variables() -> None:
+def test_json_traceback_has_frames_but_no_variables() -> None:
     (line,) = logged("info", "json", FAILS).splitlines()
     error = json.loads(line)["exception"][0]
     assert (error["exc_type"], error["exc_value"]) == ("ValueError", "no such mailbox")
@@ -109,7 +109,7 @@ def test_a_traceback_in_json_has_frames_and_no_variables() -> None:
     assert SECRET not in line
 
 
-def test_a_traceback_in_text_has_frames_and_no_variables() -> None:
+def test_text_traceback_has_frames_but_no_variables() -> None:
     text = logged("info", "text", FAILS)
     assert "in handler" in text
     assert "ValueError: no such mailbox" in text
@@ -117,12 +117,12 @@ def test_a_traceback_in_text_has_frames_and_no_variables() -> None:
 
 
 @pytest.mark.parametrize(("level", "format_"), [("loud", "text"), ("INFO", "text"), ("info", "xml")])
-def test_what_is_not_known_is_refused(level: str, format_: str) -> None:
+def test_unknown_level_or_format_is_rejected(level: str, format_: str) -> None:
     with pytest.raises(ConfigError, match="must be one of"):
         log_setup.configure(level, format_)
 
 
-# ---- what others say -------------------------------------------------------------------------------
+# ---- Output of other libraries -----------------------------------------------------------------------
 
 OTHERS = """
 import logging, sys, threading, traceback, warnings
@@ -146,19 +146,19 @@ print("no end", end="", file=sys.stderr)
 """
 
 
-def test_a_log_in_json_has_only_json_whoever_writes_it() -> None:
+def test_json_log_converts_all_other_output() -> None:
     lines = [json.loads(line) for line in logged("info", "json", f"import json{OTHERS}").splitlines()]
-    said = [line.get("event") for line in lines]
-    assert said[:4] == ["disk is slow", "UserWarning: mind the gap", "order 7", "failed"]
+    events = [line.get("event") for line in lines]
+    assert events[:4] == ["disk is slow", "UserWarning: mind the gap", "order 7", "failed"]
     assert (lines[0]["logger"], lines[0]["level"], lines[0]["ms"]) == ("library", "warning", 7)
     assert lines[3]["exception"][0]["exc_type"] == "ZeroDivisionError"
-    assert said[4].startswith("Traceback")
-    assert said[4].endswith("ZeroDivisionError: division by zero"), "in one piece"
-    assert [text for text in ("printed 3", "uncaught exception", "no end") if text not in said] == []
+    assert events[4].startswith("Traceback")
+    assert events[4].endswith("ZeroDivisionError: division by zero"), "in one piece"
+    assert [text for text in ("printed 3", "uncaught exception", "no end") if text not in events] == []
     assert {"of": "another library"} in lines
 
 
-def test_in_text_others_have_lines_like_ours() -> None:
+def test_text_log_formats_standard_logging_records() -> None:
     text = logged("info", "text", f"import json{OTHERS}")
     assert re.search(r"Z \[warning *\] disk is slow +\[library\] ms=7\n", text)
     assert re.search(r"Z \[info *\] order 7 +\[shop\]\n", text)
@@ -166,7 +166,7 @@ def test_in_text_others_have_lines_like_ours() -> None:
     assert "\nprinted 3\n" in text, "as it was printed"
 
 
-def test_who_has_set_up_logging_himself_has_it_as_he_wants() -> None:
+def test_application_logging_setup_is_respected() -> None:
     code = """
 import logging
 logging.basicConfig(format="mine: %(message)s")
@@ -177,7 +177,7 @@ logging.info("not asked for")
     assert logged("info", "text", code) == "mine: once\n"
 
 
-def test_what_a_start_fails_by_is_json_too() -> None:
+def test_startup_failure_is_logged_as_json() -> None:
     environ = {**os.environ, "TQ_LOG__FORMAT": "json", "TQ_NODE__LISTEN": "nowhere"}
     done = subprocess.run(
         [sys.executable, "-m", "tq", "broker"], capture_output=True, text=True, env=environ, timeout=60
@@ -186,11 +186,11 @@ def test_what_a_start_fails_by_is_json_too() -> None:
     assert "node.listen" in json.loads(line)["event"]
 
 
-# ---- nobody reads ----------------------------------------------------------------------------------
+# ---- Write failures ----------------------------------------------------------------------------------
 
 
 class Stream:
-    """Takes ``takes`` bytes a call; 0 is a stream that would have to wait, an error is raised."""
+    """A stream that accepts ``takes`` bytes per call. With 0 it would block, and an exception is raised."""
 
     def __init__(self, takes: int | OSError = 1 << 20) -> None:
         self.takes = takes
@@ -206,7 +206,7 @@ class Stream:
 
 @pytest.mark.parametrize("takes", [BrokenPipeError(), OSError(errno.ENOSPC, "disk full"), 0])
 @pytest.mark.parametrize("format_", log_setup.FORMATS)
-def test_what_could_not_be_written_is_told_once_it_can(takes: int | OSError, format_: str) -> None:
+def test_lost_lines_are_reported_when_writing_resumes(takes: int | OSError, format_: str) -> None:
     stream = Stream()
     lines = log_setup.LineWriter(stream, format_)
     lines.write("one\n")
@@ -216,13 +216,13 @@ def test_what_could_not_be_written_is_told_once_it_can(takes: int | OSError, for
     assert (stream.written, lines.lost) == (b"one\n", 2)
     stream.takes = 3
     lines.write("four \udce9\n")
-    first, told, last = stream.written.decode().splitlines()
+    first, reported, last = stream.written.decode().splitlines()
     assert (first, last, lines.lost) == ("one", "four \\udce9", 0)
-    assert "could not be written" in told
-    assert (json.loads(told)["lost"] == 2) if format_ == "json" else told.endswith("lost=2")
+    assert "could not be written" in reported
+    assert (json.loads(reported)["lost"] == 2) if format_ == "json" else reported.endswith("lost=2")
 
 
-def test_a_process_whose_log_nobody_reads_lives_on() -> None:
+def test_process_survives_a_closed_log_pipe() -> None:
     program = """
 import sys, structlog
 from tq.observability import log_setup
@@ -247,7 +247,7 @@ print("alive", flush=True)
     assert (out, process.returncode) == ("alive\n", 0)
 
 
-def test_silence_lets_only_the_worst_through(capsys: pytest.CaptureFixture[str]) -> None:
+def test_silence_keeps_only_critical_lines(capsys: pytest.CaptureFixture[str]) -> None:
     before = structlog.get_config()
     try:
         log_setup.silence()
@@ -256,6 +256,6 @@ def test_silence_lets_only_the_worst_through(capsys: pytest.CaptureFixture[str])
         log.critical("this is none")
     finally:
         structlog.configure(**before)
-    said = "".join(capsys.readouterr())
-    assert "this is none" in said
-    assert "a simulated fault" not in said
+    events = "".join(capsys.readouterr())
+    assert "this is none" in events
+    assert "a simulated fault" not in events

@@ -1,4 +1,4 @@
-"""What Prometheus reads, from a real broker object on simulated disk and time; and docs/configuration.md lists it."""
+"""Prometheus metrics of a broker on a simulated disk and clock, and their list in docs/configuration.md."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from tq.statemachine.apply import encode_entry
 from tq.store.memory import MemoryStore
 
 PAGE = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text()
-WAY = {"reachable": True, "reason": None, "waiting_bytes": 7, "dropped": 2, "refused": None}
+PEER_STATS = {"reachable": True, "reason": None, "waiting_bytes": 7, "dropped": 2, "refused": None}
 SESSION = b"session".ljust(16, b"-")
 
 
 class Rig:
-    """A broker that leads a group of one, and the commands that tests give to its log."""
+    """A single-node broker to whose log the tests propose commands."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -70,22 +70,22 @@ class Rig:
 
     def text(self, seen: QueueScope = ALL_QUEUES) -> str:
         broker = self.broker
-        making = render_metrics(broker.statistics, broker.status, broker.leadership, seen)
+        rendering = render_metrics(broker.statistics, broker.status, broker.leadership, seen)
         while True:
             try:
-                next(making)
+                next(rendering)
             except StopIteration as end:
                 return str(end.value, "utf-8")
 
     def value(self, sample: str, **labels: str) -> float:
-        found = [
+        actual = [
             one.value
             for family in self.collect()
             for one in family.samples
             if (one.name, one.labels) == (sample, labels)
         ]
-        assert len(found) == 1, (sample, labels, found)
-        return found[0]
+        assert len(actual) == 1, (sample, labels, actual)
+        return actual[0]
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_a_new_broker_has_all_its_metrics(rig: Rig) -> None:
+def test_new_broker_has_all_metrics(rig: Rig) -> None:
     assert rig.value("tq_raft_is_leader") == 1
     assert rig.value("tq_raft_term") == rig.node.term
     assert (
@@ -110,9 +110,9 @@ def test_a_new_broker_has_all_its_metrics(rig: Rig) -> None:
     assert rig.value("tq_disk_is_low") == 0
 
 
-def test_the_other_nodes(rig: Rig) -> None:
-    lost = {**WAY, "reachable": False, "refused": "another disk"}
-    rig.broker.status.peer_statistics = lambda: {"n2": WAY, "n3": lost, "stranger": {"refused": "no member"}}
+def test_peers_have_metrics(rig: Rig) -> None:
+    lost = {**PEER_STATS, "reachable": False, "refused": "another disk"}
+    rig.broker.status.peer_statistics = lambda: {"n2": PEER_STATS, "n3": lost, "stranger": {"refused": "no member"}}
     assert [rig.value("tq_raft_peer_reachable", peer=peer) for peer in ("n2", "n3")] == [1, 0]
     assert rig.value("tq_raft_peer_waiting_bytes", peer="n2") == 7
     assert rig.value("tq_raft_peer_dropped_total", peer="n2") == 2
@@ -140,7 +140,7 @@ def test_tasks_are_counted_by_queue_state_and_band(rig: Rig) -> None:
     assert rig.value("tq_tasks_pending", queue="default", band="high") == 0
 
 
-def test_settings_of_queues(rig: Rig) -> None:
+def test_queue_settings_have_metrics(rig: Rig) -> None:
     rig.submit(1)
     rig.do(c.QueueSet(b"operation-------", "mail", "ana", [["paused", True], ["max_length", 7]]))
     assert [rig.value("tq_queue_paused", queue=queue) for queue in ("default", "mail")] == [0, 1]
@@ -163,14 +163,14 @@ def test_events_leases_and_stale_outcomes_are_counted(rig: Rig) -> None:
     assert rig.value("tq_tasks_total", queue="default", event="started") == 1
 
 
-def test_the_oldest_ready_task_ages_while_nothing_happens(rig: Rig) -> None:
+def test_oldest_ready_task_ages_without_new_entries(rig: Rig) -> None:
     rig.submit(1)
     assert rig.value("tq_queue_oldest_ready_seconds", queue="default") == 0
     rig.clock.advance_ms(2_500)  # no entry is written in this time
     assert rig.value("tq_queue_oldest_ready_seconds", queue="default") == 2.5
 
 
-def test_log_and_checkpoints(rig: Rig) -> None:
+def test_log_entries_and_checkpoints_are_counted(rig: Rig) -> None:
     entries, commands = rig.value("tq_log_entries_total"), rig.value("tq_log_commands_total")
     done: list[object] = []
     for n in (1, 2, 3):
@@ -196,7 +196,7 @@ def test_durations_are_in_seconds(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> 
     assert rig.value("tq_checkpoint_seconds") == 0.03
 
 
-def test_what_somebody_should_look_after_is_counted_by_code(rig: Rig) -> None:
+def test_problems_are_counted_by_code(rig: Rig) -> None:
     assert rig.value("tq_problems", code="no_worker") == rig.value("tq_problems", code="dead") == 0
     rig.submit(1)
     assert rig.value("tq_problems", code="no_worker") == 1
@@ -205,23 +205,23 @@ def test_what_somebody_should_look_after_is_counted_by_code(rig: Rig) -> None:
     assert rig.value("tq_problems", code="paused") == 1
 
 
-def test_how_many_nodes_may_fail(rig: Rig) -> None:
-    assert rig.value("tq_nodes_may_fail") == 0, "it is alone"
+def test_single_node_tolerates_no_failure(rig: Rig) -> None:
+    assert rig.value("tq_nodes_may_fail") == 0
 
 
-def test_many_queues_are_shown_in_pieces_that_cost_the_same(rig: Rig) -> None:
-    """Between two of them the broker does its work."""
+def test_many_queues_are_rendered_in_small_pages(rig: Rig) -> None:
+    """The broker can handle requests between two pages."""
     for start in range(0, 1_000, 500):
         specs = [encode(Spec(id_of(n), "echo", b"", queue=f"queue-{n:04}")) for n in range(start, start + 500)]
         rig.do(c.Submit(specs, False))
     broker = rig.broker
-    making = render_metrics(broker.statistics, broker.status, broker.leadership)
+    rendering = render_metrics(broker.statistics, broker.status, broker.leadership)
     costs = []
     text: list[bytes] = []
 
     def piece() -> None:
         try:
-            next(making)
+            next(rendering)
         except StopIteration as end:
             text.append(end.value)
 
@@ -236,7 +236,7 @@ def test_many_queues_are_shown_in_pieces_that_cost_the_same(rig: Rig) -> None:
     assert text[0].count(b"# TYPE tq_tasks_running") == 1
 
 
-def test_who_sees_some_queues_gets_numbers_of_these_alone(rig: Rig) -> None:
+def test_restricted_scope_sees_only_its_queues(rig: Rig) -> None:
     rig.submit(1, queue="shop")
     before = rig.text(QueueScope(("shop*",)))
     assert 'tq_tasks_pending{queue="shop",band="normal"} 1.0' in before
@@ -247,8 +247,8 @@ def test_who_sees_some_queues_gets_numbers_of_these_alone(rig: Rig) -> None:
     assert rig.text(QueueScope(("shop*",))) == before
 
 
-def test_a_queue_that_is_gone_is_forgotten(rig: Rig) -> None:
-    """Who names queues after orders has a new one each minute."""
+def test_removed_queue_has_no_metrics(rig: Rig) -> None:
+    """An application that names queues after orders would otherwise accumulate metrics."""
     rig.submit(1, queue="order-1")
     rig.submit(2)
     rig.do(c.Cancel([id_of(1), id_of(2)], 0))
@@ -265,7 +265,7 @@ def test_a_queue_that_is_gone_is_forgotten(rig: Rig) -> None:
     assert "order-2" not in rig.text()
 
 
-def test_a_follower_does_not_count_what_its_leader_counts(rig: Rig) -> None:
+def test_follower_does_not_count_events(rig: Rig) -> None:
     rig.submit(1)
     rig.broker.router.is_serving = False
     broker = rig.broker
@@ -276,27 +276,28 @@ def test_a_follower_does_not_count_what_its_leader_counts(rig: Rig) -> None:
     assert [event for _queue, event, _count in event_counts(broker)] == ["created"]
 
 
-def test_names_of_queues_cannot_break_the_text(rig: Rig) -> None:
+def test_queue_names_are_escaped(rig: Rig) -> None:
     rig.submit(1, queue='a"b\\c')
     assert rig.value("tq_tasks_pending", queue='a"b\\c', band="normal") == 1
 
 
-def test_nothing_is_kept_between_two_readings(rig: Rig) -> None:
+def test_rendering_is_repeatable(rig: Rig) -> None:
     rig.submit(1)
     assert rig.text() == rig.text()
 
 
-def test_each_metric_has_help_and_a_unit_that_prometheus_knows(rig: Rig) -> None:
+def test_every_metric_has_help_and_a_base_unit(rig: Rig) -> None:
     for family in rig.collect():
         assert family.name.startswith("tq_")
         assert family.documentation
         assert "_ms" not in family.name
 
 
-def test_the_page_lists_each_metric_and_no_other(rig: Rig) -> None:
-    rig.broker.status.peer_statistics = lambda: {"n2": WAY}
+def test_documentation_lists_exactly_the_metrics(rig: Rig) -> None:
+    rig.broker.status.peer_statistics = lambda: {"n2": PEER_STATS}
     rig.broker.status.listener_status = lambda: {"certificate_ends_s": {"cert_file": 7}}
-    rig.do(c.QueueSet(b"operation-------", "default", "ana", [["max_length", 7]]))  # so that labels are there
+    # This gives the labelled metrics a sample.
+    rig.do(c.QueueSet(b"operation-------", "default", "ana", [["max_length", 7]]))
     rig.submit(1)
     shown = re.findall(r"^\| `(tq_\w+)` \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)
     real = []

@@ -1,4 +1,4 @@
-"""A new file in the place of an old one: who could read that can read this."""
+"""Atomic file replacement preserves ownership and permissions."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ import pytest
 from tq.util.atomic_write import open_replacement, replace
 
 
-def rights(file: Path) -> tuple[int, int, int]:
-    found = file.stat()
-    return found.st_uid, found.st_gid, found.st_mode & 0o777
+def ownership(file: Path) -> tuple[int, int, int]:
+    actual = file.stat()
+    return actual.st_uid, actual.st_gid, actual.st_mode & 0o777
 
 
-def test_a_new_file_has_the_mode_that_was_asked_for(tmp_path: Path) -> None:
+def test_new_file_has_the_requested_mode(tmp_path: Path) -> None:
     replace(tmp_path / "key", b"1")
     replace(tmp_path / "cert", b"2", 0o644)
-    assert [rights(tmp_path / name)[2] for name in ("key", "cert")] == [0o600, 0o644]
+    assert [ownership(tmp_path / name)[2] for name in ("key", "cert")] == [0o600, 0o644]
     assert sorted(os.listdir(tmp_path)) == ["cert", "key"]
 
 
-def test_owner_group_mode_and_links_stay(tmp_path: Path) -> None:
+def test_owner_group_mode_and_symlinks_are_preserved(tmp_path: Path) -> None:
     file, link = tmp_path / "worker.key", tmp_path / "link.key"
     file.write_bytes(b"old")
     if os.geteuid() == 0:
         os.chown(file, 7379, 7380)
     file.chmod(0o440)  # as Kubernetes writes it
     link.symlink_to(file.name)
-    before = rights(file)
+    before = ownership(file)
     replace(link, b"new")
-    assert (rights(file), file.read_bytes(), link.is_symlink()) == (before, b"new", True)
+    assert (ownership(file), file.read_bytes(), link.is_symlink()) == (before, b"new", True)
 
 
-def test_who_was_let_in_by_name_stays_so(tmp_path: Path) -> None:
+def test_extended_attributes_are_preserved(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_bytes(b"old")
     try:
@@ -49,10 +49,10 @@ def test_who_was_let_in_by_name_stays_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("forbidden", ["fchown", "replace", "open"])
-def test_where_no_other_file_can_take_its_place_it_is_written(
+def test_file_is_overwritten_if_it_cannot_be_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forbidden: str
 ) -> None:
-    """It belongs to somebody else; it is mounted by itself; its folder takes no files."""
+    """The file belongs to another user, is a mount point, or is in a read-only directory."""
     file = tmp_path / "key"
     file.write_bytes(b"old, and longer")
     inode = file.stat().st_ino
@@ -68,7 +68,7 @@ def test_where_no_other_file_can_take_its_place_it_is_written(
     assert (file.read_bytes(), file.stat().st_ino, os.listdir(tmp_path)) == (b"new", inode, ["key"])
 
 
-def test_a_write_that_fails_leaves_the_old_one(tmp_path: Path) -> None:
+def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
     file = tmp_path / "tq.backup"
     file.write_bytes(b"old")
     with pytest.raises(TypeError), open_replacement(file) as out:
@@ -76,7 +76,7 @@ def test_a_write_that_fails_leaves_the_old_one(tmp_path: Path) -> None:
     assert (file.read_bytes(), os.listdir(tmp_path)) == (b"old", ["tq.backup"])
 
 
-def test_two_who_write_at_once_do_not_mix(tmp_path: Path) -> None:
+def test_concurrent_writer_is_rejected(tmp_path: Path) -> None:
     file, draft = tmp_path / "tq.backup", tmp_path / "tq.backup.new"
     draft.write_bytes(b"of one that was killed, and longer")
     with open_replacement(file) as out:
@@ -91,7 +91,7 @@ def test_two_who_write_at_once_do_not_mix(tmp_path: Path) -> None:
     assert file.read_bytes() == b"first"
 
 
-def test_what_is_no_file_is_written_to(tmp_path: Path) -> None:
+def test_pipe_is_written_directly(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)

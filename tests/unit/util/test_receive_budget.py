@@ -1,4 +1,4 @@
-"""What is on its way in: bounded in sum, and nobody waits for ever."""
+"""Partly received messages stay within the budget, and no sender waits forever."""
 
 from __future__ import annotations
 
@@ -16,107 +16,107 @@ from tq.broker.server import listen
 from tq.protocol import messages as m
 from tq.util import receive_budget
 
-Uploads = partial(receive_budget.ReceiveBudget, trio.Event, trio.current_time)
+new_budget = partial(receive_budget.ReceiveBudget, trio.Event, trio.current_time)
 READ = limits.SOCKET_READ_BYTES
-WHOLE = 10 * READ
+MESSAGE_BYTES = 10 * READ
 
 
 @attrs.define(eq=False)
 class Client:
-    """Uploads a message as fast as it may."""
+    """A sender that uploads one message as fast as the budget allows."""
 
-    room: receive_budget.ReceiveBudget
-    whole: int = WHOLE
-    came: int = 0
+    budget: receive_budget.ReceiveBudget
+    total: int = MESSAGE_BYTES
+    sent: int = 0
     stops_at: int = 1 << 40
     is_over: bool = False
 
     async def run(self) -> None:
         with trio.CancelScope() as scope:
-            while self.came < self.whole:
-                if self.came >= self.stops_at:
+            while self.sent < self.total:
+                if self.sent >= self.stops_at:
                     await trio.sleep_forever()
                 await trio.lowlevel.checkpoint()
-                self.came += self.room.next_read_size(self)
-                if self.came < self.whole:
-                    turn = self.room.record_progress(self, self.came, self.whole, scope.cancel)
+                self.sent += self.budget.next_read_size(self)
+                if self.sent < self.total:
+                    turn = self.budget.record_progress(self, self.sent, self.total, scope.cancel)
                     if turn is not None:
                         await turn.wait()
         self.is_over = True
-        self.room.release(self)
+        self.budget.release(self)
 
 
-async def test_the_sum_is_bounded_and_all_come_to_their_end(autojump_clock):
-    room = Uploads(20 * READ, reserved=0)
-    clients = [Client(room) for _ in range(30)]
-    most = 0
+async def test_total_is_limited_and_all_uploads_finish(autojump_clock):
+    budget = new_budget(20 * READ, reserved=0)
+    clients = [Client(budget) for _ in range(30)]
+    peak = 0
     async with trio.open_nursery() as nursery:
         for client in clients:
             nursery.start_soon(client.run)
         while not all(client.is_over for client in clients):
-            held = sum(client.came for client in clients if not client.is_over)
-            most = max(most, held)
+            held = sum(client.sent for client in clients if not client.is_over)
+            peak = max(peak, held)
             await trio.lowlevel.checkpoint()
-    assert all(client.came >= client.whole for client in clients)
-    assert 10 * READ < most <= 20 * READ + WHOLE
-    assert room.size == 0
+    assert all(client.sent >= client.total for client in clients)
+    assert 10 * READ < peak <= 20 * READ + MESSAGE_BYTES
+    assert budget.size == 0
 
 
-async def test_half_sent_ones_give_way_to_who_goes_on(autojump_clock):
-    room = Uploads(20 * READ, reserved=0)
-    stalled = [Client(room, stops_at=9 * READ) for _ in range(8)]
+async def test_stalled_uploads_are_aborted_for_waiting_ones(autojump_clock):
+    budget = new_budget(20 * READ, reserved=0)
+    stalled = [Client(budget, stops_at=9 * READ) for _ in range(8)]
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(room.watch, trio.sleep)
+        nursery.start_soon(budget.watch, trio.sleep)
         for client in stalled:
             nursery.start_soon(client.run)
         await trio.testing.wait_all_tasks_blocked()
-        honest = Client(room)
+        active = Client(budget)
         with trio.fail_after(len(stalled) * 2 * receive_budget.STALLED_S):
-            await honest.run()
-        assert honest.came >= WHOLE
+            await active.run()
+        assert active.sent >= MESSAGE_BYTES
         nursery.cancel_scope.cancel()
 
 
-async def test_who_stops_while_nobody_waits_may_stay(autojump_clock):
-    room = Uploads(20 * READ, reserved=0)
-    client = Client(room, stops_at=9 * READ)
+async def test_stalled_upload_stays_if_nobody_waits(autojump_clock):
+    budget = new_budget(20 * READ, reserved=0)
+    client = Client(budget, stops_at=9 * READ)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(room.watch, trio.sleep)
+        nursery.start_soon(budget.watch, trio.sleep)
         nursery.start_soon(client.run)
         await trio.sleep(10 * receive_budget.STALLED_S)
         assert not client.is_over
         nursery.cancel_scope.cancel()
 
 
-async def test_middling_ones_pass_large_ones(autojump_clock, monkeypatch):
+async def test_medium_upload_passes_large_ones(autojump_clock, monkeypatch):
     monkeypatch.setattr(receive_budget, "LARGE_BYTES", 4 * READ)
-    room = Uploads(40 * READ, reserved=10 * READ)
+    budget = new_budget(40 * READ, reserved=10 * READ)
     async with trio.open_nursery() as nursery:
         for _ in range(10):
-            nursery.start_soon(Client(room, stops_at=9 * READ).run)
+            nursery.start_soon(Client(budget, stops_at=9 * READ).run)
         await trio.testing.wait_all_tasks_blocked()
-        middling = Client(room, whole=4 * READ)
+        medium = Client(budget, total=4 * READ)
         with trio.fail_after(0.1):
-            await middling.run()
+            await medium.run()
         nursery.cancel_scope.cancel()
 
 
-async def test_who_leaves_while_it_waits_is_forgotten(autojump_clock):
-    room = Uploads(READ, reserved=0)
-    first, second = Client(room, stops_at=READ), Client(room)
+async def test_paused_upload_can_be_released(autojump_clock):
+    budget = new_budget(READ, reserved=0)
+    first, second = Client(budget, stops_at=READ), Client(budget)
     async with trio.open_nursery() as nursery:
         for client in (first, second):
             nursery.start_soon(client.run)
             await trio.testing.wait_all_tasks_blocked()
-        assert second.came
-        room.release(second)
-        assert second not in room
+        assert second.sent
+        budget.release(second)
+        assert second not in budget
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("size", [2 * limits.MIB, 100 * limits.KIB])
-async def test_over_sockets(monkeypatch, size):
-    """More half-sent tasks than there is room for: all are accepted in the end, small ones at once."""
+async def test_broker_accepts_more_uploads_than_fit_in_the_budget(monkeypatch, size):
+    """All partly sent tasks are eventually accepted, and a small task is accepted immediately."""
     monkeypatch.setattr(
         listen, "ReceiveBudget", partial(receive_budget.ReceiveBudget, limit=4 * limits.MIB, reserved=limits.MIB)
     )

@@ -1,4 +1,4 @@
-"""What looks like a secret of tq, and what does not."""
+"""Detection and masking of secrets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOGIN = logins.new(b"c" * 16, KEY.id, 1_700_000_000_000, b"secret", KEY.hash)
 
 
 @pytest.mark.parametrize("secret", [KEY.text, KEY.text[:-9], LOGIN.text])
-def test_a_secret_is_masked_and_says_whose_it_is(secret: str) -> None:
+def test_secret_is_masked_but_its_id_stays(secret: str) -> None:
     text = f"queue={secret!r}, and {secret}"
     assert secret[-30:] not in mask_secrets(text)
     assert KEY.id in mask_secrets(text)
@@ -22,25 +22,25 @@ def test_a_secret_is_masked_and_says_whose_it_is(secret: str) -> None:
     assert find_key_id(mask_secrets(text)) is None
 
 
-def test_addresses_lose_their_secrets_alone() -> None:
-    asked = "tqs://:some%20thing@one:7379,tq://ci:what i chose@two, redis://:x@three"
+def test_only_broker_url_credentials_are_masked() -> None:
+    urls = "tqs://:some%20thing@one:7379,tq://ci:what i chose@two, redis://:x@three"
     assert mask_secrets("tqs://:some%20thing@one:7379,two") == "tqs://…@one:7379,two"
-    assert "redis://:x@three" in mask_secrets(asked)
+    assert "redis://:x@three" in mask_secrets(urls)
 
 
 @pytest.mark.parametrize(
     "name", ["", "mail", "tq_notification_processor", "tq_metrics", "tq_0123456789ab_short", "tq://host", "tql_x"]
 )
-def test_names_are_none(name: str) -> None:
+def test_ordinary_names_are_unchanged(name: str) -> None:
     assert mask_secrets(name) == parse_key_reference(name) == name
     assert find_key_id(name) is None
 
 
-def test_a_masked_key_still_says_which_it_is() -> None:
+def test_masked_key_still_identifies_the_key() -> None:
     assert parse_key_reference(mask_secrets(KEY.text)) == parse_key_reference(f"tq_{KEY.id}_...") == KEY.id
 
 
-def test_no_error_repeats_a_secret() -> None:
+def test_errors_do_not_repeat_secrets() -> None:
     error = InvalidRequest.of("queue", f"{KEY.text}", "must be a name")
     assert KEY.text[-30:] not in f"{error} {error.detail}"
     assert KEY.id in error.message

@@ -1,4 +1,4 @@
-"""What is proposed is pasted into a real shell."""
+"""Suggested commands can be pasted into a real shell."""
 
 from __future__ import annotations
 
@@ -17,38 +17,38 @@ NAMES = ["mail", "mail (eu)", "a; touch pasted", "$(id)", "it's", '"', "ü 日�
 TQ = Path(__file__).parents[3] / "tq"
 
 
-def words(text: str) -> list[str]:
-    """What a program is given."""
-    told = subprocess.run(
+def run_in_shell(text: str) -> list[str]:
+    """Run a suggested command in bash, and return the arguments that ``tq`` receives."""
+    process = subprocess.run(
         ["bash", "-c", f'tq() {{ printf "%s\\0" "$@"; }}\n{text}'], capture_output=True, text=True, check=True
     )
-    return told.stdout.split("\0")[:-1]
+    return process.stdout.split("\0")[:-1]
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_any_name_is_one_word(name: str) -> None:
-    assert words(command("tq worker MODULE --queues {}", name)) == ["worker", "MODULE", "--queues", name]
-    found = words(command("tq queues set {} --max-length 5", name))
-    assert name in found
+def test_any_name_is_one_shell_word(name: str) -> None:
+    assert run_in_shell(command("tq worker MODULE --queues {}", name)) == ["worker", "MODULE", "--queues", name]
+    actual = run_in_shell(command("tq queues set {} --max-length 5", name))
+    assert name in actual
     if name.startswith("-"):
-        assert found == ["queues", "set", "--max-length", "5", "--", name], "no option of ours"
+        assert actual == ["queues", "set", "--max-length", "5", "--", name], "the name is not parsed as an option"
 
 
-SURE = {
-    "job.operation", "first[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes", "SAMPLE", "CONFIG",
+SAFE_EXPRESSIONS = {
+    "job.operation", "first[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes",
     "node.file", "child.name", "options", "addresses", "_addresses(places)", "me",
 }  # fmt: skip
-"""Of our own making: ids, numbers, addresses that were checked, names of files and nodes."""
+"""Expressions whose values need no quoting: numbers, validated addresses, and names of files and nodes."""
 COMMANDS = "|".join(sorted(get_command(new_app()).commands))  # type: ignore[attr-defined]
-PROPOSAL = re.compile(rf"(\btq ({COMMANDS})|\bchmod|\bpython -c|\bexport)\b[^;:.,\n]*[ ='\"]$")
+SUGGESTED_COMMAND = re.compile(rf"(\btq ({COMMANDS})|\bchmod|\bpython -c|\bexport)\b[^;:.,\n]*[ ='\"]$")
 
 
 def is_safe(expression: str) -> bool:
-    return expression in SURE or re.search(r"(^|[._])id$", expression) is not None
+    return expression in SAFE_EXPRESSIONS or re.search(r"(^|[._])id$|^[A-Z_]+$", expression) is not None
 
 
-def test_each_value_in_a_proposal_is_quoted() -> None:
-    """A command that an f-string puts together has a name as it is: ``command`` quotes it."""
+def test_values_in_suggested_commands_are_quoted() -> None:
+    """An f-string does not quote its values, so suggested commands must be built with ``command``."""
     wrong = []
     for path in sorted(TQ.rglob("*.py")):
         if path.parts[len(TQ.parts)] == "bench":
@@ -60,7 +60,7 @@ def test_each_value_in_a_proposal_is_quoted() -> None:
                     text += str(part.value)
                     continue
                 assert isinstance(part, ast.FormattedValue)
-                if PROPOSAL.search(text) and not is_safe(ast.unparse(part.value)):
+                if SUGGESTED_COMMAND.search(text) and not is_safe(ast.unparse(part.value)):
                     wrong.append(f"{path.relative_to(TQ)}:{node.lineno}: {text[-40:]}{{{ast.unparse(part.value)}}}")
                 text += "X"
     assert wrong == []

@@ -1,4 +1,4 @@
-"""What is near to a name that nobody has."""
+"""Suggestions for misspelled names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
 
 
 @pytest.mark.parametrize(
-    ("type", "said"),
+    ("type", "expected"),
     [
         ("count", "tasks.count?"),  # the module is left out
         ("tasks.cuont", "tasks.count?"),
@@ -22,8 +22,8 @@ def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
         ("quite.another", ""),
     ],
 )
-def test_of_a_task_that_no_worker_takes_it_is_said_what_they_take(type: str, said: str) -> None:
+def test_similar_work_suggests_a_type_or_a_queue(type: str, expected: str) -> None:
     workers = [worker(("tasks.count", "tasks.fetch"), ("mail",)), worker(("tasks.count",), ("default",))]
     hint = describe_similar_work(workers, type)
-    assert hint.endswith(said)
-    assert bool(hint) == bool(said)
+    assert hint.endswith(expected)
+    assert bool(hint) == bool(expected)

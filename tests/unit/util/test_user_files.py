@@ -1,4 +1,4 @@
-"""Files as editors, Windows and Kubernetes leave them."""
+"""Files in the encodings that editors and Windows tools produce."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ AS_SAVED: dict[str, Callable[[str], bytes]] = {
     "with white space": lambda text: f"\n{text}".replace("\n", "  \n").encode(),
     "with words between": lambda text: f"# Zertifikat für n1\n{text}".encode("latin-1"),
 }
-each_way = pytest.mark.parametrize("save", AS_SAVED.values(), ids=AS_SAVED)
+with_each_encoding = pytest.mark.parametrize("save", AS_SAVED.values(), ids=AS_SAVED)
 
 
-@each_way
-def test_certificates_and_keys_however_they_were_saved(tmp_path: Path, save: Callable[[str], bytes]) -> None:
+@with_each_encoding
+def test_pem_is_accepted_in_any_encoding(tmp_path: Path, save: Callable[[str], bytes]) -> None:
     signer = Signer(tmp_path)
     files = []
     for file in (signer.ca_file, *signer.pair("localhost")):
@@ -35,6 +35,6 @@ def test_certificates_and_keys_however_they_were_saved(tmp_path: Path, save: Cal
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key)
 
 
-def test_a_certificate_as_windows_exports_it(tmp_path: Path) -> None:
+def test_der_certificate_is_accepted(tmp_path: Path) -> None:
     der = ssl.PEM_cert_to_DER_cert(Path(Signer(tmp_path).ca_file).read_text())
     assert len(ssl.create_default_context(cadata=user_files.to_cadata(der)).get_ca_certs()) == 1
