@@ -73,7 +73,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     task_inputs: Inputs = ()
     if task.flags & t.HAS_PARENTS:
         task_inputs = inputs.read_inputs(txn, task.id)
-        release_inputs(ctx, task, is_leaving=True)
+        release_inputs(ctx, task, is_purging=True)
         txn.delete(Table.KEYS, keys.inputs(task.id))
         txn.delete(Table.KEYS, keys.followed(task.id))
         suspend.clear(ctx, task)

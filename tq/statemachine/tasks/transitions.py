@@ -227,7 +227,7 @@ def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
     ctx.has_workflow_work = True
 
 
-def release_inputs(ctx: ApplyContext, task: Task, *, is_leaving: bool = False) -> None:
+def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -> None:
     """Release the task's inputs, and start the retention of those that no other task needs.
 
     If the task is being purged, their retention counts from the time they ended.
@@ -235,7 +235,7 @@ def release_inputs(ctx: ApplyContext, task: Task, *, is_leaving: bool = False) -
     if not task.flags & t.HAS_PARENTS:
         return
     for id in inputs.remove_consumer(ctx.txn, task):
-        _start_retention(ctx, id, counts_from_end=is_leaving and ctx.state_format >= WORKFLOW_RULES_FORMAT)
+        _start_retention(ctx, id, counts_from_end=is_purging and ctx.state_format >= WORKFLOW_RULES_FORMAT)
 
 
 def release_input(ctx: ApplyContext, id: bytes, consumer: bytes) -> None:

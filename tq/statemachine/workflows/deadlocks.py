@@ -1,12 +1,11 @@
-"""Whether a task would wait for itself, if it waited for another one.
+"""Detect whether waiting for another task would make a task wait for itself.
 
-Dependencies alone form no circle: a new task depends on what was there. But a handler leaves its task to others while
-it runs (``delegation.py``), when some of them may depend on it already; and it keeps its order key meanwhile, for which
-they may wait. The same holds for a function that waits (``statemachine/durable/suspend.py``). So it is looked who waits
-for it, and then whether it would wait for one of these, or for one that needs a turn of theirs.
+Dependencies alone cannot form a cycle, because a new task depends only on existing ones. But a running task can
+delegate to, or await, tasks that already depend on it or that need the order key it holds. The detector first collects
+everything that waits for the task, then checks whether the new targets wait for any of those or for their order keys.
 
-All looks are short. What a handler returns is the last thing that was submitted, so what is wrong with it is near; and
-to look at all of a large group would cost each entry too much. Who needs a turn in one is found in line for that.
+Every search is bounded. The targets were just submitted, so a problem is close to them, and scanning a large group
+would make each entry too expensive. Group members that need an order key are found through that key's queue instead.
 """
 
 from __future__ import annotations
@@ -29,58 +28,59 @@ VISITS_MAX: Final = 100
 
 
 class DeadlockDetector:
-    """Those that wait for a task or group, itself included. turns: of each order key
-    that they have, by the id of its limit, who has it."""
+    """The tasks and groups that wait for one task or group, including itself.
+
+    ``order_key_holders`` maps the limit ID of each order key that they hold to its holder.
+    """
 
     def __init__(self, txn: ReadTxn, id: bytes) -> None:
         self._txn = txn
         self.waiters: set[bytes] = set()
         self.order_key_holders: dict[bytes, bytes] = {}
-        left = [id]
-        while left and len(self.waiters) < VISITS_MAX:
-            here = left.pop()
-            item = _read_unfinished(txn, here)
-            if item is None or here in self.waiters:
+        remaining = [id]
+        while remaining and len(self.waiters) < VISITS_MAX:
+            current = remaining.pop()
+            item = _read_unfinished(txn, current)
+            if item is None or current in self.waiters:
                 continue
-            self.waiters.add(here)
+            self.waiters.add(current)
             if isinstance(item, Task) and item.limits is not None and item.limits.is_in_order_queue:
-                self.order_key_holders[item.limits.order] = here
+                self.order_key_holders[item.limits.order] = current
             if item.member is not None:
-                left.append(item.member.group)
-            left += [child.id for child in dependency_edges.iter_children(txn, here, VISITS_MAX)]
+                remaining.append(item.member.group)
+            remaining += [child.id for child in dependency_edges.iter_children(txn, current, VISITS_MAX)]
 
     def find_deadlock(self, *ids: bytes) -> str | None:
-        """Why none of them would ever end if it waited for these, too."""
+        """Return a description of the deadlock that waiting for ``ids`` would cause, or None."""
         seen: set[bytes] = set()
-        left = list(reversed(ids))
-        while left and len(seen) < VISITS_MAX + len(ids) - 1:
-            here = left.pop()
-            item = _read_unfinished(self._txn, here)
-            if item is None or here in seen:
+        remaining = list(reversed(ids))
+        while remaining and len(seen) < VISITS_MAX + len(ids) - 1:
+            current = remaining.pop()
+            item = _read_unfinished(self._txn, current)
+            if item is None or current in seen:
                 continue
-            seen.add(here)
-            if here in self.waiters:
-                return stored_text.ALREADY_WAITING.format(id=here.hex())
+            seen.add(current)
+            if current in self.waiters:
+                return stored_text.ALREADY_WAITING.format(id=current.hex())
             if isinstance(item, Group):
-                left += [row.id for row in group.read_members(self._txn, here, b"", VISITS_MAX)]
+                remaining += [row.id for row in group.read_members(self._txn, current, b"", VISITS_MAX)]
                 continue
             if item.state is State.WAITING:
-                left += [parent for parent, _ in dependency_edges.unresolved_edges(self._txn, item)]
-            key = parse(self._txn.get(Table.SPECS, here) or b"").order_key if item.flags & t.LIMITED else None
+                remaining += [parent for parent, _ in dependency_edges.unresolved_edges(self._txn, item)]
+            key = parse(self._txn.get(Table.SPECS, current) or b"").order_key if item.flags & t.LIMITED else None
             holder = None if key is None else self.find_holder(item.queue, key)
             if holder is not None:
-                return _order_key_held(here, key, holder)
-            if key is not None and item.limits is not None:  # it waits for who has the turn, too
+                return _order_key_held(current, key, holder)
+            if key is not None and item.limits is not None:  # It also waits for the key's holder.
                 first = key_limits.find_order_holder(self._txn, item.limits.order)
-                left += [] if first is None else [first]
+                remaining += [] if first is None else [first]
         return self._find_order_key_deadlock(set(ids))
 
     def _find_order_key_deadlock(self, ids: set[bytes]) -> str | None:
-        """By one of them, or a member of a group, where these are too many to be looked at: it stands in line for that
-        turn, among the last."""
+        """Look for one of ``ids``, or a member of one, among the last tasks queued for each held order key."""
         for limit, holder in self.order_key_holders.items():
-            line = keys.limit_order(limit)
-            for _, other in self._txn.scan_back(Table.KEYS, line, keys.prefix_end(line), VISITS_MAX):
+            prefix = keys.limit_order(limit)
+            for _, other in self._txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX):
                 if other != holder and (other in ids or self._is_member_of(other, ids)):
                     key = parse(self._txn.get(Table.SPECS, other) or b"").order_key
                     return _order_key_held(other, key, holder)
@@ -95,7 +95,7 @@ class DeadlockDetector:
         return False
 
     def find_holder(self, queue: int | None, key: str | None) -> bytes | None:
-        """Who of them has this order key."""
+        """Return the waiter that holds this order key, if any."""
         return (
             None
             if queue is None or key is None

@@ -1,13 +1,11 @@
-"""A handler may leave its task to others: the task ends when they have, with their result.
+"""Delegation: a handler hands its task over to other tasks, and the task finishes with their result.
 
-Theory. The worker has submitted the others, and says which of them is the last. The task waits for that one as for any
-it depends on, and then runs once more: the worker gets the result as that of a parent, and reports it without calling
-the handler. So whatever holds for waiting tasks and for results of parents holds here, and the machine knows nothing of
-results.
+The worker submits the delegates and names the last one. The task waits for it like any dependency and then runs again.
+The worker receives the result as an input and reports it without calling the handler. The rules for waiting tasks and
+inputs therefore apply unchanged, and the state machine never interprets a result.
 
-A retry by hand goes on with the others: what of them did not complete is retried, and the task waits for it again. So
-what has completed does not run twice. Only if they cannot go on, because some were purged, the handler is called again.
-(In states of older formats it always is.)
+A manual retry retries the delegates that did not complete and waits for them again, so completed work is not repeated.
+The handler runs again only if a delegate was purged, or if the state has an older format.
 """
 
 from __future__ import annotations
@@ -42,15 +40,15 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def validate(entry: ApplyContext, task: Task, id: bytes) -> tuple[str, str] | None:
-    """Why a task cannot follow another one, or a group: kind and message of the error that it fails with."""
-    if load(entry, id) is None and group.load(entry, id) is None:
+def validate(ctx: ApplyContext, task: Task, id: bytes) -> tuple[str, str] | None:
+    """Return the error type and message if the task cannot delegate to ``id``, otherwise None."""
+    if load(ctx, id) is None and group.load(ctx, id) is None:
         return missing_target_error(id)
     if id == task.id:
         return "InvalidState", stored_text.DELEGATED_TO_ITSELF
-    circle = deadlocks.DeadlockDetector(entry.txn, task.id).find_deadlock(id)
-    if circle is not None:
-        return "InvalidState", stored_text.DELEGATION_DEADLOCK.format(id=id.hex(), deadlock=circle)
+    deadlock = deadlocks.DeadlockDetector(ctx.txn, task.id).find_deadlock(id)
+    if deadlock is not None:
+        return "InvalidState", stored_text.DELEGATION_DEADLOCK.format(id=id.hex(), deadlock=deadlock)
     return None
 
 
@@ -58,103 +56,105 @@ def missing_target_error(id: bytes) -> tuple[str, str]:
     return "NotFound", stored_text.DELEGATE_MISSING.format(id=id.hex())
 
 
-def delegate(entry: ApplyContext, task: Task, id: bytes, to: str) -> None:
-    """A running task waits for another one, or for a group."""
-    history.record(entry, task, history.FOLLOWED, Outcome.FOLLOW, None)
-    task.attempt -= 1  # it goes on when it runs again
-    clear(entry, task)
-    txn = entry.txn
+def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
+    """Make a running task wait for another task or group."""
+    history.record(ctx, task, history.FOLLOWED, Outcome.FOLLOW, None)
+    task.attempt -= 1  # The same attempt continues when the task runs again.
+    clear(ctx, task)
+    txn = ctx.txn
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
-    mark_parent(entry, id)
-    other = load(entry, id)
+    mark_parent(ctx, id)
+    other = load(ctx, id)
     if other is not None and other.state in FINAL_STATES and not inputs.has_consumer(txn, other):
-        pause_retention(entry, other)
-    inputs.save_delegate(txn, task.id, id, to)
-    to_waiting(entry, task, Event.FOLLOW)
-    _wait_for(entry, task, id)
+        pause_retention(ctx, other)
+    inputs.save_delegate(txn, task.id, id, parameter)
+    to_waiting(ctx, task, Event.FOLLOW)
+    _wait_for(ctx, task, id)
 
 
-def _wait_for(entry: ApplyContext, task: Task, id: bytes, *, is_retried: bool = False) -> None:
-    """is_retried: if it has ended, it will not have at the end of this entry, unless it had completed."""
-    txn = entry.txn
-    task.ready_index, task.ready_ordinal = entry.next_position()
-    other = load(entry, id)
+def _wait_for(ctx: ApplyContext, task: Task, id: bytes, *, is_retried: bool = False) -> None:
+    """Wait for ``id``. With ``is_retried``, a target that ended without completing restarts in this entry."""
+    txn = ctx.txn
+    task.ready_index, task.ready_ordinal = ctx.next_position()
+    other = load(ctx, id)
     state = group.state_of(txn, id) if other is None else other.state
     if state is State.COMPLETED or (state in FINAL_STATES and not is_retried):
-        resume(entry, task)
+        resume(ctx, task)
         return
-    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-    txn.put(Table.KEYS, keys.child(id, ENDED, place, task.id, ON_DONE), b"")
+    position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    txn.put(Table.KEYS, keys.child(id, ENDED, position, task.id, ON_DONE), b"")
     task.state_value = 1
-    save(entry, task)
-    emit(entry, EventKind.WAITING, task, 1)
+    save(ctx, task)
+    emit(ctx, EventKind.WAITING, task, 1)
 
 
 RetryFunction = Callable[[ApplyContext, Task, int], None]
-"""``bulk.retry_task``."""
+"""The type of ``retry_purge.retry_task``."""
 RETRY_SCAN_MAX: Final = 1_000
-"""That are looked at."""
+"""The maximum number of delegates and dependencies that a retry visits."""
 
 
-def retry_delegates(entry: ApplyContext, task: Task, delay_ms: int, retry: RetryFunction) -> bool:
-    """An ended task is retried: those that it was left to go on. False: it was left to nobody, or they cannot."""
-    followed = inputs.read_delegate(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    if followed is None or entry.state_format < WORKFLOW_RULES_FORMAT:
+def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFunction) -> bool:
+    """Retry a finished task by retrying its delegates. Return False if it has none or they cannot be retried."""
+    delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
+    if delegated is None or ctx.state_format < WORKFLOW_RULES_FORMAT:
         return False
-    parts = _find_incomplete(entry, followed[0])
+    parts = _find_incomplete(ctx, delegated[0])
     if parts is None:
         return False
     for id in parts:
-        _retry_delegate(entry, id, delay_ms, retry)
-    to_waiting(entry, task, Event.RETRY)
-    start_time_limits(entry, task, None, read_spec(entry, task.id).deadline_ms)
-    _wait_for(entry, task, followed[0], is_retried=True)
+        _retry_delegate(ctx, id, delay_ms, retry)
+    to_waiting(ctx, task, Event.RETRY)
+    start_time_limits(ctx, task, None, read_spec(ctx, task.id).deadline_ms)
+    _wait_for(ctx, task, delegated[0], is_retried=True)
     return True
 
 
-def _find_incomplete(entry: ApplyContext, id: bytes) -> list[bytes] | None:
-    """A task or group, if it has not completed, and all because of which it could not, the first ones first. None:
-    something is gone, or undone."""
-    found: dict[bytes, None] = {}
-    left = [id]
-    while left:
-        here = left.pop()
-        if here in found:
+def _find_incomplete(ctx: ApplyContext, id: bytes) -> list[bytes] | None:
+    """Return a task or group and everything that kept it from completing, dependencies first.
+
+    Return None if any of them was purged or compensated.
+    """
+    visited: dict[bytes, None] = {}
+    remaining = [id]
+    while remaining:
+        current = remaining.pop()
+        if current in visited:
             continue
-        found[here] = None
-        task = load(entry, here)
-        parents = [] if task is None else unmet_parents(entry.txn, task)
-        if parents is None or len(found) > RETRY_SCAN_MAX or (task is None and group.load(entry, here) is None):
+        visited[current] = None
+        task = load(ctx, current)
+        parents = [] if task is None else unmet_parents(ctx.txn, task)
+        if parents is None or len(visited) > RETRY_SCAN_MAX or (task is None and group.load(ctx, current) is None):
             return None
-        if task is not None and undo.validate_retry(entry.txn, task):
+        if task is not None and undo.validate_retry(ctx.txn, task):
             return None
-        left += parents
-    return list(reversed(found))
+        remaining += parents
+    return list(reversed(visited))
 
 
-def _retry_delegate(entry: ApplyContext, id: bytes, delay_ms: int, retry: RetryFunction) -> None:
-    task = load(entry, id)
+def _retry_delegate(ctx: ApplyContext, id: bytes, delay_ms: int, retry: RetryFunction) -> None:
+    task = load(ctx, id)
     if task is None:
-        found = group.load(entry, id)
-        if found is not None:
-            group.retry(entry, found, delay_ms)  # refused if there is nothing to retry
+        found_group = group.load(ctx, id)
+        if found_group is not None:
+            group.retry(ctx, found_group, delay_ms)  # Rejected if there is nothing to retry.
     elif task.state in FINAL_STATES and task.state is not State.COMPLETED:
-        parents = unmet_parents(entry.txn, task)
+        parents = unmet_parents(ctx.txn, task)
         if parents and task.state is State.SKIPPED:
-            set_skip_cause(entry, task, parents[0])  # a group, which goes on at the end of the entry
+            set_skip_cause(ctx, task, parents[0])  # The parent is a group, which resumes at the end of the entry.
         else:
-            retry(entry, task, delay_ms)
+            retry(ctx, task, delay_ms)
 
 
-def clear(entry: ApplyContext, task: Task) -> None:
-    """Whom it has followed before."""
-    followed = inputs.read_delegate(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    if followed is None:
+def clear(ctx: ApplyContext, task: Task) -> None:
+    """Forget the task's previous delegate and release its result."""
+    delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
+    if delegated is None:
         return
-    id, _to = followed
-    entry.txn.delete(Table.KEYS, keys.followed(task.id))
-    if id not in [parent for parent, _ in inputs.read_inputs(entry.txn, task.id)]:
-        release_input(entry, id, task.id)
+    id, _to = delegated
+    ctx.txn.delete(Table.KEYS, keys.followed(task.id))
+    if id not in [parent for parent, _ in inputs.read_inputs(ctx.txn, task.id)]:
+        release_input(ctx, id, task.id)

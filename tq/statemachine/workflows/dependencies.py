@@ -1,18 +1,16 @@
-"""Tasks that depend on others: when one may run, and when it never will.
+"""Task dependencies: deciding when a dependent task can run and when it never will.
 
-Theory. An edge says what must become of a *parent* for its *child* to run: success, failure, or any end. While one of
-its edges is undecided, a child is ``waiting``. The entry that ends a parent writes down, as *news*, how it ended; that
-decides its edges for good, whatever becomes of it later. At the end of each entry (``group_moves.finish``) news is told
-in the order in which it came, up to DEPENDENTS_SLICE edges; what is left is told by DEPENDENTS_STEP, which the leader
-proposes. So a task may have any number of children, and each edge costs the same.
+An edge requires a *parent* to succeed, fail or finish before its *child* runs. A child is ``waiting`` while any edge is
+unresolved. The entry that ends a parent records a *notification*, which resolves those edges permanently, whatever
+happens to the parent later. At the end of each entry, ``group_transitions.finish_entry`` delivers notifications in
+order to at most DEPENDENTS_SLICE edges. The leader proposes DEPENDENTS_STEP to deliver the rest. A task can therefore
+have any number of children at a constant cost per edge.
 
-A child whose last edge is met goes on as if it were submitted then, less its deadline. One with an edge that cannot be
-met is skipped; that is an end as any other, so it is told to its own children.
+When its last edge is met, a child continues as if it had just been submitted, except for its deadline. A child with an
+edge that cannot be met is skipped, which notifies its own children in turn. See ``dependency_edges`` for the rows.
 
-What they have in the store is in ``dependency_edges.py``.
-
-Rejected: to count a child's edges down in its own row (a row of a thousand edges, written a thousand times); to tell
-all children at once (an entry without a bound).
+Rejected alternatives: crossing off edges in the child's row would rewrite a row of a thousand edges a thousand times,
+and notifying all children at once would make an entry's work unbounded.
 """
 
 from __future__ import annotations
@@ -68,265 +66,271 @@ from tq.store.tables import Table
 from tq.store.txn import Txn
 
 NO_TIMES: Final = TIMES.pack(0, 0, 0, 0)
-_RESUMED_ORDINAL_BASE: Final = 1 << 31  # of any entry
+_RESUMED_ORDINAL_BASE: Final = 1 << 31  # Higher than any ordinal that an entry assigns.
 
 
-# ---- from the submission on ---------------------------------------------------------------------------
+# ---- Lifecycle ----
 
 
-def begin_waiting(entry: ApplyContext, task: Task, spec: Spec) -> None:
-    """A new task with edges; all that they name are there."""
+def begin_waiting(ctx: ApplyContext, task: Task, spec: Spec) -> None:
+    """Register the edges of a new task. All of its parents must exist."""
     task.flags |= t.HAS_PARENTS
     # A task of this very batch may have replaced a parent since the batch was validated.
-    spec = with_resolved_parents(
-        spec, debounce.find_replacements(entry.txn, [parent for parent, _on in spec.depends_on])
-    )
+    spec = with_resolved_parents(spec, debounce.find_replacements(ctx.txn, [parent for parent, _on in spec.depends_on]))
     times = TIMES.pack(spec.delay_ms, spec.not_before_ms or 0, spec.expires_in_ms or 0, spec.deadline_ms or 0)
-    _put_edges(entry, task.id, times, (), spec.depends_on)
+    _put_edges(ctx, task.id, times, (), spec.depends_on)
     if spec.inputs:
-        _register_inputs(entry, task, spec.inputs)
-    _evaluate_edges(entry, task, Event.SUBMIT, None)
+        _register_inputs(ctx, task, spec.inputs)
+    _evaluate_edges(ctx, task, Event.SUBMIT, None)
 
 
-def retry(entry: ApplyContext, task: Task, delay_ms: int | None) -> bool:
-    """An ended task that was never released has its edges judged anew. False: it has none, or was released.
+def retry(ctx: ApplyContext, task: Task, delay_ms: int | None) -> bool:
+    """Evaluate the edges of a finished task again. Return False if it has none or they were already met.
 
-    ``delay_ms``: if it need not wait; None: its own.
+    ``delay_ms`` applies if the task does not have to wait. None means the task's own delay.
     """
-    if not is_unreleased(entry.txn, task):
+    if not is_unreleased(ctx.txn, task):
         return False
-    _delete_skip_cause(entry.txn, task)
-    _evaluate_edges(entry, task, Event.RETRY, delay_ms)
+    _delete_skip_cause(ctx.txn, task)
+    _evaluate_edges(ctx, task, Event.RETRY, delay_ms)
     return True
 
 
-def transfer_children(entry: ApplyContext, heir: bytes, task: Task) -> None:
-    """A new task took the place of this one. It stays until all that depend on this one know of it."""
+def transfer_children(ctx: ApplyContext, replacement: bytes, task: Task) -> None:
+    """Retain a task's replacement until all of the task's children have moved to it."""
     if task.flags & t.HAS_CHILDREN:
-        mark_parent(entry, heir)
-        entry.txn.put(Table.KEYS, keys.input_consumer(heir, task.id), b"")
+        mark_parent(ctx, replacement)
+        ctx.txn.put(Table.KEYS, keys.input_consumer(replacement, task.id), b"")
 
 
-def delete_edges(entry: ApplyContext, task: Task) -> Edges:
-    """An ended task leaves. Returns its edges."""
+def delete_edges(ctx: ApplyContext, task: Task) -> Edges:
+    """Delete and return the edges of a task that is being purged."""
     if not task.flags & t.HAS_PARENTS:
         return ()
-    edges = read_edges(entry.txn, task.id)
-    _delete_skip_cause(entry.txn, task)
-    entry.txn.delete(Table.KEYS, keys.parents(task.id))
+    edges = read_edges(ctx.txn, task.id)
+    _delete_skip_cause(ctx.txn, task)
+    ctx.txn.delete(Table.KEYS, keys.parents(task.id))
     for parent, _on in edges:
-        entry.txn.delete(Table.KEYS, keys.dependent(parent, task.id))
+        ctx.txn.delete(Table.KEYS, keys.dependent(parent, task.id))
     return edges
 
 
-def request_delivery(entry: ApplyContext, _command: DependentsStep) -> None:
-    entry.has_workflow_work = True
+def request_delivery(ctx: ApplyContext, _command: DependentsStep) -> None:
+    ctx.has_workflow_work = True
 
 
-def deliver_notification(entry: ApplyContext, room: int) -> int:
-    """The first news to up to ``room`` edges. Returns what it took of that; 0: there is none."""
-    txn = entry.txn
+def deliver_notification(ctx: ApplyContext, budget: int) -> int:
+    """Deliver the oldest notification to at most ``budget`` edges. Return the cost, or 0 if there is none."""
+    txn = ctx.txn
     first = txn.first(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END)
     if first is None:
         return 0
     key, raw = first
-    what, parent, state, reason, until, *heirs = news = cbor.loads(raw)
-    if what == RETRIED and until is None:  # whoever was skipped because of it by now
-        until = news[4] = keys.POSITION.pack(*entry.next_position())
-        txn.put(Table.KEYS, key, cbor.dumps(news))
-    rows = txn.scan(Table.KEYS, *notification_range(key, news), room)
+    kind, parent, state, reason, until, *replacements = notification = cbor.loads(raw)
+    if kind == RETRIED and until is None:  # Cover every child that has been skipped so far.
+        until = notification[4] = keys.POSITION.pack(*ctx.next_position())
+        txn.put(Table.KEYS, key, cbor.dumps(notification))
+    rows = txn.scan(Table.KEYS, *notification_range(key, notification), budget)
     for row, _ in rows:
         txn.delete(Table.KEYS, row)
-        _, _, _, place, id, on = keys.CHILD.unpack(row)
-        child = load(entry, id)
-        if child is None or keys.POSITION.pack(child.ready_index, child.ready_ordinal) != place:
+        _, _, _, position, id, condition = keys.CHILD.unpack(row)
+        child = load(ctx, id)
+        if child is None or keys.POSITION.pack(child.ready_index, child.ready_ordinal) != position:
             continue
-        if what == ENDED and child.state is State.WAITING and is_suspended(child):
-            resume(entry, child)
-        elif what == ENDED and child.state is State.WAITING and reason == Reason.REPLACED:
-            _follow_replacement(entry, child, parent, on, debounce.find_replacement(txn, *heirs))
-        elif what == ENDED and child.state is State.WAITING:
-            _resolve_edge(entry, child, SkipCause(parent, on, State(state)), reason)
-        elif what == RETRIED and child.state is State.SKIPPED:
-            _restore_skipped(entry, child)
-    if len(rows) < room:
+        if kind == ENDED and child.state is State.WAITING and is_suspended(child):
+            resume(ctx, child)
+        elif kind == ENDED and child.state is State.WAITING and reason == Reason.REPLACED:
+            _follow_replacement(ctx, child, parent, condition, debounce.find_replacement(txn, *replacements))
+        elif kind == ENDED and child.state is State.WAITING:
+            _resolve_edge(ctx, child, SkipCause(parent, condition, State(state)), reason)
+        elif kind == RETRIED and child.state is State.SKIPPED:
+            _restore_skipped(ctx, child)
+    if len(rows) < budget:
         txn.delete(Table.KEYS, key)
-        for heir in heirs:
-            release_input(entry, heir, parent)
+        for replacement in replacements:
+            release_input(ctx, replacement, parent)
     return max(1, len(rows))
 
 
-# ---- inside -------------------------------------------------------------------------------------------
+# ---- Internals ----
 
 
-def _evaluate_edges(entry: ApplyContext, task: Task, event: Event, delay_ms: int | None) -> None:
-    txn = entry.txn
+def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int | None) -> None:
+    txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(task.id))
     assert raw is not None, f"task {task.id.hex()} has no dependency record"
-    start_time_limits(entry, task, None, TIMES.unpack_from(raw)[3] or None)
-    to_waiting(entry, task, event)
-    task.ready_index, task.ready_ordinal = entry.next_position()
-    former = read_edges(txn, task.id)
-    edges = with_replacements(txn, former)
-    if event is not Event.SUBMIT or edges != former:  # a submission has just written its edges
-        _put_edges(entry, task.id, raw, former, edges)
-    found = evaluate(txn, edges)
-    if isinstance(found, tuple):
-        (parent, on, state), why = found
+    start_time_limits(ctx, task, None, TIMES.unpack_from(raw)[3] or None)
+    to_waiting(ctx, task, event)
+    task.ready_index, task.ready_ordinal = ctx.next_position()
+    previous = read_edges(txn, task.id)
+    edges = with_replacements(txn, previous)
+    if event is not Event.SUBMIT or edges != previous:  # A submission has just written its edges.
+        _put_edges(ctx, task.id, raw, previous, edges)
+    result = evaluate(txn, edges)
+    if isinstance(result, tuple):
+        (parent, condition, state), reason = result
         assert state is not None, f"task {task.id.hex()} depends on {parent.hex()}, which does not exist"
-        _skip(entry, task, SkipCause(parent, on, state), why)
-    elif not found:
-        _release(entry, task, delay_ms)
+        _skip(ctx, task, SkipCause(parent, condition, state), reason)
+    elif not result:
+        _release(ctx, task, delay_ms)
     else:
-        place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-        txn.put_many(Table.KEYS, [(keys.child(parent, ENDED, place, task.id, on), b"") for parent, on in found])
-        if entry.state_format < WORKFLOW_RULES_FORMAT:  # otherwise _put_edges has marked every parent
-            mark_parents(entry, [parent for parent, _on in found])
-        task.state_value = len(found)
-        save(entry, task)
-        emit(entry, EventKind.WAITING, task, len(found))
+        position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+        txn.put_many(
+            Table.KEYS, [(keys.child(parent, ENDED, position, task.id, condition), b"") for parent, condition in result]
+        )
+        if ctx.state_format < WORKFLOW_RULES_FORMAT:  # Otherwise _put_edges has marked every parent.
+            mark_parents(ctx, [parent for parent, _on in result])
+        task.state_value = len(result)
+        save(ctx, task)
+        emit(ctx, EventKind.WAITING, task, len(result))
 
 
-def _register_inputs(entry: ApplyContext, task: Task, taken: Inputs) -> None:
-    ids = list(dict.fromkeys([id for id, _to in taken]))
-    for id, raw in mark_parents(entry, ids).items():
+def _register_inputs(ctx: ApplyContext, task: Task, task_inputs: Inputs) -> None:
+    ids = list(dict.fromkeys([id for id, _to in task_inputs]))
+    for id, raw in mark_parents(ctx, ids).items():
         if t.state_of(raw) in FINAL_STATES:
-            parent = must_load(entry, id)
-            if not inputs.has_consumer(entry.txn, parent):
-                pause_retention(entry, parent)
-    inputs.save(entry.txn, task.id, taken)
+            parent = must_load(ctx, id)
+            if not inputs.has_consumer(ctx.txn, parent):
+                pause_retention(ctx, parent)
+    inputs.save(ctx.txn, task.id, task_inputs)
 
 
-def mark_parent(entry: ApplyContext, parent: bytes) -> None:
+def mark_parent(ctx: ApplyContext, parent: bytes) -> None:
     """Flag a task or group as a parent, so that its children are notified when it finishes."""
-    mark_parents(entry, [parent])
+    mark_parents(ctx, [parent])
 
 
-def mark_parents(entry: ApplyContext, parents: Sequence[bytes]) -> dict[bytes, bytes]:
+def mark_parents(ctx: ApplyContext, parents: Sequence[bytes]) -> dict[bytes, bytes]:
     """Flag tasks and groups as parents. Return the previous headers of the tasks among them, by ID.
 
     One entry can name 10,000 parents, so the flag is set in the packed header wherever nothing else can change.
     """
-    headers = entry.txn.get_many(Table.TASKS, parents)
+    headers = ctx.txn.get_many(Table.TASKS, parents)
     flagged = []
     for parent in parents:
         raw = headers.get(parent)
         if raw is None:
-            found = group.load(entry, parent)
-            if found is not None:
-                found.has_children = True
+            parent_group = group.load(ctx, parent)
+            if parent_group is not None:
+                parent_group.has_children = True
         elif not (flags := raw[t.FLAGS_OFFSET]) & t.CHILDREN_BIT:
             raw = raw[: t.FLAGS_OFFSET] + bytes((flags | t.CHILDREN_BIT,)) + raw[t.FLAGS_OFFSET + 1 :]
             if flags & t.IN_GROUP_BIT:
-                save(entry, t.unpack(parent, raw))  # also updates the group's counts
+                save(ctx, t.unpack(parent, raw))  # This also updates the group's counts.
             else:
                 flagged.append((parent, raw))
-    entry.txn.put_many(Table.TASKS, flagged)
+    ctx.txn.put_many(Table.TASKS, flagged)
     return headers
 
 
-def _put_edges(entry: ApplyContext, child: bytes, times: bytes, former: Edges, edges: Edges) -> None:
-    """times: what begins with them. former: the edges that it had."""
-    txn = entry.txn
+def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, edges: Edges) -> None:
+    """Replace the child's ``previous`` edges. ``times`` starts with the packed TIMES to store before them."""
+    txn = ctx.txn
     txn.put(Table.KEYS, keys.parents(child), times[: TIMES.size] + b"".join([EDGE.pack(*edge) for edge in edges]))
-    if entry.state_format >= WORKFLOW_RULES_FORMAT:  # see askers.py
-        txn.delete_many(Table.KEYS, [keys.dependent(parent, child) for parent, _on in former])
+    if ctx.state_format >= WORKFLOW_RULES_FORMAT:  # See ``retention_refs``.
+        txn.delete_many(Table.KEYS, [keys.dependent(parent, child) for parent, _on in previous])
         txn.put_many(Table.KEYS, [(keys.dependent(parent, child), b"") for parent, _on in edges])
-        mark_parents(entry, [parent for parent, _on in edges])
+        mark_parents(ctx, [parent for parent, _on in edges])
 
 
-def _redirect_edge(entry: ApplyContext, child: Task, parent: bytes, on: int, heir: bytes) -> bool:
-    """Write its edges anew. True: it had this one already."""
-    txn = entry.txn
+def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> bool:
+    """Move an edge to the parent's replacement. Return whether the child already had that edge."""
+    txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(child.id))
     assert raw is not None, f"task {child.id.hex()} has no dependency record"
-    former = read_edges(txn, child.id)
-    edges = set(former) - {(parent, on)}
-    is_double = (heir, on) in edges
-    _put_edges(entry, child.id, raw, former, tuple(sorted(edges | {(heir, on)})))
-    taken = inputs.read_inputs(txn, child.id)
-    if parent in [id for id, _to in taken]:
-        release_inputs(entry, child)
-        _register_inputs(entry, child, tuple([(heir if id == parent else id, to) for id, to in taken]))
-    return is_double
+    previous = read_edges(txn, child.id)
+    edges = set(previous) - {(parent, condition)}
+    is_duplicate = (replacement, condition) in edges
+    _put_edges(ctx, child.id, raw, previous, tuple(sorted(edges | {(replacement, condition)})))
+    task_inputs = inputs.read_inputs(txn, child.id)
+    if parent in [id for id, _to in task_inputs]:
+        release_inputs(ctx, child)
+        _register_inputs(
+            ctx, child, tuple([(replacement if id == parent else id, parameter) for id, parameter in task_inputs])
+        )
+    return is_duplicate
 
 
-def _follow_replacement(entry: ApplyContext, child: Task, parent: bytes, on: int, heir: bytes) -> None:
-    """Another task took the place of its parent (``statemachine/tasks/debounce.py``): it depends on that one now."""
-    txn = entry.txn
-    is_double = False
-    followed = inputs.read_delegate(txn, child.id)
-    if followed is None:
-        is_double = _redirect_edge(entry, child, parent, on, heir)
+def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> None:
+    """Make a child depend on the task that replaced its debounced parent."""
+    txn = ctx.txn
+    is_duplicate = False
+    delegated = inputs.read_delegate(txn, child.id)
+    if delegated is None:
+        is_duplicate = _redirect_edge(ctx, child, parent, condition, replacement)
     elif (
-        deadlocks.DeadlockDetector(txn, child.id).find_deadlock(heir) is not None
-    ):  # by its order key: the replaced one has to do
-        resume(entry, child)
+        deadlocks.DeadlockDetector(txn, child.id).find_deadlock(replacement) is not None
+    ):  # The replacement would deadlock on an order key, so use the replaced task.
+        resume(ctx, child)
         return
     else:
-        release_input(entry, parent, child.id)
-        inputs.save_delegate(txn, child.id, heir, followed[1])
-    task = must_load(entry, heir)
-    if task.state in FINAL_STATES or is_double:
-        _resolve_edge(entry, child, SkipCause(heir, ON_DONE if is_double else on, task.state), task.reason)
+        release_input(ctx, parent, child.id)
+        inputs.save_delegate(txn, child.id, replacement, delegated[1])
+    task = must_load(ctx, replacement)
+    if task.state in FINAL_STATES or is_duplicate:
+        _resolve_edge(
+            ctx, child, SkipCause(replacement, ON_DONE if is_duplicate else condition, task.state), task.reason
+        )
         return
-    place = keys.POSITION.pack(child.ready_index, child.ready_ordinal)
-    txn.put(Table.KEYS, keys.child(heir, ENDED, place, child.id, on), b"")
-    mark_parent(entry, heir)
+    position = keys.POSITION.pack(child.ready_index, child.ready_ordinal)
+    txn.put(Table.KEYS, keys.child(replacement, ENDED, position, child.id, condition), b"")
+    mark_parent(ctx, replacement)
 
 
-def _resolve_edge(entry: ApplyContext, child: Task, cause: SkipCause, reason: int) -> None:
-    """One of its edges."""
-    why = skip_reason(cause.on, cause.state, reason)
-    if why is not None:
-        _skip(entry, child, cause, why)
+def _resolve_edge(ctx: ApplyContext, child: Task, cause: SkipCause, reason: int) -> None:
+    """Resolve one of a child's edges, and release or skip the child if that decides it."""
+    skip_reason_code = skip_reason(cause.on, cause.state, reason)
+    if skip_reason_code is not None:
+        _skip(ctx, child, cause, skip_reason_code)
     elif child.state_value > 1:
         child.state_value -= 1
-        save(entry, child)
+        save(ctx, child)
     else:
-        _release(entry, child, None)
+        _release(ctx, child, None)
 
 
-def _release(entry: ApplyContext, task: Task, delay_ms: int | None) -> None:
-    if inputs.read_delegate(entry.txn, task.id) is not None:
-        resume(entry, task)
+def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
+    if inputs.read_delegate(ctx.txn, task.id) is not None:
+        resume(ctx, task)
         return
-    raw = entry.txn.get(Table.KEYS, keys.parents(task.id))
+    raw = ctx.txn.get(Table.KEYS, keys.parents(task.id))
     assert raw is not None, f"task {task.id.hex()} has no dependency record"
     own_delay_ms, not_before_ms, expires_in_ms, _ = TIMES.unpack_from(raw)
-    due = not_before_ms or entry.time_ms + own_delay_ms if delay_ms is None else entry.time_ms + delay_ms
-    entry.txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
-    enqueue(entry, task, expires_in_ms or None, None, Event.DEPENDENCY, due)
+    due = not_before_ms or ctx.time_ms + own_delay_ms if delay_ms is None else ctx.time_ms + delay_ms
+    ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
+    enqueue(ctx, task, expires_in_ms or None, None, Event.DEPENDENCY, due)
 
 
-def resume(entry: ApplyContext, task: Task) -> None:
-    """It has run before, and waited for what its handler has left it to. Its result does not stand in line again behind
-    all that came since: it is where it would be if it had become pending with its last grant, behind the places of that
-    entry."""
+def resume(ctx: ApplyContext, task: Task) -> None:
+    """Make a task pending again after it waited for its delegate or children.
+
+    It does not queue behind everything submitted since. Its position is just after those of the entry that last granted
+    it.
+    """
     index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
-    to_pending(entry, task, Event.DEPENDENCY, position=(index, _RESUMED_ORDINAL_BASE + ordinal))
+    to_pending(ctx, task, Event.DEPENDENCY, position=(index, _RESUMED_ORDINAL_BASE + ordinal))
 
 
-def _skip(entry: ApplyContext, task: Task, cause: SkipCause, why: Reason) -> None:
-    _record_skip_cause(entry, task, cause)
-    to_final(entry, task, Event.UNMEETABLE, State.SKIPPED, why)
+def _skip(ctx: ApplyContext, task: Task, cause: SkipCause, reason: Reason) -> None:
+    _record_skip_cause(ctx, task, cause)
+    to_final(ctx, task, Event.UNMEETABLE, State.SKIPPED, reason)
 
 
-def _record_skip_cause(entry: ApplyContext, task: Task, cause: SkipCause) -> None:
-    """It comes back with this parent. The caller saves the task."""
-    task.ready_index, task.ready_ordinal = entry.next_position()
-    entry.txn.put(Table.KEYS, keys.skip_cause(task.id), cbor.dumps([cause.parent, cause.on, int(cause.state)]))
-    entry.txn.put(Table.KEYS, _skipped_key(task, cause.parent, cause.on), b"")
-    mark_parent(entry, cause.parent)
+def _record_skip_cause(ctx: ApplyContext, task: Task, cause: SkipCause) -> None:
+    """Record the parent whose retry will restore this task. The caller saves the task."""
+    task.ready_index, task.ready_ordinal = ctx.next_position()
+    ctx.txn.put(Table.KEYS, keys.skip_cause(task.id), cbor.dumps([cause.parent, cause.on, int(cause.state)]))
+    ctx.txn.put(Table.KEYS, _skipped_key(task, cause.parent, cause.on), b"")
+    mark_parent(ctx, cause.parent)
 
 
-def set_skip_cause(entry: ApplyContext, task: Task, parent: bytes) -> None:
-    """A skipped task comes back with this parent, whatever it was skipped for."""
-    cause = read_skip_cause(entry.txn, task.id)
+def set_skip_cause(ctx: ApplyContext, task: Task, parent: bytes) -> None:
+    """Make a retry of ``parent`` restore this skipped task, whatever caused the skip."""
+    cause = read_skip_cause(ctx.txn, task.id)
     if cause is not None and cause.parent != parent:
-        _delete_skip_cause(entry.txn, task)
-        _record_skip_cause(entry, task, SkipCause(parent, ON_SUCCESS, State.DEAD))
-        save(entry, task)
+        _delete_skip_cause(ctx.txn, task)
+        _record_skip_cause(ctx, task, SkipCause(parent, ON_SUCCESS, State.DEAD))
+        save(ctx, task)
 
 
 def _delete_skip_cause(txn: Txn, task: Task) -> None:
@@ -336,26 +340,25 @@ def _delete_skip_cause(txn: Txn, task: Task) -> None:
     txn.delete(Table.KEYS, keys.skip_cause(task.id))
 
 
-def _skipped_key(task: Task, parent: bytes, on: int) -> bytes:
-    return keys.child(parent, RETRIED, keys.POSITION.pack(task.ready_index, task.ready_ordinal), task.id, on)
+def _skipped_key(task: Task, parent: bytes, condition: int) -> bytes:
+    return keys.child(parent, RETRIED, keys.POSITION.pack(task.ready_index, task.ready_ordinal), task.id, condition)
 
 
-def _restore_skipped(entry: ApplyContext, task: Task) -> None:
-    """The parent because of which it was skipped was retried. If it would be skipped
-    again, it stays so, because of that one."""
-    found = evaluate(entry.txn, with_replacements(entry.txn, read_edges(entry.txn, task.id)))
-    if isinstance(found, tuple):
-        (parent, on, state), why = found
+def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
+    """Restore a task whose skip cause was retried. If another parent still blocks it, that becomes the cause."""
+    result = evaluate(ctx.txn, with_replacements(ctx.txn, read_edges(ctx.txn, task.id)))
+    if isinstance(result, tuple):
+        (parent, condition, state), reason = result
         if state is not None:
-            task.reason = why
-            _record_skip_cause(entry, task, SkipCause(parent, on, state))
-            save(entry, task)
-        if entry.state_format >= WORKFLOW_RULES_FORMAT and task.flags & t.HAS_CHILDREN:
-            notify_children(entry, task, ENDED)  # one that was left to it may wait again
+            task.reason = reason
+            _record_skip_cause(ctx, task, SkipCause(parent, condition, state))
+            save(ctx, task)
+        if ctx.state_format >= WORKFLOW_RULES_FORMAT and task.flags & t.HAS_CHILDREN:
+            notify_children(ctx, task, ENDED)  # A task that delegated to it may be waiting again.
         return
-    emit(entry, EventKind.RETRIED, task)
+    emit(ctx, EventKind.RETRIED, task)
     task.attempt = task.crashes = task.snoozes = 0
     task.reason = Reason.NONE
-    retry(entry, task, None)
+    retry(ctx, task, None)
     if task.flags & t.HAS_CHILDREN:
-        notify_children(entry, task, RETRIED)
+        notify_children(ctx, task, RETRIED)

@@ -1,18 +1,18 @@
-"""What tasks that depend on others have in the store, and what that means as things stand now. Nothing is changed here:
-see ``dependencies.py``.
+"""The stored form of dependencies, and read-only queries on it. ``dependencies`` makes the changes.
 
-| key in KEYS                       | value                                                                            |
-|-----------------------------------|----------------------------------------------------------------------------------|
-| parents of a child                | its times, then its edges                                                        |
-| cause of a child                  | skipped: CBOR [parent, on, state of the parent]; empty: released, its edges are met for good |
-| child of a parent, kind ENDED     | empty: an edge that is undecided                                                 |
-| child of a parent, kind RETRIED   | empty: a child that was skipped because of it, and comes back with it            |
-| news                              | CBOR [ENDED or RETRIED, parent, its state, its reason, place up to which children are meant], and who replaced it |
+Rows in KEYS:
 
-The rows at a parent have the place that the child's header has. A child that has left by another way (it was cancelled,
-or skipped because of another parent) leaves its rows: they mean nothing any more, since its place is another, and go
-with the parent's next news.
-"""  # noqa: W505 - a table
+- Parents of a child: its TIMES, then its edges.
+- Skip cause of a child: CBOR ``[parent, condition, parent state]``, or empty once its edges are permanently met.
+- Child of a parent, kind ENDED: empty. It marks an unresolved edge.
+- Child of a parent, kind RETRIED: empty. It marks a skipped child that a retry of the parent restores.
+- Notification: CBOR ``[ENDED or RETRIED, parent, state, reason, position limit]``, plus the replacement if there is
+  one.
+
+The rows under a parent contain the position from the child's header. A child that is cancelled, or skipped because of
+another parent, leaves its rows behind. They are ignored because its position has changed, and the parent's next
+notification deletes them.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 Edges = tuple[tuple[bytes, int], ...]
-"""(parent, on) each."""
+"""``(parent, condition)`` pairs."""
 
 TIMES: Final = struct.Struct(">QQQQ")
-"""delay_ms, not_before_ms, expires_in_ms, deadline_ms; 0: none"""
+"""delay_ms, not_before_ms, expires_in_ms and deadline_ms. 0 means unset."""
 EDGE: Final = struct.Struct(">16sB")
 NOTIFICATIONS_END: Final = keys.prefix_end(keys.PROPAGATION_PREFIX) or b""
 _FAILED_STATES: Final = (State.DEAD, State.CANCELLED, State.EXPIRED)
@@ -47,7 +47,7 @@ _CAUSES_MAX: Final = 1_000
 
 
 class SkipCause(NamedTuple):
-    """The edge that decided that a task is skipped, and what its parent had become."""
+    """The edge that caused a task to be skipped, and the state of its parent at that time."""
 
     parent: bytes
     on: int
@@ -60,34 +60,34 @@ def read_edges(txn: ReadTxn, id: bytes) -> Edges:
 
 
 def read_skip_cause(txn: ReadTxn, id: bytes) -> SkipCause | None:
-    """Of a skipped task."""
+    """Return why a task was skipped, or None if it was not."""
     raw = txn.get(Table.KEYS, keys.skip_cause(id))
     if not raw:
         return None
-    parent, on, state = cbor.loads(raw)
-    return SkipCause(parent, on, State(state))
+    parent, condition, state = cbor.loads(raw)
+    return SkipCause(parent, condition, State(state))
 
 
 class RootCauseFinder:
-    """Who did not end as it must, of any number of tasks: each way up is gone once, and each group looked at once."""
+    """Find the root causes of skipped tasks. Results are cached, so each path and group is visited once."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
         self._cache: dict[bytes, bytes] = {}
-        self._failed_members: dict[bytes, bytes | None] = {}  # to blame, by group
+        self._failed_members: dict[bytes, bytes | None] = {}  # The failed member of each group.
 
     def find(self, id: bytes) -> bytes:
-        """Of a skipped task: the one that did not end as it must, all the way up. Of any other: itself."""
-        way: list[bytes] = []
-        while id not in self._cache and len(way) < _CAUSES_MAX:
-            way.append(id)
+        """Return the ancestor that caused a task to be skipped, or ``id`` if it was not skipped."""
+        path: list[bytes] = []
+        while id not in self._cache and len(path) < _CAUSES_MAX:
+            path.append(id)
             cause = self._direct_cause(id)
-            if cause is None or cause in way:
+            if cause is None or cause in path:
                 break
             id = cause
-        culprit = self._cache.get(id, id)
-        self._cache |= dict.fromkeys(way, culprit)
-        return culprit
+        root = self._cache.get(id, id)
+        self._cache |= dict.fromkeys(path, root)
+        return root
 
     def _direct_cause(self, id: bytes) -> bytes | None:
         raw = self._txn.get(Table.TASKS, id)
@@ -103,19 +103,19 @@ class RootCauseFinder:
         return self._failed_members[cause.parent]
 
     def _find_failed_member(self, group_id: bytes) -> bytes | None:
-        """Among the first of a group, one that has failed; or else one that was skipped because of others."""
+        """Return a failed task among a group's first members, or else a skipped one."""
         skipped = None
         for row in group.read_members(self._txn, group_id, b"", _CAUSES_MAX):
             raw = self._txn.get(Table.TASKS, row.id)
             if raw is None:
                 inner = group.read(self._txn, row.id)
-                found = (
+                failed = (
                     self._find_failed_member(row.id)
                     if inner is not None and inner.state is not State.COMPLETED
                     else None
                 )
-                if found is not None:
-                    return found
+                if failed is not None:
+                    return failed
             elif t.reason_of(raw) in NO_FAILURE:
                 continue
             elif t.state_of(raw) in _FAILED_STATES:
@@ -126,50 +126,52 @@ class RootCauseFinder:
 
 
 def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
-    """The edges that a waiting task waits for."""
-    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    """Return the edges that a waiting task still waits for."""
+    position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     edges: Iterable[tuple[bytes, int]]
     if suspension_record.is_suspended(task):
         last = suspension_record.read(txn, task.id)
         edges = [] if last is None else [(id, ON_DONE) for id in last.ids]
     else:
-        followed = inputs.read_delegate(txn, task.id)
-        edges = read_edges(txn, task.id) if followed is None else ((followed[0], ON_DONE),)
+        delegated = inputs.read_delegate(txn, task.id)
+        edges = read_edges(txn, task.id) if delegated is None else ((delegated[0], ON_DONE),)
     return [
-        (parent, on)
-        for parent, on in edges
-        if txn.get(Table.KEYS, keys.child(parent, ENDED, place, task.id, on)) is not None
+        (parent, condition)
+        for parent, condition in edges
+        if txn.get(Table.KEYS, keys.child(parent, ENDED, position, task.id, condition)) is not None
     ]
 
 
-def iter_children(txn: ReadTxn, parent: bytes, most: int) -> Iterator[Task]:
-    """That wait for its end, or were skipped because of it. Looks at ``most`` of each."""
+def iter_children(txn: ReadTxn, parent: bytes, max_count: int) -> Iterator[Task]:
+    """Yield the children that wait for ``parent`` or were skipped because of it, up to ``max_count`` of each."""
     for kind, state in ((ENDED, State.WAITING), (RETRIED, State.SKIPPED)):
-        for child, _on in _scan_children(txn, parent, kind, state, most):
+        for child, _on in _scan_children(txn, parent, kind, state, max_count):
             yield child
 
 
 def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
-    """Another task waits for its end, and not just in case that it fails."""
-    return any(on != ON_FAILURE for _, on in _scan_children(txn, parent, ENDED, State.WAITING, _CAUSES_MAX))
+    """Return whether another task waits for ``parent``, other than as a failure handler."""
+    return any(
+        condition != ON_FAILURE for _, condition in _scan_children(txn, parent, ENDED, State.WAITING, _CAUSES_MAX)
+    )
 
 
-def _scan_children(txn: ReadTxn, parent: bytes, kind: int, state: State, most: int) -> Iterator[tuple[Task, int]]:
-    """Each with what it waits for, or was skipped for."""
-    line = keys.children(parent, kind)
-    for row, _ in txn.scan(Table.KEYS, line, keys.prefix_end(line), most):
-        *_, place, id, on = keys.CHILD.unpack(row)
+def _scan_children(txn: ReadTxn, parent: bytes, kind: int, state: State, max_count: int) -> Iterator[tuple[Task, int]]:
+    """Yield ``(child, condition)`` for the rows of one kind that are still current."""
+    prefix = keys.children(parent, kind)
+    for row, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count):
+        *_, position, id, condition = keys.CHILD.unpack(row)
         raw = txn.get(Table.TASKS, id)
         child = None if raw is None else t.unpack(id, raw)
         if child is not None and (child.state, keys.POSITION.pack(child.ready_index, child.ready_ordinal)) == (
             state,
-            place,
+            position,
         ):
-            yield child, on
+            yield child, condition
 
 
 def has_workflows(txn: ReadTxn) -> bool:
-    """There is a task that depends on others, or a group."""
+    """Return whether any group or any task with dependencies exists."""
     first = txn.first(Table.KEYS, keys.parents(b""), keys.prefix_end(keys.parents(b"")) or b"")
     return (
         first is not None or txn.first(Table.KEYS, keys.group(b""), keys.prefix_end(keys.group(b"")) or b"") is not None
@@ -177,67 +179,71 @@ def has_workflows(txn: ReadTxn) -> bool:
 
 
 def has_workflow_work(txn: ReadTxn) -> bool:
-    """Not everybody has been told yet."""
+    """Return whether notifications or group work are waiting."""
     return txn.first(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END) is not None or group.has_work(txn)
 
 
-def count_edges_ahead(txn: ReadTxn, task: Task, most: int) -> int | None:
-    """How many edges are decided before those of a waiting task, whose parents have all ended; None: one has not."""
-    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-    left = {keys.child(parent, ENDED, place, task.id, on) for parent, on in unresolved_edges(txn, task)}
+def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
+    """Count the edges to be resolved before this task's. Return None if a parent has not finished."""
+    position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    remaining = {
+        keys.child(parent, ENDED, position, task.id, condition) for parent, condition in unresolved_edges(txn, task)
+    }
     before = 0
-    for key, raw in txn.scan(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END, most):
-        for row, _ in txn.scan(Table.KEYS, *notification_range(key, cbor.loads(raw)), most - before):
-            left.discard(row)
-            if not left:
+    for key, raw in txn.scan(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END, max_count):
+        for row, _ in txn.scan(Table.KEYS, *notification_range(key, cbor.loads(raw)), max_count - before):
+            remaining.discard(row)
+            if not remaining:
                 return before
             before += 1
-        if before >= most:
-            return most
+        if before >= max_count:
+            return max_count
     return None
 
 
 def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
-    """Why an ended task cannot be retried: it is undone, or was never released and would be skipped again."""
-    if is_undone := undo.validate_retry(txn, task):
-        return is_undone
-    found = None if not is_unreleased(txn, task) else evaluate(txn, with_replacements(txn, read_edges(txn, task.id)))
-    if not isinstance(found, tuple):
+    """Return an error if the finished task was compensated or would be skipped again."""
+    if undo_error := undo.validate_retry(txn, task):
+        return undo_error
+    result = None if not is_unreleased(txn, task) else evaluate(txn, with_replacements(txn, read_edges(txn, task.id)))
+    if not isinstance(result, tuple):
         return None
-    (parent, on, state), _reason = found
+    (parent, condition, state), _reason = result
     if state is None:
-        message = stored_text.PARENT_UNKNOWN.format(on=ON_NAMES[on], id=parent.hex())
+        message = stored_text.PARENT_UNKNOWN.format(on=ON_NAMES[condition], id=parent.hex())
     else:
-        message = stored_text.PARENT_UNMET.format(on=ON_NAMES[on], id=parent.hex(), state=state.name.lower())
+        message = stored_text.PARENT_UNMET.format(on=ON_NAMES[condition], id=parent.hex(), state=state.name.lower())
     return InvalidState(message, detail={"parent": parent.hex()})
 
 
-def notification_range(key: bytes, news: list[Any]) -> tuple[bytes, bytes]:
-    """The range of the rows that news is for: children that came later, perhaps
-    after a retry, wait for the next end."""
-    what, parent, _state, _reason, until, *_heirs = news
-    line = keys.children(parent, what)
-    return line, line + (until or key[len(keys.PROPAGATION_PREFIX) :])
+def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, bytes]:
+    """Return the key range of the child rows that a notification applies to.
+
+    Children added later, for example after a retry, wait for the parent's next end.
+    """
+    kind, parent, _state, _reason, until, *_heirs = notification
+    prefix = keys.children(parent, kind)
+    return prefix, prefix + (until or key[len(keys.PROPAGATION_PREFIX) :])
 
 
 def is_unreleased(txn: ReadTxn, task: Task) -> bool:
-    """It has edges that were never all met."""
+    """Return whether the task has edges that were never all met."""
     return bool(task.flags & t.HAS_PARENTS) and txn.get(Table.KEYS, keys.skip_cause(task.id)) != b""
 
 
-def skip_reason(on: int, state: State, reason: int) -> Reason | None:
-    """None: the edge is met. What an unneeded task was for is not needed either."""
-    if on == ON_DONE:
+def skip_reason(condition: int, state: State, reason: int) -> Reason | None:
+    """Return why a child is skipped, or None if the edge is met. Children of an unneeded task are unneeded too."""
+    if condition == ON_DONE:
         return None
     if reason == Reason.UNNEEDED:
         return Reason.UNNEEDED
-    if (state is State.COMPLETED) == (on == ON_SUCCESS):
+    if (state is State.COMPLETED) == (condition == ON_SUCCESS):
         return None
-    return Reason.UNMET if on == ON_SUCCESS else Reason.UNNEEDED
+    return Reason.UNMET if condition == ON_SUCCESS else Reason.UNNEEDED
 
 
 def read_state(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
-    """State and reason of a task or group as things stand now; None: it is not known any more."""
+    """Return the current state and reason of a task or group. The state is None if it is unknown."""
     raw = txn.get(Table.TASKS, parent)
     if raw is not None:
         return t.state_of(raw), t.reason_of(raw)
@@ -245,48 +251,54 @@ def read_state(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
     if raw is not None:
         _, state, _, _, _, reason = cbor.loads(raw)
         return State(state), reason
-    found = group.read(txn, parent)
-    return (None, 0) if found is None else (found.state, found.reason)
+    parent_group = group.read(txn, parent)
+    return (None, 0) if parent_group is None else (parent_group.state, parent_group.reason)
 
 
 def evaluate(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tuple[bytes, int, State | None], Reason]:
-    """As things stand now: the edges that are undecided, or the first one that cannot be met, and why."""
-    left = []
+    """Return the unresolved edges, or the first edge that cannot be met and the reason."""
+    remaining = []
     headers = txn.get_many(Table.TASKS, [parent for parent, _on in edges])
-    for parent, on in edges:
+    for parent, condition in edges:
         raw = headers.get(parent)
         state, reason = read_state(txn, parent) if raw is None else (t.state_of(raw), t.reason_of(raw))
         if state is None:
-            return (parent, on, None), Reason.UNMET
+            return (parent, condition, None), Reason.UNMET
         if state not in FINAL_STATES:
-            left.append((parent, on))
+            remaining.append((parent, condition))
             continue
-        why = skip_reason(on, state, reason)
-        if why is not None:
-            return (parent, on, state), why
-    return left
+        unmet_reason = skip_reason(condition, state, reason)
+        if unmet_reason is not None:
+            return (parent, condition, state), unmet_reason
+    return remaining
 
 
 def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
-    """Because of which an ended task would be skipped if it was retried; those that a waiting one waits for. None: it
-    always would be, as one is gone, or completed."""
+    """Return the parents that a waiting task waits for, or that would cause a finished task to be skipped if retried.
+
+    Return None if it would always be skipped, because a parent is gone or completed when it had to fail.
+    """
     if task.state is State.WAITING:
         return [parent for parent, _on in unresolved_edges(txn, task)]
-    found = []
-    for parent, on in (
+    unmet = []
+    for parent, condition in (
         with_replacements(txn, read_edges(txn, task.id))
         if task.state in FINAL_STATES and is_unreleased(txn, task)
         else ()
     ):
         state, reason = read_state(txn, parent)
-        if state is None or (state is State.COMPLETED and on == ON_FAILURE):
+        if state is None or (state is State.COMPLETED and condition == ON_FAILURE):
             return None
-        if state in FINAL_STATES and skip_reason(on, state, reason) is not None:
-            found.append(parent)
-    return found
+        if state in FINAL_STATES and skip_reason(condition, state, reason) is not None:
+            unmet.append(parent)
+    return unmet
 
 
 def with_replacements(txn: ReadTxn, edges: Edges) -> Edges:
-    """To those that took the place of others."""
-    heirs = debounce.find_replacements(txn, [parent for parent, _on in edges])
-    return tuple(sorted({(heirs.get(parent, parent), on) for parent, on in edges})) if heirs else edges
+    """Redirect edges from debounced parents to their replacements."""
+    replacements = debounce.find_replacements(txn, [parent for parent, _on in edges])
+    return (
+        tuple(sorted({(replacements.get(parent, parent), condition) for parent, condition in edges}))
+        if replacements
+        else edges
+    )

@@ -1,29 +1,27 @@
-"""The record of a group, and how its members are counted.
+"""The group record and its member counts.
 
-Theory. A group ends when it is closed and none of its members is live. To know that without a look at a million
-members, it has a count for each thing that a member can be (*column*). Each member says as what it is counted now, so
-to count it again is always right; ``moves.save`` does it whenever a member is written. An entry keeps the groups that
-it has touched in memory and writes each once, at its end (``group_transitions.py``).
+A group ends when it is closed and all members have finished. To detect that without scanning a million members, it
+keeps one count (a *column*) per member status. Each member records the column it is counted in, so recounting is
+idempotent, and ``transitions.save`` does it on every write. An entry caches the groups it touches and writes each once
+at its end (see ``group_transitions``).
 
-A *step* is a task whose result is not one of the group's, as all but the last of a chain: the group waits for it, and
-it is cancelled and retried with the group, but what becomes of it counts only by what it means for the others.
+A *step* is a member whose result is not part of the group's result, such as every task of a chain but the last. The
+group waits for it, cancels it and retries it, but its outcome matters only through its effect on other members.
 
-**Each call has its place.** Two calls may be one task, by a unique key; then that one stands at both, and is counted and
-acted on at the first. A member that is purged alone keeps its place, where nothing is found then. (In states of older
-formats, calls that were another's had none, and purged members lost theirs.)
+Every call has a position. Two calls can resolve to one task through a unique key. The task then appears at both
+positions, but is counted and acted on only at the first. A member that is purged on its own stays counted and leaves a
+placeholder. Older state formats have neither aliases nor placeholders.
 
-All rows stand in KEYS:
+Rows in KEYS:
 
-| key                  | value                                                                   |
-|----------------------|-------------------------------------------------------------------------|
-| group                | the fields of ``Group`` as CBOR                                         |
-| place in a group     | id of the task or group; its flags, STEP and AGAIN; and the id of the call, if that was another one |
-| work                 | CBOR [verb, group, place behind which it goes on, place up to which members are meant, argument]; of ABANDON see ``cancel.py``; of UNDO the id of the task |
+- Group: the fields of ``Group`` as CBOR.
+- Member position: the member's ID, the flags STEP and ALIAS, and the ID of the call if it differs.
+- Work: CBOR ``[verb, group, resume position, last position, argument]``. For ABANDON, see ``tasks.cancel``. For UNDO,
+  the ID is that of a task.
 
-A member that is purged stays counted.
-
-Rejected: to look at all members when one ends (too slow); a row of counts for each state (nine rows written for one).
-"""  # noqa: W505 - a table
+Rejected alternatives: scanning all members when one ends is too slow, and a row per count would write nine rows for
+one.
+"""
 
 from __future__ import annotations
 
@@ -49,19 +47,18 @@ if TYPE_CHECKING:
     from tq.statemachine.apply_context import ApplyContext
 
 UNNEEDED, STEP_UNFINISHED, STEP_ENDED = range(len(State), len(State) + 3)
-"""Columns behind those of the states."""
+"""The columns that follow those for the task states."""
 COLUMNS: Final = len(State) + 3
 UNCOUNTED: Final = 255
 STEP, ALIAS = 1, 2
 UNFINISHED_STATES: Final = tuple(sorted(set(State) - FINAL_STATES))
 CANCEL, RETRY, RETRY_ALONE, PURGE, ABANDON, UNDO = range(6)
-"""What is done to all members, in slices; the last ones to a task or group alone (``cancel.py``,
-``statemachine/durable/undo.py``)."""
+"""Work that is done in slices. ABANDON and UNDO apply to single tasks or groups, the others to all members."""
 WORK_END: Final = keys.prefix_end(keys.GROUP_WORK) or b""
 
 
 class MemberRow(NamedTuple):
-    """``is_again``: its task has one before it."""
+    """One position in a group. ``is_alias`` means that the task also has an earlier position."""
 
     position: bytes
     id: bytes
@@ -71,15 +68,21 @@ class MemberRow(NamedTuple):
 
 @attrs.define(eq=False)
 class Group:
-    """Times are log time in ms; 0: none. ``state``: running, completed, cancelled or dead.
+    """A group. Times are log time in milliseconds, and 0 means unset.
 
-    open_ms: given up if for so long nothing is added while no member is live; 0: it is closed. rings: its
-    timer. depth: groups round it. rows: members that are there. queues: of its members, and of theirs. others: places
-    of calls that were another's, and of members that were purged.
-    is_leaving: it goes with its last member.
-    retries: that have not come to all members yet. It has not ended until then: who
-    asked for one waits for its new end.
-    is_alone: in this entry, what was skipped because of it does not come back with it. is_touched: it is to be settled.
+    Attributes:
+        state: Running, completed, cancelled or dead.
+        open_ms: How long the group may stay open with no additions and no unfinished members. 0 means closed.
+        timer_ms: When the group's timer fires.
+        depth: The number of enclosing groups.
+        member_rows: The number of members that still exist.
+        is_purging: The group is deleted along with its last member.
+        pending_retries: Retries that have not reached every member. The group stays unfinished until they have, so the
+            caller of a retry waits for the new outcome.
+        queues: The queues of its members, including nested ones.
+        placeholder_rows: The number of positions held by aliases and purged members.
+        is_retried_alone: In this entry, resuming the group does not restore the tasks skipped because of it.
+        is_dirty: The group's state must be derived again.
     """
 
     id: bytes
@@ -106,8 +109,8 @@ class Group:
 
     def pack(self) -> bytes:
         fields = attrs.astuple(self, recurse=False)
-        _id, name, created, state, reason, *rest, others, member, _is_alone, _is_touched = fields
-        rest += [others] if others else []  # as the rows of older formats, which have none
+        _id, name, created, state, reason, *rest, placeholder_rows, member, _is_alone, _is_touched = fields
+        rest += [placeholder_rows] if placeholder_rows else []  # Omitted when zero, to match the rows of older formats.
         return cbor.dumps([name, created, int(state), int(reason), *rest, None if member is None else member.pack()])
 
     @classmethod
@@ -120,7 +123,7 @@ class Group:
 
     @property
     def total(self) -> int:
-        """Members that it ever had, without steps."""
+        """The number of members that the group has ever had, excluding steps."""
         return sum(self.counts[:STEP_UNFINISHED])
 
     @property
@@ -136,7 +139,7 @@ class Group:
         return sum([self.counts[state] for state in FINAL_STATES]) - self.counts[State.COMPLETED]
 
 
-# ---- what is there ------------------------------------------------------------------------------------
+# ---- Reading and writing ----
 
 
 def read(txn: ReadTxn, id: bytes) -> Group | None:
@@ -144,58 +147,58 @@ def read(txn: ReadTxn, id: bytes) -> Group | None:
     return None if raw is None else Group.unpack(id, raw)
 
 
-def load(entry: ApplyContext, id: bytes) -> Group | None:
-    """To be changed: it is written at the end of the entry."""
-    found = entry.groups.get(id)
-    if found is None:
-        found = read(entry.txn, id)
-        if found is not None:
-            entry.groups[id] = found
-            entry.has_workflow_work = True
-    return found
+def load(ctx: ApplyContext, id: bytes) -> Group | None:
+    """Load a group for modification. It is written at the end of the entry."""
+    group = ctx.groups.get(id)
+    if group is None:
+        group = read(ctx.txn, id)
+        if group is not None:
+            ctx.groups[id] = group
+            ctx.has_workflow_work = True
+    return group
 
 
-def must_load(entry: ApplyContext, id: bytes) -> Group:
-    """One that something else in the state names."""
-    found = load(entry, id)
-    assert found is not None, f"group {id.hex()} is referenced but is missing from the store"
-    return found
+def must_load(ctx: ApplyContext, id: bytes) -> Group:
+    """Load a group that other state refers to, and that must therefore exist."""
+    group = load(ctx, id)
+    assert group is not None, f"group {id.hex()} is referenced but is missing from the store"
+    return group
 
 
-def mark_dirty(entry: ApplyContext, group: Group) -> None:
-    """It may have to end, go on or leave now."""
+def mark_dirty(ctx: ApplyContext, group: Group) -> None:
+    """Schedule a check of whether the group must end, resume or be deleted."""
     if not group.is_dirty:
         group.is_dirty = True
-        heappush(entry.dirty_groups, group.id)
+        heappush(ctx.dirty_groups, group.id)
 
 
-def write(entry: ApplyContext, group: Group) -> None:
-    entry.txn.put(Table.KEYS, keys.group(group.id), group.pack())
+def write(ctx: ApplyContext, group: Group) -> None:
+    ctx.txn.put(Table.KEYS, keys.group(group.id), group.pack())
 
 
-def emit(entry: ApplyContext, kind: EventKind, group: Group, extra: object = None) -> None:
-    entry.events.add(int(kind), group.id, NO_QUEUE, NO_TYPE, 0, extra)
+def emit(ctx: ApplyContext, kind: EventKind, group: Group, extra: object = None) -> None:
+    ctx.events.add(int(kind), group.id, NO_QUEUE, NO_TYPE, 0, extra)
 
 
-def read_members(txn: ReadTxn, group: bytes, behind: bytes, most: int) -> list[MemberRow]:
-    """In the order of submission. Of one that was purged nothing else is there."""
-    line = keys.members(group)
-    rows = txn.scan(Table.KEYS, line + behind + b"\x00", keys.prefix_end(line), most)
+def read_members(txn: ReadTxn, group: bytes, after: bytes, max_count: int) -> list[MemberRow]:
+    """Return member rows in submission order. A purged member has nothing but its row."""
+    prefix = keys.members(group)
+    rows = txn.scan(Table.KEYS, prefix + after + b"\x00", keys.prefix_end(prefix), max_count)
     return [
-        MemberRow(key[len(line) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & ALIAS))
+        MemberRow(key[len(prefix) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & ALIAS))
         for key, raw in rows
     ]
 
 
-def member_at(txn: ReadTxn, group: bytes, place: bytes) -> bytes | None:
-    raw = txn.get(Table.KEYS, keys.members(group) + place)
+def member_at(txn: ReadTxn, group: bytes, position: bytes) -> bytes | None:
+    raw = txn.get(Table.KEYS, keys.members(group) + position)
     return None if raw is None else raw[:ID_BYTES]
 
 
 def has_row_for(txn: ReadTxn, group: bytes, calls: Container[bytes]) -> bool:
-    """One of these calls, of a single request, was another's task, and was given its place not long ago."""
-    line = keys.members(group)
-    rows = txn.scan_back(Table.KEYS, line, keys.prefix_end(line), BATCH_TASKS_MAX)
+    """Return whether a recent row records one of these calls, from one request, as another task's duplicate."""
+    prefix = keys.members(group)
+    rows = txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), BATCH_TASKS_MAX)
     return any(raw[ID_BYTES + 1 :] in calls for _key, raw in rows)
 
 
@@ -209,7 +212,7 @@ def has_work(txn: ReadTxn) -> bool:
 
 
 def content_hash(name: str) -> bytes:
-    """In the tombstone of a group; no task has one like it."""
+    """Return the hash for a group's tombstone. It cannot equal the hash of a task."""
     return b"g" + keys.hash_key(name)
 
 
@@ -217,78 +220,76 @@ def is_group_hash(content: bytes) -> bool:
     return len(content) == 1 + keys.HASH_BYTES
 
 
-# ---- its timer: one while it is open, another one when it has ended -------------------------------------
+# ---- The timer: abandonment while open, retention once finished ----
 
 
-def set_timer(entry: ApplyContext, group: Group, wait_ms: int) -> None:
-    """In so long, if nothing happens."""
-    clear_timer(entry, group)
-    group.timer_ms = entry.time_ms + wait_ms
-    entry.txn.put(Table.TIMERS, _timer_key(group), b"")
+def set_timer(ctx: ApplyContext, group: Group, wait_ms: int) -> None:
+    """Set the group's timer to fire after ``wait_ms``, replacing any earlier one."""
+    clear_timer(ctx, group)
+    group.timer_ms = ctx.time_ms + wait_ms
+    ctx.txn.put(Table.TIMERS, _timer_key(group), b"")
 
 
-def clear_timer(entry: ApplyContext, group: Group) -> None:
+def clear_timer(ctx: ApplyContext, group: Group) -> None:
     if group.timer_ms:
-        entry.txn.delete(Table.TIMERS, _timer_key(group))
+        ctx.txn.delete(Table.TIMERS, _timer_key(group))
         group.timer_ms = 0
 
 
-def close(entry: ApplyContext, group: Group) -> None:
-    """Only its running members may add to it."""
+def close(ctx: ApplyContext, group: Group) -> None:
+    """Close the group. From now on, only its running members can add to it."""
     if group.open_ms:
-        clear_timer(entry, group)
+        clear_timer(ctx, group)
         group.open_ms = 0
-        mark_dirty(entry, group)
+        mark_dirty(ctx, group)
 
 
 def _timer_key(group: Group) -> bytes:
     return keys.timer(Timer.GROUP_OPEN if group.open_ms else Timer.GROUP_KEPT, group.timer_ms, group.id)
 
 
-# ---- members ------------------------------------------------------------------------------------------
+# ---- Members ----
 
 
-def join(entry: ApplyContext, item: Task | Group, member: Membership, call: bytes = b"") -> None:
-    """The caller has it counted; to save a task does it. call: its id, if that was another one."""
-    group = must_load(entry, member.group)
+def join(ctx: ApplyContext, item: Task | Group, member: Membership, call: bytes = b"") -> None:
+    """Add a member. The caller must count it, which saving a task does. ``call`` is the call's ID if it differs."""
+    group = must_load(ctx, member.group)
     item.member = member
     if isinstance(item, Task):
         item.flags |= IN_GROUP
     group.member_rows += 1
-    entry.txn.put(
-        Table.KEYS, keys.members(group.id) + member.position, item.id + bytes((member.is_step * STEP,)) + call
-    )
+    ctx.txn.put(Table.KEYS, keys.members(group.id) + member.position, item.id + bytes((member.is_step * STEP,)) + call)
 
 
-def add_alias(entry: ApplyContext, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
-    """Another call that is a task which has its place."""
-    place = keys.POSITION.pack(*entry.next_position())
+def add_alias(ctx: ApplyContext, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
+    """Add a position for a call that resolved to an existing member."""
+    position = keys.POSITION.pack(*ctx.next_position())
     group.placeholder_rows += 1
-    entry.txn.put(Table.KEYS, keys.members(group.id) + place, id + bytes((is_step * STEP | ALIAS,)) + call)
+    ctx.txn.put(Table.KEYS, keys.members(group.id) + position, id + bytes((is_step * STEP | ALIAS,)) + call)
 
 
-def update_counts(entry: ApplyContext, item: Task | Group, member: Membership) -> None:
-    """As what it is now."""
+def update_counts(ctx: ApplyContext, item: Task | Group, member: Membership) -> None:
+    """Move a member to the column for its current state."""
     column = _column(item, member)
     if column == member.counted_as:
         return
-    group = must_load(entry, member.group)
+    group = must_load(ctx, member.group)
     if member.counted_as != UNCOUNTED:
         group.counts[member.counted_as] -= 1
     group.counts[column] += 1
     member.counted_as = column
-    mark_dirty(entry, group)
+    mark_dirty(ctx, group)
 
 
-def mark_retried_alone(entry: ApplyContext, member: Membership) -> None:
-    """If the group goes on in this entry, nothing comes back with it."""
-    group = must_load(entry, member.group)
+def mark_retried_alone(ctx: ApplyContext, member: Membership) -> None:
+    """Prevent the member's group from restoring skipped tasks if it resumes in this entry."""
+    group = must_load(ctx, member.group)
     group.is_retried_alone = True
 
 
-def transfer_membership(entry: ApplyContext, task: Task, member: Membership) -> Membership:
-    """To one that replaces it. The caller saves both."""
-    group = must_load(entry, member.group)
+def transfer_membership(ctx: ApplyContext, task: Task, member: Membership) -> Membership:
+    """Take a task's membership for its replacement. The caller saves both tasks."""
+    group = must_load(ctx, member.group)
     group.counts[member.counted_as] -= 1
     group.member_rows -= 1
     task.member = None
@@ -296,22 +297,22 @@ def transfer_membership(entry: ApplyContext, task: Task, member: Membership) -> 
     return Membership(member.group, member.position, member.is_step, UNCOUNTED)
 
 
-def remove_member(entry: ApplyContext, member: Membership) -> None:
-    """It is purged."""
-    group = must_load(entry, member.group)
+def remove_member(ctx: ApplyContext, member: Membership) -> None:
+    """Remove a member that is being purged."""
+    group = must_load(ctx, member.group)
     group.member_rows -= 1
-    if entry.state_format >= WORKFLOW_RULES_FORMAT and not group.is_purging:
+    if ctx.state_format >= WORKFLOW_RULES_FORMAT and not group.is_purging:
         group.placeholder_rows += 1
     else:
-        entry.txn.delete(Table.KEYS, keys.members(group.id) + member.position)
-    mark_dirty(entry, group)
+        ctx.txn.delete(Table.KEYS, keys.members(group.id) + member.position)
+    mark_dirty(ctx, group)
 
 
-def delete_placeholder(entry: ApplyContext, group: Group, place: bytes) -> None:
-    """It leaves, and here stands no member."""
-    entry.txn.delete(Table.KEYS, keys.members(group.id) + place)
+def delete_placeholder(ctx: ApplyContext, group: Group, position: bytes) -> None:
+    """Delete an alias or placeholder row of a group that is being purged."""
+    ctx.txn.delete(Table.KEYS, keys.members(group.id) + position)
     group.placeholder_rows -= 1
-    mark_dirty(entry, group)
+    mark_dirty(ctx, group)
 
 
 def _column(item: Task | Group, member: Membership) -> int:
@@ -320,43 +321,43 @@ def _column(item: Task | Group, member: Membership) -> int:
     return UNNEEDED if item.reason in NO_FAILURE else int(item.state)
 
 
-# ---- what can be done to it: at once as far as it is the group's, the members follow --------------------
+# ---- Operations. The group changes at once, and its members follow in slices ----
 
 
-def cancel(entry: ApplyContext, group: Group, grace_ms: int) -> None:
-    """It takes no more members, and ends as cancelled whatever they become."""
+def cancel(ctx: ApplyContext, group: Group, grace_ms: int) -> None:
+    """Cancel a group. It accepts no more members and ends as cancelled whatever their outcomes."""
     if group.state in FINAL_STATES:
         return
-    close(entry, group)
+    close(ctx, group)
     group.is_cancelled = True
-    _queue_member_work(entry, group, CANCEL, grace_ms)
+    _queue_member_work(ctx, group, CANCEL, grace_ms)
 
 
-def retry(entry: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
-    """What failed begins anew."""
+def retry(ctx: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
+    """Retry the group's failed members."""
     if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failure_count):
         return InvalidState(stored_text.GROUP_HAS_NO_FAILURES.format(id=group.id.hex()))
     group.pending_retries += 1
     group.is_retried_alone |= is_alone
-    _queue_member_work(entry, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
+    _queue_member_work(ctx, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
     return None
 
 
-def purge(entry: ApplyContext, group: Group) -> TqError | None:
+def purge(ctx: ApplyContext, group: Group) -> TqError | None:
     if group.state not in FINAL_STATES:
         return InvalidState(stored_text.GROUP_UNFINISHED.format(id=group.id.hex()))
     group.is_purging = True
-    _queue_member_work(entry, group, PURGE, 0)
+    _queue_member_work(ctx, group, PURGE, 0)
     return None
 
 
-def _queue_member_work(entry: ApplyContext, group: Group, verb: int, argument: int) -> None:
-    mark_dirty(entry, group)
-    until = keys.POSITION.pack(*entry.next_position())
-    queue_work(entry, [verb, group.id, b"", until, argument])
+def _queue_member_work(ctx: ApplyContext, group: Group, verb: int, argument: int) -> None:
+    mark_dirty(ctx, group)
+    until = keys.POSITION.pack(*ctx.next_position())
+    queue_work(ctx, [verb, group.id, b"", until, argument])
 
 
-def queue_work(entry: ApplyContext, work: list[Any]) -> None:
-    """Behind all others."""
-    entry.has_workflow_work = True
-    entry.txn.put(Table.KEYS, keys.group_work(keys.POSITION.pack(*entry.next_position())), cbor.dumps(work))
+def queue_work(ctx: ApplyContext, work: list[Any]) -> None:
+    """Append work to the end of the work queue."""
+    ctx.has_workflow_work = True
+    ctx.txn.put(Table.KEYS, keys.group_work(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(work))

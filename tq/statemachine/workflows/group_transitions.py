@@ -1,11 +1,11 @@
-"""What becomes of groups: when one ends, goes on, or leaves, and what is done to all of its members.
+"""Group state changes, and the operations that apply to all members.
 
-A group whose last live member has ended, and that is closed, ends in the same entry, with a single look at its counts.
-What depends on it is told as of a task (``dependencies.py``); a group round it counts it as a member. A retried member
-makes it go on.
+A closed group ends in the same entry as its last unfinished member, based only on its counts. Its dependents are
+notified like those of a task, and an enclosing group counts it as a member. Retrying a member resumes the group.
 
-To cancel, retry or purge a group is *work*: written down at once, and done to its members in slices, at first in the
-same entry. Each slice goes to the end of the line, and behind all news, so that nobody waits for a large group.
+Cancelling, retrying or purging a group records *work*, which is applied to the members in slices, starting in the same
+entry. After each slice the work goes to the back of the queue, behind all notifications, so a large group delays
+nobody.
 """
 
 from __future__ import annotations
@@ -29,226 +29,233 @@ from tq.store import keys
 from tq.store.tables import Table
 
 UNDO_COST: Final = 10
-"""Of one that is submitted, in edges."""
+"""The cost of submitting one compensation, measured in edges."""
 EVICTED_GROUPS_MAX: Final = 10
-"""That leave when another one ends."""
+"""The maximum number of groups evicted when another group ends."""
 
 
-def finish_entry(entry: ApplyContext) -> None:
-    """At the end of an entry that has news, or has touched groups."""
-    room = limits.DEPENDENTS_SLICE
+def finish_entry(ctx: ApplyContext) -> None:
+    """Deliver notifications, run group work, and write the touched groups at the end of an entry."""
+    budget = limits.DEPENDENTS_SLICE
     done = 1
-    while room > 0 and done:
-        _settle_groups(entry)
-        done = dependencies.deliver_notification(entry, room) or _run_work_slice(entry, room)
-        room -= done
-    _settle_groups(entry)
-    for found in entry.groups.values():
-        group.write(entry, found)
+    while budget > 0 and done:
+        _settle_groups(ctx)
+        done = dependencies.deliver_notification(ctx, budget) or _run_work_slice(ctx, budget)
+        budget -= done
+    _settle_groups(ctx)
+    for touched in ctx.groups.values():
+        group.write(ctx, touched)
 
 
-def on_timer(entry: ApplyContext, id: bytes) -> None:
-    """Its timer."""
-    found = group.must_load(entry, id)
-    group.clear_timer(entry, found)
-    if found.state in FINAL_STATES and entry.state_format >= WORKFLOW_RULES_FORMAT:
+def on_timer(ctx: ApplyContext, id: bytes) -> None:
+    """Handle a group's abandonment or retention timer."""
+    record = group.must_load(ctx, id)
+    group.clear_timer(ctx, record)
+    if record.state in FINAL_STATES and ctx.state_format >= WORKFLOW_RULES_FORMAT:
         if (
-            retention_refs.find_outermost_group(entry, found) is None
-            and retention_refs.find_referrer(entry, found) is None
+            retention_refs.find_outermost_group(ctx, record) is None
+            and retention_refs.find_referrer(ctx, record) is None
         ):
-            group.purge(entry, found)
+            group.purge(ctx, record)
         else:
-            group.set_timer(entry, found, recheck_delay_ms(entry, found))
-    elif found.state in FINAL_STATES and inputs.find_consumer(entry.txn, id) is not None:
-        group.set_timer(entry, found, max(entry.settings.finished_keep_ms, limits.NEEDED_KEEP_MS_MIN))
-    elif found.state in FINAL_STATES:
-        found.is_purging = True
-    elif found.unfinished_count:
-        group.set_timer(entry, found, found.open_ms)
+            group.set_timer(ctx, record, recheck_delay_ms(ctx, record))
+    elif record.state in FINAL_STATES and inputs.find_consumer(ctx.txn, id) is not None:
+        group.set_timer(ctx, record, max(ctx.settings.finished_keep_ms, limits.NEEDED_KEEP_MS_MIN))
+    elif record.state in FINAL_STATES:
+        record.is_purging = True
+    elif record.unfinished_count:
+        group.set_timer(ctx, record, record.open_ms)
     else:
-        found.open_ms, found.is_abandoned = 0, True
-    group.mark_dirty(entry, found)
+        record.open_ms, record.is_abandoned = 0, True
+    group.mark_dirty(ctx, record)
 
 
-# ---- from one state to another --------------------------------------------------------------------------
+# ---- State changes ----
 
 
-def _settle_groups(entry: ApplyContext) -> None:
-    while entry.dirty_groups:
-        found = entry.groups[heappop(entry.dirty_groups)]
-        found.is_dirty = False
-        state = _derive_state(found)
-        if state is not found.state:
-            if found.state in FINAL_STATES:
-                _resume(entry, found)
+def _settle_groups(ctx: ApplyContext) -> None:
+    while ctx.dirty_groups:
+        record = ctx.groups[heappop(ctx.dirty_groups)]
+        record.is_dirty = False
+        state = _derive_state(record)
+        if state is not record.state:
+            if record.state in FINAL_STATES:
+                _resume(ctx, record)
             if state in FINAL_STATES:
-                _to_final(entry, found, state)
-        if found.is_purging and found.state in FINAL_STATES and not found.member_rows and not found.placeholder_rows:
-            _purge_group(entry, found)
+                _to_final(ctx, record, state)
+        if (
+            record.is_purging
+            and record.state in FINAL_STATES
+            and not record.member_rows
+            and not record.placeholder_rows
+        ):
+            _purge_group(ctx, record)
 
 
-def _derive_state(found: Group) -> State:
-    if found.unfinished_count or found.open_ms:
+def _derive_state(record: Group) -> State:
+    if record.unfinished_count or record.open_ms:
         return State.RUNNING
-    if found.is_cancelled:
+    if record.is_cancelled:
         return State.CANCELLED
-    return State.DEAD if found.is_abandoned or found.failure_count else State.COMPLETED
+    return State.DEAD if record.is_abandoned or record.failure_count else State.COMPLETED
 
 
-def _to_final(entry: ApplyContext, found: Group, state: State) -> None:
-    found.state, found.ended_ms = state, entry.time_ms
-    found.reason = 0
+def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
+    record.state, record.ended_ms = state, ctx.time_ms
+    record.reason = 0
     if state is State.DEAD:
-        found.reason = int(Reason.ABANDONED if found.is_abandoned else Reason.MEMBERS)
-    settings = entry.settings
-    if entry.state_format >= WORKFLOW_RULES_FORMAT:
-        _evict_groups(entry)
-        group.set_timer(entry, found, retention_ms(entry, found, state))
+        record.reason = int(Reason.ABANDONED if record.is_abandoned else Reason.MEMBERS)
+    settings = ctx.settings
+    if ctx.state_format >= WORKFLOW_RULES_FORMAT:
+        _evict_groups(ctx)
+        group.set_timer(ctx, record, retention_ms(ctx, record, state))
     else:
-        group.set_timer(entry, found, settings.dead_keep_ms if state is State.DEAD else settings.finished_keep_ms)
-    _publish_state(entry, found)
-    group.emit(entry, EventKind.GROUP_ENDED, found, state.name.lower())
-    if found.has_children:
-        notify_children(entry, found, ENDED)
+        group.set_timer(ctx, record, settings.dead_keep_ms if state is State.DEAD else settings.finished_keep_ms)
+    _publish_state(ctx, record)
+    group.emit(ctx, EventKind.GROUP_ENDED, record, state.name.lower())
+    if record.has_children:
+        notify_children(ctx, record, ENDED)
 
 
-def _evict_groups(entry: ApplyContext) -> None:
-    """Another group ends. If more finished tasks are there than are to be kept, groups leave whose time comes first:
-    retention passes over their members (``retention_refs.py``)."""
-    txn = entry.txn
-    too_many = txn.count(Table.ENDED) - entry.counts.by_state[State.DEAD] - entry.settings.finished_keep_tasks
-    if too_many <= 0:
+def _evict_groups(ctx: ApplyContext) -> None:
+    """Purge the groups that expire soonest if there are too many finished tasks.
+
+    This runs when a group ends. It is needed because task retention skips group members (see ``retention_refs``).
+    """
+    txn = ctx.txn
+    excess = txn.count(Table.ENDED) - ctx.counts.by_state[State.DEAD] - ctx.settings.finished_keep_tasks
+    if excess <= 0:
         return
-    entry.referrer_cache = {}
+    ctx.referrer_cache = {}
     for key, _ in txn.scan(
         Table.TIMERS, bytes((Timer.GROUP_KEPT,)), bytes((Timer.GROUP_KEPT + 1,)), EVICTED_GROUPS_MAX
     ):
-        old = group.load(entry, key[-limits.ID_BYTES :])
+        old = group.load(ctx, key[-limits.ID_BYTES :])
         is_outermost = (
             old is not None
             and old.state in retention.FINISHED_STATES
-            and retention_refs.find_outermost_group(entry, old) is None
+            and retention_refs.find_outermost_group(ctx, old) is None
         )
         if (
             old is None
-            or too_many <= 0
+            or excess <= 0
             or not is_outermost
-            or retention_refs.find_referrer(entry, old, is_over_capacity=True) is not None
+            or retention_refs.find_referrer(ctx, old, is_over_capacity=True) is not None
         ):
             continue
-        too_many -= old.member_rows
-        group.clear_timer(entry, old)
-        group.purge(entry, old)
+        excess -= old.member_rows
+        group.clear_timer(ctx, old)
+        group.purge(ctx, old)
 
 
-def _resume(entry: ApplyContext, found: Group) -> None:
-    group.clear_timer(entry, found)
-    found.state, found.reason, found.ended_ms = State.RUNNING, 0, 0
-    found.is_cancelled = found.is_abandoned = found.is_purging = False
-    if found.is_retried_alone and found.member is not None:
-        group.mark_retried_alone(entry, found.member)
-    _publish_state(entry, found)
-    group.emit(entry, EventKind.GROUP_RESUMED, found)
-    if found.has_children and not found.is_retried_alone:
-        notify_children(entry, found, RETRIED)
+def _resume(ctx: ApplyContext, record: Group) -> None:
+    group.clear_timer(ctx, record)
+    record.state, record.reason, record.ended_ms = State.RUNNING, 0, 0
+    record.is_cancelled = record.is_abandoned = record.is_purging = False
+    if record.is_retried_alone and record.member is not None:
+        group.mark_retried_alone(ctx, record.member)
+    _publish_state(ctx, record)
+    group.emit(ctx, EventKind.GROUP_RESUMED, record)
+    if record.has_children and not record.is_retried_alone:
+        notify_children(ctx, record, RETRIED)
 
 
-def _publish_state(entry: ApplyContext, found: Group) -> None:
-    """It is written at once, for who looks at its state in this entry; and counted by the group round it."""
-    if found.member is not None:
-        group.update_counts(entry, found, found.member)
-    group.write(entry, found)
+def _publish_state(ctx: ApplyContext, record: Group) -> None:
+    """Write the group now, so that the rest of the entry sees its state, and update the enclosing group."""
+    if record.member is not None:
+        group.update_counts(ctx, record, record.member)
+    group.write(ctx, record)
 
 
-def _purge_group(entry: ApplyContext, found: Group) -> None:
-    """It becomes a tombstone."""
-    txn = entry.txn
-    group.clear_timer(entry, found)
-    if found.member is not None:
-        group.remove_member(entry, found.member)
-    del entry.groups[found.id]
-    entry.counts.add(keys.COUNT_GROUPS, -1)
-    txn.delete(Table.KEYS, keys.group(found.id))
-    retention.put_tombstone(entry, found, group.content_hash(found.name))
-    group.emit(entry, EventKind.GROUP_PURGED, found)
+def _purge_group(ctx: ApplyContext, record: Group) -> None:
+    """Replace a group with a tombstone."""
+    txn = ctx.txn
+    group.clear_timer(ctx, record)
+    if record.member is not None:
+        group.remove_member(ctx, record.member)
+    del ctx.groups[record.id]
+    ctx.counts.add(keys.COUNT_GROUPS, -1)
+    txn.delete(Table.KEYS, keys.group(record.id))
+    retention.put_tombstone(ctx, record, group.content_hash(record.name))
+    group.emit(ctx, EventKind.GROUP_PURGED, record)
 
 
-# ---- what is done to all members --------------------------------------------------------------------------
+# ---- Work on all members ----
 
 
-def _run_work_slice(entry: ApplyContext, room: int) -> int:
-    """A slice of the first work in line. Returns what it took of the room; 0: there is none."""
-    txn = entry.txn
+def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
+    """Run one slice of the oldest work. Return its cost, or 0 if there is no work."""
+    txn = ctx.txn
     first = txn.first(Table.KEYS, keys.GROUP_WORK, group.WORK_END)
     if first is None:
         return 0
     key, raw = first
-    verb, id, behind, until, argument = cbor.loads(raw)
-    most = -(-room // limits.GROUP_WORK_COST)
+    verb, id, after, until, argument = cbor.loads(raw)
+    max_count = -(-budget // limits.GROUP_WORK_COST)
     if verb == group.UNDO:
         txn.delete(Table.KEYS, key)
-        done = UNDO_COST * undo_submit.submit_slice(entry, id, -(-room // UNDO_COST))
-        return room if entry.is_read_budget_spent else done
+        done = UNDO_COST * undo_submit.submit_slice(ctx, id, -(-budget // UNDO_COST))
+        return budget if ctx.is_read_budget_spent else done
     if verb == group.ABANDON:
-        some = [id[at : at + limits.ID_BYTES] for at in range(0, len(id), limits.ID_BYTES)][:most]
-        for one in some:
-            cancel.cancel_if_orphaned(entry, one, until, argument)
-        if rest := id[len(some) * limits.ID_BYTES :]:  # before an undo waits for one of these
-            txn.put(Table.KEYS, key, cbor.dumps([verb, rest, behind, until, argument]))
+        ids = [id[offset : offset + limits.ID_BYTES] for offset in range(0, len(id), limits.ID_BYTES)][:max_count]
+        for orphan in ids:
+            cancel.cancel_if_orphaned(ctx, orphan, until, argument)
+        if rest := id[len(ids) * limits.ID_BYTES :]:  # Stay first in the queue, before an undo can wait for these.
+            txn.put(Table.KEYS, key, cbor.dumps([verb, rest, after, until, argument]))
         else:
             txn.delete(Table.KEYS, key)
-        return limits.GROUP_WORK_COST * len(some)
-    rows = [row for row in group.read_members(txn, id, behind, most) if row.position <= until]
+        return limits.GROUP_WORK_COST * len(ids)
+    rows = [row for row in group.read_members(txn, id, after, max_count) if row.position <= until]
     for row in rows:
-        if entry.is_read_budget_spent:
+        if ctx.is_read_budget_spent:
             break
-        if not row.is_alias and _exists(entry, row.id):
-            _MEMBER_ACTIONS[verb](entry, row.id, argument)
+        if not row.is_alias and _exists(ctx, row.id):
+            _MEMBER_ACTIONS[verb](ctx, row.id, argument)
         elif verb == group.PURGE:
-            _delete_placeholder(entry, id, row.position)
-        behind = row.position
+            _delete_placeholder(ctx, id, row.position)
+        after = row.position
     txn.delete(Table.KEYS, key)
-    if len(rows) == most or entry.is_read_budget_spent:
-        group.queue_work(entry, [verb, id, behind, until, argument])
+    if len(rows) == max_count or ctx.is_read_budget_spent:
+        group.queue_work(ctx, [verb, id, after, until, argument])
     elif verb in (group.RETRY, group.RETRY_ALONE):
-        found = group.must_load(entry, id)
-        found.pending_retries -= 1
-        group.mark_dirty(entry, found)
-    return room if entry.is_read_budget_spent else max(1, limits.GROUP_WORK_COST * len(rows))
+        record = group.must_load(ctx, id)
+        record.pending_retries -= 1
+        group.mark_dirty(ctx, record)
+    return budget if ctx.is_read_budget_spent else max(1, limits.GROUP_WORK_COST * len(rows))
 
 
-def _exists(entry: ApplyContext, id: bytes) -> bool:
-    return entry.txn.get(Table.TASKS, id) is not None or group.load(entry, id) is not None
+def _exists(ctx: ApplyContext, id: bytes) -> bool:
+    return ctx.txn.get(Table.TASKS, id) is not None or group.load(ctx, id) is not None
 
 
-def _delete_placeholder(entry: ApplyContext, id: bytes, place: bytes) -> None:
-    found = group.must_load(entry, id)
-    if found.is_purging:  # else it goes on
-        group.delete_placeholder(entry, found, place)
+def _delete_placeholder(ctx: ApplyContext, id: bytes, position: bytes) -> None:
+    record = group.must_load(ctx, id)
+    if record.is_purging:  # Otherwise the group has resumed.
+        group.delete_placeholder(ctx, record, position)
 
 
-def _retry_member(entry: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> None:
-    task = load(entry, id)
+def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> None:
+    task = load(ctx, id)
     if task is None:
-        group.retry(entry, group.must_load(entry, id), delay_ms, is_alone=is_alone)
+        group.retry(ctx, group.must_load(ctx, id), delay_ms, is_alone=is_alone)
     elif (
         task.state in retry_purge.RETRYABLE
         and task.reason not in NO_FAILURE
-        and dependency_edges.validate_retry(entry.txn, task) is None
-    ):  # else it comes back with the task because of which it was skipped
-        retry_purge.retry_task(entry, task, delay_ms, is_alone=is_alone)
+        and dependency_edges.validate_retry(ctx.txn, task) is None
+    ):  # Otherwise it is restored along with the task that caused its skip.
+        retry_purge.retry_task(ctx, task, delay_ms, is_alone=is_alone)
 
 
-def _purge_member(entry: ApplyContext, id: bytes, _argument: int) -> None:
-    task = load(entry, id)
+def _purge_member(ctx: ApplyContext, id: bytes, _argument: int) -> None:
+    task = load(ctx, id)
     if task is None:
-        group.purge(entry, group.must_load(entry, id))
+        group.purge(ctx, group.must_load(ctx, id))
     elif (
         task.state in FINAL_STATES
-        and inputs.find_purge_blocker(entry.txn, task) is None
-        and not undo.is_pending(entry.txn, task)
+        and inputs.find_purge_blocker(ctx.txn, task) is None
+        and not undo.is_pending(ctx.txn, task)
     ):
-        retention.purge_task(entry, task)
+        retention.purge_task(ctx, task)
 
 
 _MEMBER_ACTIONS: Final[dict[int, Callable[[ApplyContext, bytes, int], object]]] = {

@@ -1,21 +1,20 @@
-"""Results that tasks take from those they depend on: who needs whose, and for how long they are kept.
+"""Inputs: the results that a task receives from its parents, and how long they are retained.
 
-A task may name parents whose results, or errors, its handler gets. Not every worker can hand them over. So such a task
-stands in a line of its own, of its type with the bit TAKING, and only a session that knows ``Feature.INPUTS`` is
-granted from it.
+Not every worker can pass inputs to a handler. A task with inputs therefore waits in a separate lane (NEEDS_INPUTS), and
+only sessions with ``Feature.INPUTS`` can claim it.
 
-A parent stays, with its result and whatever its retention says, until each task that takes from it has completed or was
-purged. Its times begin then. Until then it is KEPT without a timer. The members of a group, which may be many, are not
-touched when somebody begins or ceases to need them: whenever one is to go, it is looked whether it may.
+A parent and its result are retained, regardless of retention settings, until every consumer has completed or been
+purged. Until then it has OWN_RETENTION and no timer. Groups can be large, so their members are not updated when a
+consumer comes or goes. Each member is checked when it expires instead.
 
-| key                        | value                                                                  |
-|----------------------------|------------------------------------------------------------------------|
-| inputs of a task           | CBOR [[parent, what for] ...]                                          |
-| taker of a parent          | empty: may still need it                                               |
-| followed, of a task        | CBOR [id of a task or group, what for], see ``delegation.py``           |
-| freed parent               | u64: log time since when nobody does                                   |
+Rows in KEYS:
 
-Who takes is known from the submit on, so a result that is there when a task is accepted is there when it starts.
+- Inputs of a task: CBOR ``[[parent, parameter], ...]``.
+- Consumer of a parent: empty. The consumer may still need the result.
+- Delegate of a task: CBOR ``[task or group ID, parameter]``.
+- Freed parent: the log time (u64) since which it has had no consumers.
+
+Consumers are registered on submission, so a result that exists when a task is accepted still exists when it starts.
 """
 
 from __future__ import annotations
@@ -42,44 +41,44 @@ SCANNED_MAX: Final = 100
 
 
 def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
-    """What its next attempt gets."""
+    """Return the inputs that the task's next attempt receives."""
     if not task.flags & t.HAS_PARENTS:
         return ()
-    followed = read_delegate(txn, task.id)
-    return read_inputs(txn, task.id) if followed is None else (followed,)
+    delegated = read_delegate(txn, task.id)
+    return read_inputs(txn, task.id) if delegated is None else (delegated,)
 
 
 def read_delegate(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
-    """The task or group to which a handler has left this one (``delegation.py``), and what for."""
+    """Return the task or group that this task delegated to, and the parameter for its result."""
     raw = txn.get(Table.KEYS, keys.followed(id))
     if raw is None:
         return None
-    other, to = cbor.loads(raw)
-    return other, to
+    other, parameter = cbor.loads(raw)
+    return other, parameter
 
 
 def read_inputs(txn: ReadTxn, id: bytes) -> Inputs:
     raw = txn.get(Table.KEYS, keys.inputs(id))
-    return () if raw is None else tuple([(parent, to) for parent, to in cbor.loads(raw)])
+    return () if raw is None else tuple([(parent, parameter) for parent, parameter in cbor.loads(raw)])
 
 
 def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
-    """Nobody can take from this task, or group, any more."""
+    """Return whether the result of this task or group is no longer available."""
     raw = txn.get(Table.TASKS, parent)
     if raw is None:
-        found = group.read(txn, parent)
-        return found is None or found.member_rows < sum(found.counts)
+        parent_group = group.read(txn, parent)
+        return parent_group is None or parent_group.member_rows < sum(parent_group.counts)
     return t.state_of(raw) is State.COMPLETED and txn.get(Table.RESULTS, parent) is None
 
 
 def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
-    """Queue and line, as in READY."""
-    line = task.type
+    """Return the task's queue and lane, as stored in READY."""
+    lane = task.type
     if next_attempt_inputs(txn, task):
-        line |= NEEDS_INPUTS
+        lane |= NEEDS_INPUTS
     if step_log.count_records(txn, task):
-        line |= NEEDS_STEPS
-    return task.queue, line
+        lane |= NEEDS_STEPS
+    return task.queue, lane
 
 
 def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
@@ -88,14 +87,14 @@ def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
     txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _to in inputs]))
 
 
-def save_delegate(txn: Txn, id: bytes, other: bytes, to: str) -> None:
-    txn.put(Table.KEYS, keys.followed(id), cbor.dumps([other, to]))
+def save_delegate(txn: Txn, id: bytes, other: bytes, parameter: str) -> None:
+    txn.put(Table.KEYS, keys.followed(id), cbor.dumps([other, parameter]))
     txn.put(Table.KEYS, keys.input_consumer(other, id), b"")
     txn.delete(Table.KEYS, keys.freed(other))
 
 
 def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
-    """It needs nothing any more. The parents that nobody needs now."""
+    """Unregister a task as a consumer. Return the parents that now have no consumers."""
     free = []
     for parent in dict.fromkeys(
         [parent for parent, _to in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
@@ -106,13 +105,13 @@ def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
 
 
 def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
-    """A task that may still need the result of this one."""
+    """Return a task that may still need this parent's result."""
     return next(iter(list_consumers(txn, parent, 1)), None)
 
 
-def list_consumers(txn: ReadTxn, parent: bytes, most: int) -> list[bytes]:
+def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
     start = keys.freed(parent)
-    return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), most)]
+    return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), max_count)]
 
 
 def has_consumer(txn: ReadTxn, task: Task) -> bool:
@@ -120,56 +119,64 @@ def has_consumer(txn: ReadTxn, task: Task) -> bool:
 
 
 def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
-    """A task that may still need the result of this one, or that of a group it is in."""
-    taker = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
+    """Return a task that may still need the result of this task or of an enclosing group."""
+    consumer = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
     member = task.member
-    while taker is None and member is not None:
-        round_it = group.read(txn, member.group)
-        taker = None if round_it is None else find_direct_blocker(txn, round_it.id, round_it.state)
-        member = None if round_it is None else round_it.member
-    return taker
+    while consumer is None and member is not None:
+        outer = group.read(txn, member.group)
+        consumer = None if outer is None else find_direct_blocker(txn, outer.id, outer.state)
+        member = None if outer is None else outer.member
+    return consumer
 
 
 def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
-    """Who keeps an ended task or group from being purged by hand: it takes its result. What was skipped because of it
-    does not; in states of older formats, which do not keep that for long, it does."""
+    """Return a consumer that prevents a manual purge of this finished task or group.
+
+    A consumer that was skipped because of it does not count, except in older state formats, which retain it only
+    briefly.
+    """
     if format_version.load(txn) < WORKFLOW_RULES_FORMAT:
         return find_consumer(txn, id)
     if state is State.COMPLETED:
         return find_consumer(txn, id) or _find_durable_owner(txn, id)
-    takers = [(taker, txn.get(Table.TASKS, taker)) for taker in list_consumers(txn, id, SCANNED_MAX)]
-    found = next((taker for taker, raw in takers if raw is None or t.state_of(raw) is not State.SKIPPED), None)
-    return found or _find_durable_owner(txn, id)
+    consumers = [(consumer, txn.get(Table.TASKS, consumer)) for consumer in list_consumers(txn, id, SCANNED_MAX)]
+    blocker = next(
+        (consumer for consumer, raw in consumers if raw is None or t.state_of(raw) is not State.SKIPPED), None
+    )
+    return blocker or _find_durable_owner(txn, id)
 
 
 def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
-    """One that has not ended, and has submitted it or waited for it last. A group is whose its first member is."""
-    here = id
+    """Return an unfinished durable task that submitted this task or group, or that awaited it last.
+
+    A group belongs to the owner of its first member.
+    """
+    current = id
     for _ in range(limits.GROUP_DEPTH_MAX):
-        line = keys.dependent(here)
-        for key, value in txn.scan(Table.KEYS, line, keys.prefix_end(line), SCANNED_MAX):
-            asker = key[len(line) :]
-            raw = txn.get(Table.TASKS, asker)
+        prefix = keys.dependent(current)
+        for key, value in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCANNED_MAX):
+            owner = key[len(prefix) :]
+            raw = txn.get(Table.TASKS, owner)
             if raw is None or t.state_of(raw) in FINAL_STATES:
                 continue
-            last = suspension_record.read(txn, asker) if here == id else None
+            last = suspension_record.read(txn, owner) if current == id else None
             if value == keys.KEPT_FOR or (last is not None and id in last.ids):
-                return asker
-        first = next(iter(group.read_members(txn, here, b"", 1)), None)
+                return owner
+        first = next(iter(group.read_members(txn, current, b"", 1)), None)
         if first is None:
             break
-        here = first.id
+        current = first.id
     return None
 
 
-def purge_error(taker: bytes | None) -> InvalidState | None:
-    """Why a task or group cannot be purged."""
-    if taker is None:
+def purge_error(consumer: bytes | None) -> InvalidState | None:
+    """Return the error for a purge that ``consumer`` blocks, or None if there is no consumer."""
+    if consumer is None:
         return None
-    return InvalidState(stored_text.RESULT_NEEDED.format(id=taker.hex()), detail={"task": taker.hex()})
+    return InvalidState(stored_text.RESULT_NEEDED.format(id=consumer.hex()), detail={"task": consumer.hex()})
 
 
 def retention_start_ms(txn: ReadTxn, task: Task) -> int:
-    """From when on the times of an ended task run."""
+    """Return the time from which a finished task's retention and result TTL count."""
     raw = txn.get(Table.KEYS, keys.freed(task.id)) if task.flags & t.HAS_CHILDREN else None
     return task.ended_ms if raw is None else keys.unpack_u64(raw)

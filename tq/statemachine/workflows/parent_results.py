@@ -1,16 +1,15 @@
-"""What the handler of a task gets of those whose results it takes: the results, and the errors of those that failed.
+"""The results and errors of parent tasks, as delivered to a handler.
 
-The grant has them as far as there is room; the worker asks for the rest before it begins. Each row is
-``[number of the input, id, state, content type | None, result | None, error | None]``. Those of a group stand in
-the order of the calls that made it, one for each: of one that was replaced the row of its heir, of one that was purged
-a row that says so. For a member that is a group itself there is a row, of state GROUP, and those of its members follow,
-with their depth behind.
+A grant carries as many rows as fit, and the worker fetches the rest before it starts. A row is ``[input number, id,
+state, content type | None, result | None, error | None]``. A group has one row per call, in call order. A replaced task
+is represented by its replacement, and a purged one by a PURGED row. A nested group has a row with state GROUP, followed
+by the rows of its members with their depth appended.
 
-Of a task that was skipped its handler gets what there is of the one because of which it was: what went wrong, and not
-"skipped". One that did not complete has an error, whatever ended it.
+A skipped task is represented by its root cause, so the handler sees what went wrong instead of "skipped". Every task
+that did not complete has an error.
 
-What a result is for is a name of the worker's. Before that of a group stands how it is meant, for who does not know
-what was submitted: LEFT_OUT, if the task runs after the group's success, else KEPT.
+Parameter names are chosen by the worker. For a group, the name gets a prefix for workers that do not know how the task
+was submitted: OMIT_FAILED if the task runs after the group succeeds, otherwise INCLUDE_FAILED.
 """
 
 from __future__ import annotations
@@ -33,58 +32,64 @@ from tq.store.txn import ReadTxn
 
 Row = list[Any]
 INPUTS_INDEX: Final = 8
-"""In a grant. The machine's answer has who they are, what is sent has ``[what for each, rows, cursor | None]``."""
+"""The grant field for inputs. It holds the parents, and is sent as ``[parameters, rows, cursor | None]``."""
 STEP_LOG_INDEX: Final = 9
-"""The machine's answer has its log time there, what is sent has ``[log time, rows, cursor | None]``."""
+"""The grant field for the step log. It holds the log time, and is sent as ``[log time, rows, cursor | None]``."""
 OMIT_FAILED, INCLUDE_FAILED, DELEGATED = "*+="
-"""A list without those that failed, or with their errors; and see ``tq/app/workflows/nodes.py``."""
+"""Parameter prefixes: a list without failed members, a list with their errors, and a delegate's result."""
 _PAGE_ROWS: Final = 100
 
 
 def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
-    """The grants of an answer, each with what its handler gets of others, and of earlier attempts."""
-    taking = [number for number, grant in enumerate(grants) if len(grant) > INPUTS_INDEX]
-    if not taking:
+    """Return the grants with their inputs and step logs attached."""
+    extended = [number for number, grant in enumerate(grants) if len(grant) > INPUTS_INDEX]
+    if not extended:
         return grants
-    grants = list(grants)  # the answer itself is everybody's
-    room = limits.GRANT_INPUTS_BYTES_MAX
-    ends = _ResultReader(txn)
-    for number in taking:
+    grants = list(grants)  # The response is shared, so it must not be modified.
+    budget = limits.GRANT_INPUTS_BYTES_MAX
+    reader = _ResultReader(txn)
+    for number in extended:
         grant = grants[number] = list(grants[number])
-        taken = grant[INPUTS_INDEX]
-        if taken is not None:
-            rows, cursor = ends.read_rows(taken, 0, min(room, limits.TASK_INPUTS_BYTES_MAX))
-            room -= sum(map(_row_bytes, rows))
-            grant[INPUTS_INDEX] = [_parameter_names(txn, grant[0], taken), rows, cursor]
+        task_inputs = grant[INPUTS_INDEX]
+        if task_inputs is not None:
+            rows, cursor = reader.read_rows(task_inputs, 0, min(budget, limits.TASK_INPUTS_BYTES_MAX))
+            budget -= sum(map(_row_bytes, rows))
+            grant[INPUTS_INDEX] = [_parameter_names(txn, grant[0], task_inputs), rows, cursor]
         if len(grant) > STEP_LOG_INDEX:
-            most = min(room, limits.GRANT_STEP_LOG_BYTES_MAX)
-            known, cursor, read_bytes = step_log.read_page(txn, parse(grant[0]).id, b"", most, rows_min=0)
-            room -= read_bytes
-            grant[STEP_LOG_INDEX] = [grant[STEP_LOG_INDEX], known, cursor]
+            max_count = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
+            records, cursor, read_bytes = step_log.read_page(txn, parse(grant[0]).id, b"", max_count, rows_min=0)
+            budget -= read_bytes
+            grant[STEP_LOG_INDEX] = [grant[STEP_LOG_INDEX], records, cursor]
     return grants
 
 
-def _parameter_names(txn: ReadTxn, spec: bytes, taken: Inputs) -> list[str]:
-    """What each is for."""
-    ons: dict[bytes, int] | None = None
+def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str]:
+    """Return the parameter name for each input."""
+    conditions: dict[bytes, int] | None = None
     names = []
-    for id, to in taken:
-        if to and to[0] not in (OMIT_FAILED, INCLUDE_FAILED, DELEGATED) and txn.get(Table.TASKS, id) is None:
-            ons = ons if ons is not None else dict(dependency_edges.read_edges(txn, parse(spec).id))
-            to = (OMIT_FAILED if ons.get(id) == ON_SUCCESS else INCLUDE_FAILED) + to
-        names.append(to)
+    for id, parameter in task_inputs:
+        if (
+            parameter
+            and parameter[0] not in (OMIT_FAILED, INCLUDE_FAILED, DELEGATED)
+            and txn.get(Table.TASKS, id) is None
+        ):
+            conditions = (
+                conditions if conditions is not None else dict(dependency_edges.read_edges(txn, parse(spec).id))
+            )
+            parameter = (OMIT_FAILED if conditions.get(id) == ON_SUCCESS else INCLUDE_FAILED) + parameter
+        names.append(parameter)
     return names
 
 
 def read_more(txn: ReadTxn, id: bytes, fence: int, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:
-    """The next rows, one at least, and where to go on; rows None: the attempt is over."""
+    """Return at least one more row and the next cursor. The rows are None if the attempt has ended."""
     raw = txn.get(Table.TASKS, id)
     task = None if raw is None else t.unpack(id, raw)
     if task is None or task.state is not State.RUNNING or task.fence != fence:
         return None, None
-    first, behind = int.from_bytes(cursor[: keys.U32.size], "big"), cursor[keys.U32.size :]
+    first, after = int.from_bytes(cursor[: keys.U32.size], "big"), cursor[keys.U32.size :]
     return _ResultReader(txn).read_rows(
-        inputs.next_attempt_inputs(txn, task), first, limits.GRANT_BYTES_MAX, behind, rows_min=1
+        inputs.next_attempt_inputs(txn, task), first, limits.GRANT_BYTES_MAX, after, rows_min=1
     )
 
 
@@ -99,53 +104,53 @@ class _ResultReader:
         self._causes = dependency_edges.RootCauseFinder(txn)
 
     def read_rows(
-        self, taken: Inputs, first: int, room: int, behind: bytes = b"", rows_min: int = 0
+        self, task_inputs: Inputs, first: int, budget: int, after: bytes = b"", rows_min: int = 0
     ) -> tuple[list[Row], bytes | None]:
-        """behind: where in a group to go on, as ``_of_members`` says it."""
+        """Return the rows that fit in ``budget`` and a cursor. ``after`` is a position from ``_read_members``."""
         rows: list[Row] = []
-        for number in range(first, len(taken)):
-            for place, end in self._read_input(taken[number][0], behind):
+        for number in range(first, len(task_inputs)):
+            for position, end in self._read_input(task_inputs[number][0], after):
                 row = [number, *end]
-                room -= _row_bytes(row)
-                if (room < 0 or len(rows) >= limits.INPUTS_MAX) and len(rows) >= rows_min:
-                    return rows, keys.U32.pack(number) + behind
+                budget -= _row_bytes(row)
+                if (budget < 0 or len(rows) >= limits.INPUTS_MAX) and len(rows) >= rows_min:
+                    return rows, keys.U32.pack(number) + after
                 rows.append(row)
-                behind = place
-            behind = b""
+                after = position
+            after = b""
         return rows, None
 
-    def _read_input(self, id: bytes, behind: bytes) -> Iterator[tuple[bytes, Row]]:
-        """Of a task, or of each call of a group: the place behind it, and its end."""
+    def _read_input(self, id: bytes, after: bytes) -> Iterator[tuple[bytes, Row]]:
+        """Yield ``(position, row)`` for a task, or for each call of a group."""
         if self._txn.get(Table.TASKS, id) is not None:
             yield b"", self._read_task(id)
         else:
-            yield from self._read_members(id, behind)
+            yield from self._read_members(id, after)
 
-    def _read_members(self, id: bytes, behind: bytes, depth: int = 0) -> Iterator[tuple[bytes, Row]]:
-        """behind: the place of the last one that was had; if that is a group, its own last place follows."""
+    def _read_members(self, id: bytes, after: bytes, depth: int = 0) -> Iterator[tuple[bytes, Row]]:
+        """Yield the rows after ``after``. For a nested group, its position is followed by the one within it."""
         deep = [depth] if depth else []
-        here, rest = behind[: keys.POSITION.size], behind[keys.POSITION.size :]
-        last = group.member_at(self._txn, id, here) if here else None
+        current, rest = after[: keys.POSITION.size], after[keys.POSITION.size :]
+        last = group.member_at(self._txn, id, current) if current else None
         if last is not None and group.read(self._txn, last) is not None:
-            yield from self._read_nested(last, here, rest, depth)
-        while page := group.read_members(self._txn, id, here, _PAGE_ROWS):
-            for here, member, is_step, _is_again in page:
+            yield from self._read_nested(last, current, rest, depth)
+        while page := group.read_members(self._txn, id, current, _PAGE_ROWS):
+            for current, member, is_step, _is_again in page:
                 if is_step:
                     continue
                 raw = self._txn.get(Table.TASKS, member)
                 if raw is not None:
                     if t.reason_of(raw) != Reason.UNNEEDED:
-                        yield here, [*self._read_task(member), *deep]
+                        yield current, [*self._read_task(member), *deep]
                 elif group.read(self._txn, member) is None:
-                    yield here, [member, PURGED, None, None, final_error(PURGED), *deep]
+                    yield current, [member, PURGED, None, None, final_error(PURGED), *deep]
                 else:
-                    yield here, [member, GROUP, None, None, None, *deep]
-                    yield from self._read_nested(member, here, b"", depth)
+                    yield current, [member, GROUP, None, None, None, *deep]
+                    yield from self._read_nested(member, current, b"", depth)
 
-    def _read_nested(self, id: bytes, here: bytes, behind: bytes, depth: int) -> Iterator[tuple[bytes, Row]]:
-        """Of a group in another one, where it stands ``here``."""
-        for place, end in self._read_members(id, behind, depth + 1):
-            yield here + place, end
+    def _read_nested(self, id: bytes, current: bytes, after: bytes, depth: int) -> Iterator[tuple[bytes, Row]]:
+        """Yield the rows of the nested group at position ``current``."""
+        for position, end in self._read_members(id, after, depth + 1):
+            yield current + position, end
 
     def _read_task(self, id: bytes) -> Row:
         txn = self._txn

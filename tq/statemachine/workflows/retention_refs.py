@@ -1,33 +1,25 @@
-"""Who may still ask for a task or group that has ended. So long it stays, whatever its own time is: a workflow is kept
-as a whole, and leaves as a whole.
+"""References that keep a finished task or group beyond its own retention, so that a workflow is purged as a whole.
 
-Theory. For what has ended may ask:
+A finished item is referenced by:
 
-- who depends on it, or takes its result: to run, to be judged anew when it comes back, and for who holds the workflow
-  and looks at its steps;
-- the group that it is in, for its results;
-- the one that it names as such (``kept_for``), or the first task of a group does;
-- the one because of which it was skipped: a retry of that one takes it along.
+- its dependents and consumers, which need it to run, to be evaluated again after a retry, and to display the workflow;
+- its group, which needs its result;
+- the task named in its ``kept_for`` option, or in that of a group's first task;
+- the parent that caused it to be skipped, because retrying that parent restores it.
 
-Whoever asks is asked for himself by others. So when something is to go, all of these are looked at, and it stays if
-one of them has not ended, or ended so shortly ago that its own time is not over. Nothing is written down for that but
-who stands behind whom, and nothing has to be told when somebody ceases to ask: it is looked again after a while. Two
-that ask for each other do not keep each other, since it is only their times that count. Another way to ask is another
-line in ``_of``.
+References are transitive. When an item expires, its referrers are searched, and it stays if any is unfinished or still
+within its own retention. Only the edges are stored, and nothing is notified when a reference ends. The check is simply
+repeated later. Reference cycles are harmless because only the referrers' own times count. To add a kind of reference,
+extend ``_direct_referrers``.
 
-- Members of a group are not looked at one by one: they stay as long as it does, and leave with it.
-- If there are more tasks than are to be kept, time does not count, and who has ended asks for nothing, unless it is
-  dead. So what still runs is kept as a whole in any case.
-- LOOKS_MAX are looked at. So a chain that never ends, where each task depends on the last one, is not kept for ever.
+- Group members are not checked individually. They are retained and purged with their group.
+- When there are too many finished tasks, only unfinished and dead referrers count. A running workflow is always kept.
+- The search visits at most VISITS_MAX items, so an endless chain of dependencies is not retained forever.
 
-| KEYS                       |                                                                            |
-|----------------------------|----------------------------------------------------------------------------|
-| behind a parent, its child | empty: it depends on it, until the child leaves                            |
-|                            | KEPT_FOR: the parent has named it, and stays for it                        |
+KEYS has one row per parent and dependent. It is empty for a dependency, and KEPT_FOR if the parent named that task.
 
-Rejected: a count of those that ask beside each task (each end would have to find all that it asked for, and two that
-ask for each other would stay for ever); one number for all of a workflow (who joins two of them would have to change
-all members).
+Rejected alternatives: with reference counts, every end would have to find everything it refers to, and cycles would
+never be freed. With one ID per workflow, joining two workflows would have to update all of their members.
 """
 
 from __future__ import annotations
@@ -51,78 +43,78 @@ from tq.store.txn import ReadTxn
 
 VISITS_MAX: Final = 1_000
 VISIT_COST_BYTES: Final = 4_000
-"""What a look counts for what an entry may read."""
+"""The cost of one visit against the entry's read budget."""
 _WORKFLOW_FLAGS: Final = t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
 
 
-def find_referrer(entry: ApplyContext, item: Task | Group, *, is_over_capacity: bool = False) -> bytes | None:
-    """One that may still ask for an ended task or group. is_crowded: there are more tasks than are to be kept."""
+def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bool = False) -> bytes | None:
+    """Return a task or group that still needs this finished item, or None."""
     if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
         return None
-    known = entry.referrer_cache  # of those that were looked at on the way to others
-    if item.id in known:
-        return known[item.id]
-    left, ways = deque([item.id]), {item.id: item.id}  # who was met, and for whom he asks
-    while left and len(ways) < VISITS_MAX:
-        here = left.popleft()
-        found = _load(entry, here)
-        if found is None or (isinstance(found, Group) and found.is_purging):
+    cache = ctx.referrer_cache  # Includes the items visited by earlier searches.
+    if item.id in cache:
+        return cache[item.id]
+    remaining, came_from = deque([item.id]), {item.id: item.id}  # Maps each visited item to the one it refers to.
+    while remaining and len(came_from) < VISITS_MAX:
+        current = remaining.popleft()
+        candidate = _load(ctx, current)
+        if candidate is None or (isinstance(candidate, Group) and candidate.is_purging):
             continue
-        if here != item.id and _is_retained(entry, found, is_over_capacity=is_over_capacity):
-            way = ways[here]
-            while way not in known:
-                known[way], way = here, ways[way]
-            return here
-        for asker in _direct_referrers(entry, found):
-            if asker not in ways:
-                ways[asker] = here
-                left.append(asker)
-    known |= dict.fromkeys(ways if not left else [item.id], None)
+        if current != item.id and _is_retained(ctx, candidate, is_over_capacity=is_over_capacity):
+            step = came_from[current]
+            while step not in cache:
+                cache[step], step = current, came_from[step]
+            return current
+        for referrer in _direct_referrers(ctx, candidate):
+            if referrer not in came_from:
+                came_from[referrer] = current
+                remaining.append(referrer)
+    cache |= dict.fromkeys(came_from if not remaining else [item.id], None)
     return None
 
 
-def _load(entry: ApplyContext, id: bytes) -> Task | Group | None:
-    entry.read_bytes += VISIT_COST_BYTES
-    return load(entry, id) or entry.groups.get(id) or group.read(entry.txn, id)
+def _load(ctx: ApplyContext, id: bytes) -> Task | Group | None:
+    ctx.read_bytes += VISIT_COST_BYTES
+    return load(ctx, id) or ctx.groups.get(id) or group.read(ctx.txn, id)
 
 
-def find_outermost_group(entry: ApplyContext, item: Task | Group) -> Group | None:
-    """The outermost group that it is in, and leaves with."""
-    found = None
+def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
+    """Return the outermost group that the item will be purged with."""
+    outermost = None
     while item.member is not None:
-        outer = group.must_load(entry, item.member.group)
+        outer = group.must_load(ctx, item.member.group)
         if outer.is_purging:
             break
-        found = item = outer
-    return found
+        outermost = item = outer
+    return outermost
 
 
-def _is_retained(entry: ApplyContext, asker: Task | Group, *, is_over_capacity: bool) -> bool:
-    if asker.state not in FINAL_STATES:
+def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity: bool) -> bool:
+    if referrer.state not in FINAL_STATES:
         return True
-    if is_over_capacity and asker.state is not State.DEAD:
+    if is_over_capacity and referrer.state is not State.DEAD:
         return False
-    return asker.ended_ms + retention_ms(entry, asker, asker.state) > entry.time_ms
+    return referrer.ended_ms + retention_ms(ctx, referrer, referrer.state) > ctx.time_ms
 
 
-def _direct_referrers(entry: ApplyContext, item: Task | Group) -> list[bytes]:
-    """Who asks for it itself."""
-    txn = entry.txn
-    line = keys.dependent(item.id)
-    found = [key[len(line) :] for key, _ in txn.scan(Table.KEYS, line, keys.prefix_end(line), VISITS_MAX)]
-    found += inputs.list_consumers(txn, item.id, VISITS_MAX)
+def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
+    """Return the IDs of the tasks and groups that refer directly to this item."""
+    txn = ctx.txn
+    prefix = keys.dependent(item.id)
+    referrers = [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX)]
+    referrers += inputs.list_consumers(txn, item.id, VISITS_MAX)
     if item.member is not None:
-        found.append(item.member.group)
+        referrers.append(item.member.group)
     if isinstance(item, Group):
-        found += _group_owner(txn, item.id)
+        referrers += _group_owner(txn, item.id)
     if item.state is State.SKIPPED and item.reason == Reason.UNMET:
         cause = read_skip_cause(txn, item.id)
-        found += [] if cause is None else [cause.parent]
-    return found
+        referrers += [] if cause is None else [cause.parent]
+    return referrers
 
 
 def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
-    """For whom the first task of a group is kept."""
+    """Return the ``kept_for`` ID of the group's first task, as a list of at most one item."""
     for _ in range(limits.GROUP_DEPTH_MAX):
         first = next(iter(group.read_members(txn, id, b"", 1)), None)
         if first is None:
