@@ -85,7 +85,7 @@ def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: in
     if dependency_edges.is_awaited(txn, id):
         return
     if task is None:
-        group.cancel(ctx, item, grace_ms)  # type: ignore[arg-type]  # type: ignore[arg-type] # The item is a group.
+        group.cancel(ctx, item, grace_ms)  # type: ignore[arg-type]  # The item is a group.
         return
     if (
         task.state is State.WAITING
