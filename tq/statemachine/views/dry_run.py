@@ -1,4 +1,4 @@
-"""What a job would touch, counted without doing it."""
+"""Find the tasks that a bulk job would affect, without changing them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE_BYTES: Final = limits.MIB
 """A page ends early once the filter has read this many bytes of specs and history, as a payload search does."""
 
 
-def dry_run(txn: ReadTxn, verb: int, wanted: Filter, until_ms: int) -> Iterator[list[Task]]:
+def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iterator[list[Task]]:
     """Yield the tasks that a job would touch among those that existed at ``until_ms``, in the job's order.
 
     Each page takes little work and may be empty. The store may change between two pages, so no page uses a header
@@ -29,10 +29,10 @@ def dry_run(txn: ReadTxn, verb: int, wanted: Filter, until_ms: int) -> Iterator[
     Raises:
         InvalidState: The job cannot act on tasks in the filter's states.
     """
-    states = target_states(verb, wanted.states)
+    states = target_states(verb, task_filter.states)
     if isinstance(states, TqError):
         raise states
-    matcher = Matcher(txn, wanted)
+    matcher = Matcher(txn, task_filter)
     if matcher.is_empty:
         return
     if verb == JOB_CANCEL:

@@ -1,6 +1,6 @@
-"""EXPLAIN: why a task is where it is, in one sentence, with the facts behind it.
+"""Explain in one sentence why a task is in its current state, with the supporting facts.
 
-The sentence is for people: it has their words (``expires_in``, the deadline) and lengths of time as one says them.
+The sentence is for users, so it uses public option names such as ``expires_in`` and readable durations.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-AHEAD_MAX: Final = 10_000  # counted; more is said to be more
+AHEAD_MAX: Final = 10_000  # Counting stops here, and the sentence says "more than".
 LISTED_TASKS_MAX: Final = 10
 STEP_RECORDS_WARNING: Final = limits.STEP_LOG_ROWS_MAX * 4 // 5
 _CONDITION_VERBS: Final = ("succeed", "fail", "finish")
@@ -49,112 +49,124 @@ def explain(
     workers: Container[tuple[str, ...]] | None,
     is_visible: VisibilityCheck = None,
 ) -> tuple[str, dict[str, Any]]:
-    """``(sentence, facts)``: facts are the task's fields with its history, and what its state adds.
+    """Return ``(sentence, facts)``. The facts are the task view with its history, plus details for its state.
 
     Args:
-        now_ms: log time.
-        workers: (queue, type) of all open sessions, and (queue, type, feature), asked only of a pending task; None:
-            nothing is said of them.
-        is_seen: which other tasks and groups may be named; None: all of them.
+        now_ms: The current log time.
+        workers: The ``(queue, type)`` and ``(queue, type, feature)`` tuples that open sessions serve. It is consulted
+            only
+            for a pending task. With None, workers are not mentioned.
+        is_visible: Tells which other tasks and groups may be named. None allows all.
 
-    Raises NotFound.
+    Raises:
+        NotFound: There is no such task or group.
     """
     raw = txn.get(Table.TASKS, id)
     if raw is None:
-        found = group.read(txn, id)
-        if found is None:
+        found_group = group.read(txn, id)
+        if found_group is None:
             raise task_not_found(txn, id)
-        return explain_group(txn, found, now_ms, is_visible)
+        return explain_group(txn, found_group, now_ms, is_visible)
     task = t.unpack(id, raw)
     facts = task_view(txn, task, PART_HISTORY, limits.LIST_PAYLOAD_BYTES_MAX)
     state = task.state
     if state is State.WAITING:
-        why = _explain_waiting(txn, task, now_ms, facts, is_visible)
+        sentence = _explain_waiting(txn, task, now_ms, facts, is_visible)
     elif state is State.SCHEDULED:
-        why = _explain_scheduled(txn, task, now_ms, facts)
+        sentence = _explain_scheduled(txn, task, now_ms, facts)
     elif state is State.PENDING:
-        why = _explain_pending(txn, task, now_ms, workers, facts)
+        sentence = _explain_pending(txn, task, now_ms, workers, facts)
     elif state is State.RUNNING:
-        why = _explain_running(task, now_ms)
+        sentence = _explain_running(task, now_ms)
     else:
-        why = _explain_finished(
+        sentence = _explain_finished(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)
         )
     if state in queue_settings.LENGTH_STATES:
-        why = _add_queue_conditions(txn, task, now_ms, why, facts)
+        sentence = _add_queue_conditions(txn, task, now_ms, sentence, facts)
     if state not in FINAL_STATES and (rows := step_log.count_records(txn, task)) >= STEP_RECORDS_WARNING:
-        why += (
+        sentence += (
             f"; its step history has {rows:,} records, and the task fails when it exceeds {limits.STEP_LOG_ROWS_MAX:,}, so "
             "continue long loops in a new task"
         )
-    return why, facts
+    return sentence, facts
 
 
 def _explain_compensation(
-    txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_seen: VisibilityCheck
+    txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_visible: VisibilityCheck
 ) -> str:
-    known = step_log.read_header(txn, task)
-    if known.has_successor:
-        facts["is_undone"], facts["run_again_by"] = True, known.successor
-        return f"; it was run again as task {known.successor.hex()}, which took over its steps"
-    if known.is_undone:
-        return explain_undo.explain_started(txn, task, known, facts, may_name_queues=is_seen is None)
-    if known.undo_ms:
+    header = step_log.read_header(txn, task)
+    if header.has_successor:
+        facts["is_undone"], facts["run_again_by"] = True, header.successor
+        return f"; it was run again as task {header.successor.hex()}, which took over its steps"
+    if header.is_undone:
+        return explain_undo.explain_started(txn, task, header, facts, may_name_queues=is_visible is None)
+    if header.undo_ms:
         return (
-            f"; its steps will be compensated in {format_duration(max(0, known.undo_ms - now_ms))} unless you retry it"
+            f"; its steps will be compensated in {format_duration(max(0, header.undo_ms - now_ms))} unless you retry it"
         )
     return ""
 
 
-def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_seen: VisibilityCheck) -> str:
+def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_visible: VisibilityCheck) -> str:
     if task.reason == Reason.UNANSWERED:
         return f"waiting: this promise was created {format_duration(max(0, now_ms - task.created_ms))} ago and is not completed yet"
     until_ms = suspension_record.wake_time_ms(txn, task)
     if until_ms is None:
-        return _explain_dependencies(txn, task, now_ms, facts, is_seen)
-    left = format_duration(max(0, until_ms - now_ms))
+        return _explain_dependencies(txn, task, now_ms, facts, is_visible)
+    remaining = format_duration(max(0, until_ms - now_ms))
     if not dependency_edges.unresolved_edges(txn, task):
-        return f"waiting: sleeping for another {left}"
-    return f"{_explain_dependencies(txn, task, now_ms, facts, is_seen)}; it resumes in {left} at the latest"
+        return f"waiting: sleeping for another {remaining}"
+    return f"{_explain_dependencies(txn, task, now_ms, facts, is_visible)}; it resumes in {remaining} at the latest"
 
 
 def _explain_dependencies(
-    txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_seen: VisibilityCheck
+    txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_visible: VisibilityCheck
 ) -> str:
-    undecided = dependency_edges.unresolved_edges(txn, task)
-    states = [(parent, on, dependency_edges.read_state(txn, parent)[0]) for parent, on in undecided]
-    live = [(parent, on, state) for parent, on, state in states if state is not None and state not in FINAL_STATES]
-    if is_seen is not None and live and not (live := [edge for edge in live if is_seen(edge[0])]):
+    unresolved = dependency_edges.unresolved_edges(txn, task)
+    states = [(parent, condition, dependency_edges.read_state(txn, parent)[0]) for parent, condition in unresolved]
+    unfinished = [
+        (parent, condition, state)
+        for parent, condition, state in states
+        if state is not None and state not in FINAL_STATES
+    ]
+    if (
+        is_visible is not None
+        and unfinished
+        and not (unfinished := [edge for edge in unfinished if is_visible(edge[0])])
+    ):
         return f"waiting for {HIDDEN_TASK}"
-    facts["waits_for"] = [[parent, ON_NAMES[on], state.name.lower()] for parent, on, state in live[:LISTED_TASKS_MAX]]
-    if not live:
+    facts["waits_for"] = [
+        [parent, ON_NAMES[condition], state.name.lower()] for parent, condition, state in unfinished[:LISTED_TASKS_MAX]
+    ]
+    if not unfinished:
         ahead = facts["ahead"] = dependency_edges.count_edges_ahead(txn, task, AHEAD_MAX)
         return f"waiting: its dependencies have finished, and the broker is updating their dependents ({ahead or 0} ahead of it)"
-    parent, on, state = live[0]
-    others = f", and for {len(live) - 1} more" if len(live) > 1 else ""
-    asked = txn.get(Table.TASKS, parent)
-    if asked is not None and t.reason_of(asked) == Reason.UNANSWERED:
-        promise = t.unpack(parent, asked)
+    parent, condition, state = unfinished[0]
+    others = f", and for {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
+    parent_header = txn.get(Table.TASKS, parent)
+    if parent_header is not None and t.reason_of(parent_header) == Reason.UNANSWERED:
+        promise = t.unpack(parent, parent_header)
         queue, type_ = queue_and_type(txn, promise)
         since = format_duration(max(0, now_ms - promise.created_ms))
         facts["question"] = parent
         return f"waiting for promise {parent.hex()} ({type_!r} in queue {queue!r}, created {since} ago){others}"
-    return f"waiting for {_describe_item(txn, parent)} to {_CONDITION_VERBS[on]} (it is {state.name.lower()}){others}"
+    return f"waiting for {_describe_item(txn, parent)} to {_CONDITION_VERBS[condition]} (it is {state.name.lower()}){others}"
 
 
 def _describe_item(txn: ReadTxn, id: bytes) -> str:
     return f"{'task' if group.read(txn, id) is None else 'group'} {id.hex()}"
 
 
-def _explain_skipped(txn: ReadTxn, task: Task, facts: dict[str, Any], is_seen: VisibilityCheck) -> str:
+def _explain_skipped(txn: ReadTxn, task: Task, facts: dict[str, Any], is_visible: VisibilityCheck) -> str:
     cause = dependency_edges.read_skip_cause(txn, task.id)
     if cause is None:
         return "skipped"
-    parent, on, state = cause
-    if is_seen is not None and not is_seen(parent):
+    parent, condition, state = cause
+    if is_visible is not None and not is_visible(parent):
         return f"skipped: it depends on {HIDDEN_TASK}"
-    facts["skipped_by"] = [parent, ON_NAMES[on], state.name.lower()]
-    needs = f"it needed {_describe_item(txn, parent)} to {_CONDITION_VERBS[on]}, but that dependency is {state.name.lower()}"
+    facts["skipped_by"] = [parent, ON_NAMES[condition], state.name.lower()]
+    needs = f"it needed {_describe_item(txn, parent)} to {_CONDITION_VERBS[condition]}, but that dependency is {state.name.lower()}"
     if task.reason == Reason.UNNEEDED:
         return f"skipped as unnecessary: {needs}"
     return f"skipped: {needs}; retrying the dependency also restores this task"
@@ -163,14 +175,14 @@ def _explain_skipped(txn: ReadTxn, task: Task, facts: dict[str, Any], is_seen: V
 def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any]) -> str:
     facts["due_in_ms"] = max(0, task.due_ms - now_ms)
     rows = [row for row in history.read_rows(txn, task) if row[0] != history.STALE]
-    because = {
+    causes = {
         history.FAILED: f"attempt {task.attempt} of {task.attempts_max} failed and will be retried",
         history.TIMED_OUT: f"attempt {task.attempt} of {task.attempts_max} timed out and will be retried",
         history.SNOOZED: "snoozed by its handler, or postponed for a worker with a different version of the code",
     }
-    what = because.get(rows[-1][0]) if rows else None
+    cause = causes.get(rows[-1][0]) if rows else None
     due = f"due in {format_duration(facts['due_in_ms'])}" if facts["due_in_ms"] else "due now"
-    return f"scheduled: {what or 'its start was delayed on request'}; {due}"
+    return f"scheduled: {cause or 'its start was delayed on request'}; {due}"
 
 
 def _explain_pending(
@@ -182,25 +194,25 @@ def _explain_pending(
         is_served = pair in workers
         has_worker = facts["has_worker"] = (*pair, *needed) in workers if needed else is_served
         if not has_worker and is_served:
-            what = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed])
-            return f"pending: no connected worker for type {pair[1]!r} supports {what}; upgrade tq on a worker"
+            missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed])
+            return f"pending: no connected worker for type {pair[1]!r} supports {missing}; upgrade tq on a worker"
         if not has_worker:
             return f"pending: no connected worker runs type {pair[1]!r} from queue {pair[0]!r}"
     if task.flags & t.LIMITED and task.state_value != key_limits.READY:
         return f"pending: {_explain_key_limit(txn, task, now_ms, facts)}"
-    place = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
-    lines = [keys.READY_PAIR.pack(task.queue, number) for number in lanes_of(task.type)]
-    ahead = sum([len(txn.scan(Table.READY, line, line + place, AHEAD_MAX + 1)) for line in lines])
+    position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
+    prefixes = [keys.READY_PAIR.pack(task.queue, number) for number in lanes_of(task.type)]
+    ahead = sum([len(txn.scan(Table.READY, prefix, prefix + position, AHEAD_MAX + 1)) for prefix in prefixes])
     facts["ahead"] = min(ahead, AHEAD_MAX)
     facts["ahead_is_more"] = ahead > AHEAD_MAX
     if not ahead:
         return f"pending: the next task of type {pair[1]!r} in queue {pair[0]!r}"
-    many = f"more than {AHEAD_MAX}" if ahead > AHEAD_MAX else str(ahead)
-    return f"pending: queued behind {many} {'task' if ahead == 1 else 'tasks'} of type {pair[1]!r} in queue {pair[0]!r}"
+    count_text = f"more than {AHEAD_MAX}" if ahead > AHEAD_MAX else str(ahead)
+    return f"pending: queued behind {count_text} {'task' if ahead == 1 else 'tasks'} of type {pair[1]!r} in queue {pair[0]!r}"
 
 
-def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, why: str, facts: dict[str, Any]) -> str:
-    """What was decided for the task's queue, as far as it is felt."""
+def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, facts: dict[str, Any]) -> str:
+    """Add the queue's pause, limits and length to the sentence where they affect the task."""
     settings = queue_settings.read(txn, task.queue)
     queue = facts["queue"]
     pause = settings.pause
@@ -208,45 +220,47 @@ def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, why: str, facts
         facts["paused"] = settings.to_view()["paused"]
         since = format_duration(max(0, now_ms - pause.since_ms))
         paused = f"queue {queue!r} was paused by {pause.by} {since} ago" + (f": {pause.reason}" if pause.reason else "")
-        why = f"pending: {paused}" if task.state is State.PENDING else f"{why}; {paused}"
-    elif task.state is State.PENDING and (held_up := _explain_queue_limit(txn, task, settings, now_ms, facts)):
-        why = f"pending: {held_up}"
+        sentence = f"pending: {paused}" if task.state is State.PENDING else f"{sentence}; {paused}"
+    elif task.state is State.PENDING and (limit_text := _explain_queue_limit(txn, task, settings, now_ms, facts)):
+        sentence = f"pending: {limit_text}"
     if settings.max_length is not None:
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(task.queue))
         facts["queue_length"], facts["queue_max_length"] = length, settings.max_length
         if length >= settings.max_length:
-            why += f"; queue {queue!r} is full ({length} of {settings.max_length} tasks) and rejects new submissions"
-    return why
+            sentence += (
+                f"; queue {queue!r} is full ({length} of {settings.max_length} tasks) and rejects new submissions"
+            )
+    return sentence
 
 
 def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any]) -> str:
-    """Which limit of its own holds it up, who has it, and when it opens."""
-    own, spec = task.limits, parse(txn.get(Table.SPECS, task.id) or b"")
-    assert own is not None, f"task {task.id.hex()} has no key limits in its header"
+    """Describe the per-key limit that blocks the task, what holds it, and when it opens."""
+    limit_ids, spec = task.limits, parse(txn.get(Table.SPECS, task.id) or b"")
+    assert limit_ids is not None, f"task {task.id.hex()} has no key limits in its header"
     if task.state_value == key_limits.ORDER_BLOCKED:
-        holder = key_limits.find_order_holder(txn, own.order)
+        holder = key_limits.find_order_holder(txn, limit_ids.order)
         assert holder is not None, f"task {task.id.hex()} is blocked by an order key that no task holds"
         state = t.state_of(txn.get(Table.TASKS, holder) or b"").name.lower()
         facts["limit"] = {"name": "order_key", "value": spec.order_key, "held_by": [holder]}
         return f"blocked by order key {spec.order_key!r} until task {holder.hex()} finishes (it is {state})"
     settings = queue_settings.read(txn, task.queue)
-    for id in own.counted_ids:
+    for id in limit_ids.counted_ids:
         limit = key_limits.read_limit(txn, id, settings)
         if limit.is_open(now_ms):
             continue
-        if id == own.slots:
-            most = limit.effective_concurrency
+        if id == limit_ids.slots:
+            max_count = limit.effective_concurrency
             held_by = key_limits.list_slot_holders(txn, id, LISTED_TASKS_MAX)
             key, _ = spec.concurrency_key or ("", 0)
             facts["limit"] = {
                 "name": "concurrency_key",
                 "value": key,
-                "most": most,
+                "most": max_count,
                 "running": limit.running,
                 "held_by": held_by,
             }
-            which = f" (for example by task {held_by[0].hex()})" if held_by else ""
-            return f"concurrency limit reached for key {key!r}: {limit.running} of {most} slots in use{which}"
+            example = f" (for example by task {held_by[0].hex()})" if held_by else ""
+            return f"concurrency limit reached for key {key!r}: {limit.running} of {max_count} slots in use{example}"
         rate = limit.effective_rate
         assert rate is not None, "a rate key blocks tasks but has no rate"
         opens_in_ms = max(0, rate.next_start_ms(limit.moment_ns) - now_ms)
@@ -261,7 +275,7 @@ def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, A
 def _explain_queue_limit(
     txn: ReadTxn, task: Task, settings: queue_settings.QueueSettings, now_ms: int, facts: dict[str, Any]
 ) -> str | None:
-    """By the limits of its queue."""
+    """Describe the queue limit that blocks the task, or return None."""
     queue = facts["queue"]
     if settings.concurrency is not None:
         running = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_limits.running_keys(task.queue))
@@ -286,20 +300,24 @@ def _explain_running(task: Task, now_ms: int) -> str:
 
 
 def _no_retry_reason(error: list[str] | None) -> str:
-    """As its worker knew it."""
+    """Return the reason for not retrying that the worker appended to the traceback, if any."""
     last = error[2].rstrip().rpartition("\n")[2] if error else ""
     return f": {last.removeprefix(NOT_AGAIN)}" if last.startswith(NOT_AGAIN) else ""
 
 
-def _explain_finished(txn: ReadTxn, task: Task, facts: dict[str, Any], is_seen: VisibilityCheck, undone: str) -> str:
+def _explain_finished(
+    txn: ReadTxn, task: Task, facts: dict[str, Any], is_visible: VisibilityCheck, compensation: str
+) -> str:
     error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
-    last = undone + (f"; last error: {': '.join(part for part in (error[0], error[1][:200]) if part)}" if error else "")
+    suffix = compensation + (
+        f"; last error: {': '.join(part for part in (error[0], error[1][:200]) if part)}" if error else ""
+    )
     if task.state is State.COMPLETED and not task.fence:
         return f"completed: {task.worker} completed this promise"
     if task.state is State.COMPLETED:
         return f"completed by {task.worker} in attempt {task.attempt}"
     if task.state is State.DEAD:
-        because = {
+        causes = {
             Reason.ATTEMPTS: "its only attempt failed"
             if task.attempts_max == 1
             else f"all {task.attempts_max} attempts failed",
@@ -311,22 +329,22 @@ def _explain_finished(txn: ReadTxn, task: Task, facts: dict[str, Any], is_seen: 
             Reason.UNMET: "it was waiting for a task that did not complete",
             Reason.DEADLINE: f"its deadline passed {_describe_progress(task, facts, history.DEADLINE)}",
         }
-        return f"dead: {because[Reason(task.reason)]}{last}"
+        return f"dead: {causes[Reason(task.reason)]}{suffix}"
     if task.state is State.EXPIRED and not PROMISE_HEADERS.isdisjoint(dict(facts["headers"])):
         return "expired: this promise was not completed within its `expires_in` time"
     if task.state is State.EXPIRED:
-        return f"expired: no worker started it within its `expires_in` time{last}"
+        return f"expired: no worker started it within its `expires_in` time{suffix}"
     if task.state is State.SKIPPED:
-        return _explain_skipped(txn, task, facts, is_seen)
+        return _explain_skipped(txn, task, facts, is_visible)
     if task.reason == Reason.REPLACED:
         return f"cancelled: replaced by task {debounce.find_replacement(txn, task.id).hex()}, which has the same debounce key"
     if task.state is State.CANCELLED:
-        return f"cancelled {_describe_progress(task, facts, history.CANCELLED)}{last}"
-    return f"{task.state.name.lower()}{last}"
+        return f"cancelled {_describe_progress(task, facts, history.CANCELLED)}{suffix}"
+    return f"{task.state.name.lower()}{suffix}"
 
 
 def _describe_progress(task: Task, facts: dict[str, Any], outcome: str) -> str:
-    """Of an end that can come at any time. outcome: of the attempt that ran then, if one did."""
+    """Describe how far the task had got. ``outcome`` is the one that an interrupted attempt would have."""
     for row in facts["history"]:
         if row["outcome"] == outcome and row["ended_ms"] == task.ended_ms:
             return f"while attempt {row['attempt']} of {task.attempts_max} was running on {row['worker']}"

@@ -1,4 +1,4 @@
-"""Of a task that ended and is being undone: which undos are held up or were refused, and by what."""
+"""Explain which compensations of a finished task are blocked or were rejected."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ REJECTED_SHOWN: Final = 100
 
 
 def explain_started(
-    txn: ReadTxn, task: Task, known: step_log.Header, facts: dict[str, Any], *, may_name_queues: bool
+    txn: ReadTxn, task: Task, header: step_log.Header, facts: dict[str, Any], *, may_name_queues: bool
 ) -> str:
-    """is_named: who asks may see the names of all queues."""
+    """Describe a compensation in progress. ``may_name_queues`` means that the caller can see every queue."""
     facts["is_undone"] = True
-    why = "; compensation of its steps has started"
+    sentence = "; compensation of its steps has started"
     waiting = (
-        next(step_log.iter_undos_reversed(txn, task.id, known.undos_pending_below), None) if known.undo_ms else None
+        next(step_log.iter_undos_reversed(txn, task.id, header.undos_pending_below), None) if header.undo_ms else None
     )
     if waiting is not None:
-        why += f", but {_explain_blocked(txn, waiting[1], may_name_queues=may_name_queues)}"
-    refused = [
+        sentence += f", but {_explain_blocked(txn, waiting[1], may_name_queues=may_name_queues)}"
+    rejected = [
         [id, type_, stored_text.reword(message)]
         for id, type_, message in step_log.read_rejected_undos(txn, task.id, REJECTED_SHOWN)
     ]
-    if refused:
-        facts["refused_undos"] = refused
-        _id, type_, message = refused[0]
-        others = f" ({len(refused) - 1} more rejected)" if len(refused) > 1 else ""
-        why += f"; the compensation {type_!r} was rejected and will not run: {message}{others}"
-    return why
+    if rejected:
+        facts["refused_undos"] = rejected
+        _id, type_, message = rejected[0]
+        others = f" ({len(rejected) - 1} more rejected)" if len(rejected) > 1 else ""
+        sentence += f"; the compensation {type_!r} was rejected and will not run: {message}{others}"
+    return sentence
 
 
 def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str:
@@ -45,9 +45,9 @@ def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str
     if not may_name_queues:
         return "the next compensation is waiting for capacity in its queue"
     number = find_number(txn, keys.KIND_QUEUE, spec.queue)
-    most = None if number is None else queue_settings.read(txn, number).max_length
-    if number is not None and most is not None:
+    max_count = None if number is None else queue_settings.read(txn, number).max_length
+    if number is not None and max_count is not None:
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(number))
-        if length >= most:
-            return f"the next compensation, {spec.type!r}, is blocked because queue {spec.queue!r} is full ({length} of {most} tasks)"
+        if length >= max_count:
+            return f"the next compensation, {spec.type!r}, is blocked because queue {spec.queue!r} is full ({length} of {max_count} tasks)"
     return f"the next compensation, {spec.type!r}, is waiting for capacity in queue {spec.queue!r}"

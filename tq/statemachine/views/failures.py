@@ -1,15 +1,14 @@
-"""Failures that are alike, joined: by queue, type, class of the error, and place in the code.
+"""Group failures by queue, task type, error class and code location.
 
-Theory. They are made when somebody asks, out of the dead tasks that ended last and of those that wait for their next
-attempt; LOOKED_MAX of each are looked at, and it is said how far that went. The place is read from the traceback: the
-innermost frame that is neither of Python nor of an installed package, so an error inside a library is named by the line
-that called it.
+Groups are computed on request from the most recent dead tasks and the tasks that wait for a retry. At most SCANNED_MAX
+of each are scanned, and the result says whether that covered everything. The location is the innermost traceback frame
+outside Python and installed packages, so an error in a library is attributed to the code that called it.
 
-To read a task and its traceback costs fifty times as much as its row in an index, so what was read
-of an attempt is kept for the next search.
+Reading a task and its traceback costs fifty times as much as reading its index row, so results are cached for the next
+search.
 
-Rejected: to count them in the state as they happen (each outcome of a task that had failed before would have to look up
-where it was counted, for a page that few have open).
+Rejected alternative: counting failures in the state. Every outcome of a task that failed before would have to look up
+where it was counted, for a page that is rarely open.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from tq.store.txn import ReadTxn
 
 SCANNED_MAX: Final = 10_000
 TASKS_PER_YIELD: Final = 20
-"""That are read; KNOWN_COST of those that are known."""
+"""The number of tasks read between yields. A cached task counts as CACHED_COST."""
 CACHED_COST: Final = 1 / 25
 PAGE_TASKS: Final = 500
 GROUPS_MAX: Final = 1_000
@@ -47,7 +46,7 @@ _SLASHES: Final = re.compile(r"[/\\]")
 
 
 def error_location(traceback: str) -> str:
-    """``shop/mail.py:send``; empty: it tells none, as those of other languages."""
+    """Return a location such as ``shop/mail.py:send``, or an empty string if there is no Python frame."""
     frames = [(path, name) for path, name in _FRAME.findall(traceback) if _LIBRARY_PATH.search(path) is None]
     if not frames:
         return ""
@@ -57,8 +56,11 @@ def error_location(traceback: str) -> str:
 
 @attrs.define
 class FailureGroup:
-    """Alike. ``first_ms``, ``last_ms``: ends of attempts. ``example``: the latest of them. ``retrying``: will be tried
-    again. ``steps``: how many by time, in steps of STEP_MS."""
+    """Failures with the same queue, type, error class and location.
+
+    ``first_ms`` and ``last_ms`` are the end times of attempts, and ``example`` is the latest task. ``steps`` counts the
+    failures in each interval of STEP_MS.
+    """
 
     queue: str
     type: str
@@ -73,23 +75,25 @@ class FailureGroup:
     example: bytes = b""
     steps: dict[int, int] = attrs.field(factory=dict)
 
-    def add(self, one: Failure) -> None:
-        if one.is_dead:
+    def add(self, failure: Failure) -> None:
+        if failure.is_dead:
             self.dead += 1
-            self.compensated += one.is_compensated
+            self.compensated += failure.is_compensated
         else:
             self.retrying += 1
-        step = one.at_ms // STEP_MS
+        step = failure.at_ms // STEP_MS
         self.steps[step] = self.steps.get(step, 0) + 1
-        self.first_ms = min(self.first_ms or one.at_ms, one.at_ms)
-        if one.at_ms >= self.last_ms:
-            self.last_ms, self.example, self.message = one.at_ms, one.id, one.message
+        self.first_ms = min(self.first_ms or failure.at_ms, failure.at_ms)
+        if failure.at_ms >= self.last_ms:
+            self.last_ms, self.example, self.message = failure.at_ms, failure.id, failure.message
 
 
 @attrs.frozen
 class Failure:
-    """Of one task. ``kind``: queue, type, error and place. ``may_change``: a dead task with steps can be
-    compensated later, so this record must not be reused."""
+    """One task's failure. ``kind`` is ``(queue, type, error class, location)``.
+
+    ``may_change`` means that the record must not be reused, because a dead task with steps can still be compensated.
+    """
 
     kind: tuple[str, str, str, str]
     is_dead: bool
@@ -102,8 +106,10 @@ class Failure:
 
 @attrs.define
 class FailureSearch:
-    """``found``: the groups, by what is alike. ``is_whole``: all that failed was looked at. ``known``: by key of the
-    index, what a search before this one has read; None: that is no failure."""
+    """One search for failures. ``is_complete`` means that every failed task was scanned.
+
+    ``cache`` holds the previous search's results by index key, with None for a task that is not a failure.
+    """
 
     cache: Mapping[bytes, Failure | None] = attrs.field(factory=dict)
     groups: dict[tuple[str, str, str, str], FailureGroup] = attrs.field(factory=dict)
@@ -111,36 +117,36 @@ class FailureSearch:
     next_cache: dict[bytes, Failure | None] = attrs.field(factory=dict)
 
     def run(self, txn: ReadTxn) -> Iterator[None]:
-        """Yields after each piece; the state may change in between."""
+        """Run the search, yielding periodically. The state may change at each yield."""
         cost = 0.0
-        dead = scan_range(txn, Table.ENDED, *_DEAD_RANGE, PAGE_TASKS, is_reversed=True)  # the last ones first
+        dead = scan_range(txn, Table.ENDED, *_DEAD_RANGE, PAGE_TASKS, is_reversed=True)  # Newest first.
         scheduled = scan_range(txn, Table.TIMERS, *_SCHEDULED_RANGE, PAGE_TASKS)
         for rows in (dead, scheduled):
-            for place, (key, _) in enumerate(rows):
-                if place == SCANNED_MAX:
+            for position, (key, _) in enumerate(rows):
+                if position == SCANNED_MAX:
                     self.is_complete = False
                     break
-                one = self.cache.get(key)
-                if key in self.cache and (one is None or not one.may_change):
+                failure = self.cache.get(key)
+                if key in self.cache and (failure is None or not failure.may_change):
                     cost += CACHED_COST
                 else:
-                    one = _read_failure(txn, key[9:])
+                    failure = _read_failure(txn, key[9:])
                     cost += 1
-                self.next_cache[key] = one
-                if one is not None:
-                    self._add(one)
+                self.next_cache[key] = failure
+                if failure is not None:
+                    self._add(failure)
                 if cost >= TASKS_PER_YIELD:
                     cost = 0
                     yield
 
-    def _add(self, one: Failure) -> None:
-        known = self.groups.get(one.kind)
-        if known is None:
+    def _add(self, failure: Failure) -> None:
+        group = self.groups.get(failure.kind)
+        if group is None:
             if len(self.groups) == GROUPS_MAX:
                 self.is_complete = False
                 return
-            known = self.groups[one.kind] = FailureGroup(*one.kind)
-        known.add(one)
+            group = self.groups[failure.kind] = FailureGroup(*failure.kind)
+        group.add(failure)
 
 
 def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
@@ -163,7 +169,7 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
 
 
 def find_last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
-    """The row of the last attempt that ended with an error."""
+    """Return the history row of the last attempt that ended with an error."""
     return next((row for row, _bytes in history.read_rows_reversed(txn, task) if row[7] is not None), None)
 
 

@@ -1,12 +1,12 @@
-"""Which tasks a list or a bulk job means. On the wire a map; in a command an array.
+"""Task filters for listings and bulk jobs. A filter is a map on the wire and an array in a command.
 
-All that is given must be met. What a filter asks stands in three places, which cost more and more to look at, so they
-are looked at in this order: the packed header (state, queue, type, times, and the worker of a task that runs or
-completed), the history (worker and error of past attempts), the spec (tags, payload).
+A task must satisfy every field that is set. Fields are checked from cheapest to most expensive: the packed header
+(state, queue, type, times, and the worker of a running or completed task), the history (workers and errors of past
+attempts), and the spec (tags, payload).
 
-In a command: ``[state, queue, type, tag, ended_before_ms]``, as format 1 of the log has it, as long as that can say it;
-else the same with ``[…, states, id_prefix, worker, error, created_since_ms, created_before_ms, ended_since_ms]`` behind
-it, then maybe ``place``, then maybe ``payload``.
+A command uses the log format 1 array ``[state, queue, type, tag, ended_before_ms]`` when that is enough. Otherwise it
+appends ``states, id_prefix, worker, error, created_since_ms, created_before_ms, ended_since_ms``, then ``place`` and
+``payload`` if needed.
 """
 
 from __future__ import annotations
@@ -49,10 +49,18 @@ _STATES_WITH_WORKER: Final = bytes((State.RUNNING, State.COMPLETED))
 
 @attrs.frozen
 class Filter:
-    """``states``: any of them, rising; None: all. Times are absolute, ms of log time, from ``since`` to before
-    ``before``; of ended tasks only where they speak of the end. ``id_prefix``: hexadecimal digits. ``worker``: name, or
-    id of a session in 32 digits. ``error``: class of the last error, with or without its module. ``place``: of that
-    error, as ``failures.py`` names it. ``payload``: a text that stands in it, whatever the case of A to Z."""
+    """A task filter. Times are log time in milliseconds, with ``since`` inclusive and ``before`` exclusive.
+
+    A filter on the end time matches only finished tasks.
+
+    Attributes:
+        states: The accepted states in ascending order, or None for all.
+        id_prefix: Hexadecimal digits.
+        worker: A worker name, or a session ID as 32 hexadecimal digits.
+        error: The class of the last error, with or without its module.
+        place: The location of that error, as returned by ``failures.error_location``.
+        payload: Text that the payload contains, ignoring ASCII case.
+    """
 
     states: tuple[State, ...] | None = None
     queue: str | None = None
@@ -70,20 +78,24 @@ class Filter:
 
     @classmethod
     def from_map(cls, fields: dict[str, Any]) -> Filter:
-        """Raises InvalidRequest, naming the field."""
+        """Parse the wire form. Raise InvalidRequest for an invalid field."""
         for field in fields:
             if field not in _FIELDS:
                 raise InvalidRequest.of("filter", field, f"unknown filter field. The fields are {', '.join(_FIELDS)}")
-        named = fields.get("state")
-        states = None if named is None else _parse_state_names(named if named.__class__ is list else [named])
+        state_names = fields.get("state")
+        states = (
+            None
+            if state_names is None
+            else _parse_state_names(state_names if state_names.__class__ is list else [state_names])
+        )
         texts = {field: _check_string(field, fields.get(field)) for field in _STRING_FIELDS}
         for field in ("id_prefix", "worker"):
             text = texts[field]
-            plain = None if text is None else text.replace("-", "").lower()
-            if field == "id_prefix" and plain is not None and not _ID_PREFIX.fullmatch(plain):
+            normalized = None if text is None else text.replace("-", "").lower()
+            if field == "id_prefix" and normalized is not None and not _ID_PREFIX.fullmatch(normalized):
                 raise InvalidRequest.of("filter.id_prefix", text, "must be the first hexadecimal digits of a task ID")
-            if plain is not None and (field == "id_prefix" or _ID_TEXT.fullmatch(plain)):
-                texts[field] = plain
+            if normalized is not None and (field == "id_prefix" or _ID_TEXT.fullmatch(normalized)):
+                texts[field] = normalized
         if texts["payload"] == "":
             raise InvalidRequest.of("filter.payload", "", "the text to search for must not be empty")
         times = {field: _check_time(field, fields.get(field)) for field in _TIME_FIELDS}
@@ -91,13 +103,13 @@ class Filter:
 
     @classmethod
     def from_command(cls, fields: list[Any]) -> Filter:
-        """Raises InvalidRequest, naming the field."""
+        """Parse the command form. Raise InvalidRequest for an invalid field."""
         if len(fields) not in FORMAT_BY_FILTER_LENGTH:
             raise InvalidRequest.of(
                 "filter", fields, f"must have {' or '.join(map(str, FORMAT_BY_FILTER_LENGTH))} fields"
             )
         state, queue, type_, tag, ended_before, *more = fields
-        states, prefix, worker, error, created_since, created_before, ended_since, place, payload = [
+        states, prefix, worker, error, created_since, created_before, ended_since, position, payload = [
             *more,
             *[None] * 9,
         ][:9]
@@ -111,7 +123,7 @@ class Filter:
             prefix,
             _check_string("worker", worker),
             _check_string("error", error),
-            _check_string("place", place),
+            _check_string("place", position),
             _check_string("payload", payload),
             _check_time("created_since_ms", created_since),
             _check_time("created_before_ms", created_before),
@@ -120,11 +132,11 @@ class Filter:
         )
 
     def to_map(self) -> dict[str, Any]:
-        """As on the wire."""
-        found = attrs.asdict(self)
-        states = found.pop("states")
+        """Return the wire form."""
+        fields = attrs.asdict(self)
+        states = fields.pop("states")
         state = None if states is None else [state.name.lower() for state in states]
-        return {name: value for name, value in {"state": state, **found}.items() if value is not None}
+        return {name: value for name, value in {"state": state, **fields}.items() if value is not None}
 
     def to_command(self) -> list[object]:
         states = None if self.states is None else [int(state) for state in self.states]
@@ -142,49 +154,52 @@ class Filter:
 
 
 class Matcher:
-    """A filter with its names looked up. ``is_empty``: names that no task ever had can match nothing.
+    """A filter with its names resolved. Tasks in queues outside the scope never match.
 
-    ``looks``, ``spec_bytes`` and ``history_bytes`` tell what was read beside headers, for who bounds work. ``seen``:
-    tasks in other queues are not there.
+    ``is_empty`` means that the filter names an unknown queue or type. ``row_reads``, ``spec_bytes`` and
+    ``history_bytes`` count the reads beyond headers, so that callers can bound their work.
     """
 
-    def __init__(self, txn: ReadTxn, wanted: Filter, seen: QueueScope = ALL_QUEUES) -> None:
+    def __init__(self, txn: ReadTxn, task_filter: Filter, scope: QueueScope = ALL_QUEUES) -> None:
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
         self._txn = txn
-        self.queue = None if wanted.queue is None else find_number(txn, keys.KIND_QUEUE, wanted.queue)
-        self.type = None if wanted.type is None else find_number(txn, keys.KIND_TYPE, wanted.type)
-        self.is_empty = (wanted.queue is not None and (self.queue is None or wanted.queue not in seen)) or (
-            wanted.type is not None and self.type is None
+        self.queue = None if task_filter.queue is None else find_number(txn, keys.KIND_QUEUE, task_filter.queue)
+        self.type = None if task_filter.type is None else find_number(txn, keys.KIND_TYPE, task_filter.type)
+        self.is_empty = (task_filter.queue is not None and (self.queue is None or task_filter.queue not in scope)) or (
+            task_filter.type is not None and self.type is None
         )
-        self._visible_queues = None if seen.is_unrestricted else seen
-        self._visibility_cache: dict[bytes, bool] = {}  # by number of a queue
-        self._states = None if wanted.states is None else bytes(wanted.states)
+        self._visible_queues = None if scope.is_unrestricted else scope
+        self._visibility_cache: dict[bytes, bool] = {}  # Keyed by the packed queue number.
+        self._states = None if task_filter.states is None else bytes(task_filter.states)
         self._queue = None if self.queue is None else keys.U32.pack(self.queue)
         self._type = None if self.type is None else keys.U32.pack(self.type)
-        self._prefix = wanted.id_prefix
-        self._created = _pack_range(wanted.created_since_ms, wanted.created_before_ms)
-        self._ended = _pack_range(wanted.ended_since_ms, wanted.ended_before_ms)
-        self._tag = wanted.tag
-        self._tag_bytes = (wanted.tag or "").encode()
-        self._payload_needles = None if wanted.payload is None else _encoded_variants(wanted.payload)
-        self.reads_specs = (wanted.tag, wanted.payload) != (None, None)
-        self._error = wanted.error
-        self._error_suffix = f".{wanted.error}"
-        self._location = wanted.place
+        self._prefix = task_filter.id_prefix
+        self._created = _pack_range(task_filter.created_since_ms, task_filter.created_before_ms)
+        self._ended = _pack_range(task_filter.ended_since_ms, task_filter.ended_before_ms)
+        self._tag = task_filter.tag
+        self._tag_bytes = (task_filter.tag or "").encode()
+        self._payload_needles = None if task_filter.payload is None else _encoded_variants(task_filter.payload)
+        self.reads_specs = (task_filter.tag, task_filter.payload) != (None, None)
+        self._error = task_filter.error
+        self._error_suffix = f".{task_filter.error}"
+        self._location = task_filter.place
         self._session: bytes | None = None
-        self._worker = wanted.worker
-        if wanted.worker is not None and _ID_TEXT.fullmatch(wanted.worker):
-            self._session = bytes.fromhex(wanted.worker)
-            self._worker = read_worker_name(txn, self._session)  # None: it is over, and only headers know its id
-        self._has_worker_filter = wanted.worker is not None
+        self._worker = task_filter.worker
+        if task_filter.worker is not None and _ID_TEXT.fullmatch(task_filter.worker):
+            self._session = bytes.fromhex(task_filter.worker)
+            # None if the session is closed. Only headers have its ID then.
+            self._worker = read_worker_name(txn, self._session)
+        self._has_worker_filter = task_filter.worker is not None
         self._worker_bytes = b"" if self._worker is None else self._worker.encode()
         self._has_end_errors = format_version.load(txn) >= END_ERRORS_FORMAT
-        self._needs_more_than_header = self.reads_specs or (wanted.worker, wanted.error, wanted.place) != (None,) * 3
+        self._needs_more_than_header = (
+            self.reads_specs or (task_filter.worker, task_filter.error, task_filter.place) != (None,) * 3
+        )
 
     def matches(self, id: bytes, raw: bytes) -> bool:
-        """Of a task with this header."""
+        """Return whether the task with this header matches."""
         if self._states is not None and raw[t.STATE_OFFSET] not in self._states:
             return False
         if self._queue is not None and raw[t.QUEUE_OFFSET : t.QUEUE_OFFSET + 4] != self._queue:
@@ -207,25 +222,25 @@ class Matcher:
         )
 
     def is_visible(self, raw: bytes) -> bool:
-        """Whether the task with this header is there for who asks."""
+        """Return whether the caller may see the task with this header."""
         if self._visible_queues is None:
             return True
         number = raw[t.QUEUE_OFFSET : t.QUEUE_OFFSET + 4]
-        known = self._visibility_cache.get(number)
-        if known is None:
+        cached = self._visibility_cache.get(number)
+        if cached is None:
             name = find_name(self._txn, keys.KIND_QUEUE, keys.U32.unpack(number)[0])
-            known = self._visibility_cache[number] = name in self._visible_queues
-        return known
+            cached = self._visibility_cache[number] = name in self._visible_queues
+        return cached
 
     def _may_match(self, raw: bytes) -> bool:
-        """What the header tells before it is unpacked."""
-        has_past = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
-        has_error = has_past or (self._has_end_errors and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
+        """Return False if the packed header already rules out the worker or error filter."""
+        has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
+        has_error = has_history or (self._has_end_errors and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
         if (self._error is not None or self._location is not None) and not has_error:
             return False
         if self._has_worker_filter and raw[t.STATE_OFFSET] in _STATES_WITH_WORKER:
             return raw.endswith(self._worker_bytes)
-        return has_past or not self._has_worker_filter
+        return has_history or not self._has_worker_filter
 
     def _matches_history_and_spec(self, task: t.Task) -> bool:
         if self._has_worker_filter and not self._matches_worker(task):
@@ -235,7 +250,7 @@ class Matcher:
         return not self.reads_specs or self._matches_spec(task)
 
     def _matches_worker(self, task: t.Task) -> bool:
-        """Whether the worker runs the task, or ran it last."""
+        """Return whether the worker is running the task or ran it last."""
         if task.session:
             return task.session == self._session if self._session is not None else task.worker == self._worker
         if self._worker is None:
@@ -262,14 +277,14 @@ class Matcher:
         return self._error is None or bool(kind == self._error or kind.endswith(self._error_suffix))
 
     def _read_history(self, task: t.Task) -> Iterator[list[Any]]:
-        """The newest first."""
+        """Yield the history rows, newest first."""
         for row, size in history.read_rows_reversed(self._txn, task):
             self.row_reads += 1
             self.history_bytes += size
             yield row
 
     def _matches_spec(self, task: t.Task) -> bool:
-        """Whether it has the tag and the payload. Most have not, and need not be parsed."""
+        """Check the tag and payload. A byte search rules out most tasks without parsing."""
         raw = self._txn.get(Table.SPECS, task.id)
         assert raw is not None, f"task {task.id.hex()} has no spec"
         self.row_reads += 1
@@ -282,10 +297,10 @@ class Matcher:
 
 
 def _encoded_variants(text: str) -> set[bytes]:
-    """As it may stand in a payload: as it is; escaped, as JSON has it; and escaped twice, as Celery's JSON in JSON."""
+    """Return the forms of ``text`` in a payload: literal, JSON-escaped, and escaped twice as Celery does."""
     once = json.dumps(text)[1:-1]
     texts = (text, json.dumps(text, ensure_ascii=False)[1:-1], once, json.dumps(once)[1:-1])
-    return {one.encode().lower() for one in texts}
+    return {variant.encode().lower() for variant in texts}
 
 
 def _contains_any(data: bytes, parts: set[bytes]) -> bool:
@@ -293,18 +308,18 @@ def _contains_any(data: bytes, parts: set[bytes]) -> bool:
     return any(part in lowered for part in parts)
 
 
-# ---- reading ------------------------------------------------------------------------------------------
+# ---- Parsing ----
 
 
 def _parse_state_names(names: list[Any]) -> tuple[State, ...]:
-    found: set[State] = set()
+    states: set[State] = set()
     for name in names:
         if name.__class__ is not str or (name not in STATES_BY_NAME and name not in STATE_GROUPS):
             raise InvalidRequest.of("filter.state", name, _STATE_CONSTRAINT)
-        found |= STATE_GROUPS[name] if name in STATE_GROUPS else {STATES_BY_NAME[name]}
-    if not found:
+        states |= STATE_GROUPS[name] if name in STATE_GROUPS else {STATES_BY_NAME[name]}
+    if not states:
         raise InvalidRequest.of("filter.state", names, _STATE_CONSTRAINT)
-    return tuple(sorted(found))
+    return tuple(sorted(states))
 
 
 def _parse_state_numbers(numbers: Any) -> tuple[State, ...] | None:
@@ -331,7 +346,7 @@ def _check_time(field: str, value: Any) -> int | None:
 
 
 def _pack_range(since_ms: int | None, before_ms: int | None) -> tuple[bytes, bytes] | None:
-    """As packed in headers, where 0 is: not yet."""
+    """Pack a time range for comparison with header fields. It excludes 0, which means unset."""
     if since_ms is None and before_ms is None:
         return None
     return keys.pack_u64(max(1, since_ms or 0)), keys.pack_u64((1 << 63) if before_ms is None else before_ms)

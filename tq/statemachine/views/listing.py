@@ -1,29 +1,26 @@
-"""LIST: a page of tasks that match a filter, newest or oldest first, out of the rows that are fewest for it.
+"""Paged task listings, newest or oldest first, read from the smallest index that fits the filter.
 
-Theory. A page has one order, whatever it is read from, so that a cursor is a place in that order and nothing else:
+The order depends only on the filter, not on the index, so a cursor is just a position in that order. A filter that
+matches only finished tasks is ordered by end time and then ID. Any other is ordered by ID, which follows submission
+time for the UUIDv7 IDs that clients generate.
 
-- only ends are asked for (by state, or by the time of the end): by the time of the end, then id;
-- else: by id. Ids that clients make (UUIDv7) rise with the time of submission.
+| Filter                                       | Rows scanned                               |
+|----------------------------------------------|--------------------------------------------|
+| ID prefix                                    | That range of TASKS                        |
+| Final states, with or without end times      | ENDED, merged across states                |
+| Unfinished states, up to GATHERED_MAX tasks  | The sorted IDs from READY, HELD and TIMERS |
+| Anything else                                | TASKS                                      |
 
-| asked for                                        | rows that are looked at                                      |
-|--------------------------------------------------|--------------------------------------------------------------|
-| the first digits of an id                        | TASKS, those ids                                             |
-| ends, maybe within times                         | ENDED, merged over the states                                |
-| live states, and few such tasks (GATHERED_MAX)   | their ids out of READY (by queue and type), HELD (by worker), TIMERS; sorted |
-| all else                                         | TASKS                                                        |
+Other fields have no index and are checked against the header, history and spec. Indexing them was rejected because it
+would add a row to every submit or report for occasional queries. Scanning a million headers takes about a second.
 
-What has no index (type of ended tasks, tag, payload, error, time of submission, worker of what does not run) is a predicate over
-headers, and then over history and spec. Rejected: an index each. It would cost every submit or report a row, for
-questions that people ask now and then; a million headers are looked at in about a second, in pieces.
+A caller limited to some queues gets the pages it would get if no other queues existed. Neither a short page nor a
+cursor reveals a hidden task.
 
-Who sees some queues alone gets the pages of a cluster that has no others: neither a short page nor a cursor tells of a
-task that is hidden from him.
-
-A page does a bounded amount of work and reads a bounded number of bytes, so that nobody waits behind it; it may be
-short or empty and have a cursor. What a walk from page to page promises: a task that matches all the while and keeps
-its place (by id all do; by end until a retry) is seen once, and none twice at one place. What changes meanwhile may be
-seen or not.
-"""  # noqa: W505 - a table
+Each page does bounded work and reads a bounded number of bytes, so it may be short or empty and still have a cursor.
+Across pages, a task that keeps matching and keeps its position appears exactly once. Only a retry changes a position,
+and only in end-time order. A task that changes during the listing may or may not appear.
+"""
 
 from __future__ import annotations
 
@@ -51,21 +48,21 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-GATHERED_MAX: Final = 4_000  # ids that are sorted for one page
-COUNTS_MAX: Final = 2_000  # rows of counts that are added up to find out how many there are
-ROW_READ_COST: Final = 8  # a row of another table, in headers
-VIEW_COST: Final = 16  # a task that is shown, in headers
+GATHERED_MAX: Final = 4_000  # The maximum number of IDs sorted for one page.
+COUNTS_MAX: Final = 2_000  # The maximum number of count rows summed for an estimate.
+ROW_READ_COST: Final = 8  # The cost of reading a row of another table, in headers.
+VIEW_COST: Final = 16  # The cost of building a task view, in headers.
 _CHUNK: Final = 256
 
 _INDEXED_STATES: Final = frozenset({State.SCHEDULED, State.PENDING, State.RUNNING})
 
 _Row = tuple[bytes, bytes, bytes]
-"""(place in the order, id, header)"""
+"""``(position, id, header)``"""
 
 
 @attrs.frozen
 class _Cursor:
-    """An order, and from where on: ``place`` is the last one looked at, empty at the beginning."""
+    """A sort order and the last position scanned, which is empty at the start."""
 
     order: int
     position: bytes
@@ -79,7 +76,7 @@ class _Cursor:
         return self.order & ~OLDEST_FIRST == BY_END
 
     def remaining_range(self, prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
-        """What is left of a range of keys that are ``prefix`` and place."""
+        """Return the unscanned part of a range whose keys are ``prefix`` followed by a position."""
         if not self.position:
             return start, stop
         key = prefix + self.position
@@ -97,13 +94,15 @@ def list_tasks(
     oldest_first: bool = False,
     payload_bytes: int = 0,
 ) -> tuple[list[dict[str, Any]], bytes | None]:
-    """Up to ``limit`` tasks that match the filter (as on the wire), without
-    payload (but for its first ``payload_bytes``), result and history; and the cursor.
+    """Return up to ``limit`` tasks that match a wire filter, and a cursor.
 
-    Raises InvalidRequest: the filter or the cursor is not one.
+    The views omit the result, the history, and all but the first ``payload_bytes`` of the payload.
+
+    Raises:
+        InvalidRequest: The filter or the cursor is invalid.
     """
-    found, cursor, _is_hidden = _read_page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
-    return found, cursor
+    tasks, cursor, _is_hidden = _read_page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
+    return tasks, cursor
 
 
 def list_visible_tasks(
@@ -111,20 +110,22 @@ def list_visible_tasks(
     fields: dict[str, Any],
     limit: int,
     cursor: bytes | None,
-    seen: QueueScope,
+    scope: QueueScope,
     *,
     oldest_first: bool = False,
     payload_bytes: int = 0,
 ) -> Generator[None, None, tuple[list[dict[str, Any]], bytes | None]]:
-    """The same for who sees these queues alone. Yields after each piece of work: there may be many others."""
-    found: list[dict[str, Any]] = []
+    """Like ``list_tasks``, but only for the queues in scope. Yields periodically while it skips hidden tasks."""
+    tasks: list[dict[str, Any]] = []
     page_bytes = 0
     while True:
-        left = limit - len(found)
-        more, cursor, is_hidden = _read_page(txn(), fields, left, cursor, seen, oldest_first, payload_bytes, page_bytes)
-        found += more
+        remaining = limit - len(tasks)
+        more, cursor, is_hidden = _read_page(
+            txn(), fields, remaining, cursor, scope, oldest_first, payload_bytes, page_bytes
+        )
+        tasks += more
         if cursor is None or not is_hidden:
-            return found, cursor
+            return tasks, cursor
         page_bytes += sum(map(view_bytes, more))
         yield
 
@@ -134,7 +135,7 @@ def _read_page(
     fields: dict[str, Any],
     limit: int,
     cursor: bytes | None,
-    seen: QueueScope,
+    scope: QueueScope,
     oldest_first: bool,
     payload_bytes: int,
     read_bytes: int = 0,
@@ -145,38 +146,40 @@ def _read_page(
     """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
-    wanted = _restrict_to_ended(Filter.from_map(fields))
-    matcher = Matcher(txn, wanted, seen)
-    walk = _parse_cursor(wanted, cursor, oldest_first)
+    task_filter = _restrict_to_ended(Filter.from_map(fields))
+    matcher = Matcher(txn, task_filter, scope)
+    scan_cursor = _parse_cursor(task_filter, cursor, oldest_first)
     if matcher.is_empty:
         return [], None, False
-    found: list[dict[str, Any]] = []
-    each = 2 if walk.is_by_end else 1  # those are read one by one
-    for headers, (place, id, raw) in enumerate(_choose_scan(txn, wanted, matcher, walk), 1):
+    tasks: list[dict[str, Any]] = []
+    header_cost = 2 if scan_cursor.is_by_end else 1  # In end-time order, each header needs its own lookup.
+    for headers, (position, id, raw) in enumerate(_choose_scan(txn, task_filter, matcher, scan_cursor), 1):
         if matcher.matches(id, raw):
             task = t.unpack(id, raw)
-            found.append(task_view(txn, task, 0, payload_bytes))
-            read_bytes += task.spec_bytes + view_bytes(found[-1])
-        cost = headers * each + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(found)
+            tasks.append(task_view(txn, task, 0, payload_bytes))
+            read_bytes += task.spec_bytes + view_bytes(tasks[-1])
+        cost = headers * header_cost + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(tasks)
         if (
-            len(found) >= limit
+            len(tasks) >= limit
             or cost >= limits.LIST_HEADERS_MAX
             or read_bytes + matcher.spec_bytes + matcher.history_bytes >= limits.LIST_READ_BYTES_MAX
         ):
-            return found, bytes((walk.order,)) + place, not matcher.is_visible(raw)
-    return found, None, False
+            return tasks, bytes((scan_cursor.order,)) + position, not matcher.is_visible(raw)
+    return tasks, None, False
 
 
-def _restrict_to_ended(wanted: Filter) -> Filter:
-    """A time of the end means ended tasks only."""
-    if wanted.ended_since_ms is None and wanted.ended_before_ms is None:
-        return wanted
-    states = tuple(state for state in wanted.states or tuple(State) if state in FINAL_STATES)
-    return attrs.evolve(wanted, states=states)
+def _restrict_to_ended(task_filter: Filter) -> Filter:
+    """Restrict a filter on the end time to final states."""
+    if task_filter.ended_since_ms is None and task_filter.ended_before_ms is None:
+        return task_filter
+    states = tuple(state for state in task_filter.states or tuple(State) if state in FINAL_STATES)
+    return attrs.evolve(task_filter, states=states)
 
 
-def _parse_cursor(wanted: Filter, cursor: bytes | None, oldest_first: bool) -> _Cursor:
-    by_end = wanted.states is not None and wanted.id_prefix is None and FINAL_STATES.issuperset(wanted.states)
+def _parse_cursor(task_filter: Filter, cursor: bytes | None, oldest_first: bool) -> _Cursor:
+    by_end = (
+        task_filter.states is not None and task_filter.id_prefix is None and FINAL_STATES.issuperset(task_filter.states)
+    )
     mark = (BY_END if by_end else BY_ID) + (OLDEST_FIRST if oldest_first else 0)
     if cursor is None:
         return _Cursor(mark, b"")
@@ -187,75 +190,82 @@ def _parse_cursor(wanted: Filter, cursor: bytes | None, oldest_first: bool) -> _
     return _Cursor(mark, cursor[1:])
 
 
-def _choose_scan(txn: ReadTxn, wanted: Filter, matcher: Matcher, walk: _Cursor) -> Iterator[_Row]:
-    if walk.is_by_end:
-        assert wanted.states is not None
-        return _scan_ended(txn, wanted, wanted.states, walk)
-    if wanted.id_prefix is None and wanted.states is not None:
-        ids = _gather_ids(txn, wanted, wanted.states, matcher)
+def _choose_scan(txn: ReadTxn, task_filter: Filter, matcher: Matcher, scan_cursor: _Cursor) -> Iterator[_Row]:
+    if scan_cursor.is_by_end:
+        assert task_filter.states is not None
+        return _scan_ended(txn, task_filter, task_filter.states, scan_cursor)
+    if task_filter.id_prefix is None and task_filter.states is not None:
+        ids = _gather_ids(txn, task_filter, task_filter.states, matcher)
         if ids is not None:
-            return _scan_ids(txn, ids, walk)
-    return _scan_tasks(txn, wanted.id_prefix or "", walk)
+            return _scan_ids(txn, ids, scan_cursor)
+    return _scan_tasks(txn, task_filter.id_prefix or "", scan_cursor)
 
 
-# ---- the ways to walk ---------------------------------------------------------------------------------
+# ---- Scans ----
 
 
-def _scan_tasks(txn: ReadTxn, prefix: str, walk: _Cursor) -> Iterator[_Row]:
-    """TASKS, maybe those whose id begins so."""
+def _scan_tasks(txn: ReadTxn, prefix: str, scan_cursor: _Cursor) -> Iterator[_Row]:
+    """Scan the rows of TASKS whose IDs start with ``prefix``."""
     start = bytes.fromhex(prefix.ljust(32, "0"))
     stop = keys.prefix_end(bytes.fromhex(prefix.ljust(32, "f")))
     for id, raw in scan_range(
-        txn, Table.TASKS, *walk.remaining_range(b"", start, stop), _CHUNK, is_reversed=not walk.is_oldest_first
+        txn,
+        Table.TASKS,
+        *scan_cursor.remaining_range(b"", start, stop),
+        _CHUNK,
+        is_reversed=not scan_cursor.is_oldest_first,
     ):
         yield id, id, raw
 
 
-def _scan_ended(txn: ReadTxn, wanted: Filter, states: Iterable[State], walk: _Cursor) -> Iterator[_Row]:
-    """ENDED, the states merged by the time of the end."""
-    since, before = wanted.ended_since_ms, wanted.ended_before_ms
+def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan_cursor: _Cursor) -> Iterator[_Row]:
+    """Scan ENDED, merging the states by end time."""
+    since, before = task_filter.ended_since_ms, task_filter.ended_before_ms
     ranges = []
     for state in states:
-        one = bytes((state,))
-        start = one if since is None else one + keys.pack_u64(since)
-        stop = bytes((state + 1,)) if before is None else one + keys.pack_u64(before)
-        bounds = walk.remaining_range(one, start, stop)
-        ranges.append(scan_range(txn, Table.ENDED, *bounds, _CHUNK, is_reversed=not walk.is_oldest_first))
-    places = [(key[1:] for key, _ in pages) for pages in ranges]
-    merged = places[0] if len(places) == 1 else heapq.merge(*places, reverse=not walk.is_oldest_first)
+        prefix = bytes((state,))
+        start = prefix if since is None else prefix + keys.pack_u64(since)
+        stop = bytes((state + 1,)) if before is None else prefix + keys.pack_u64(before)
+        bounds = scan_cursor.remaining_range(prefix, start, stop)
+        ranges.append(scan_range(txn, Table.ENDED, *bounds, _CHUNK, is_reversed=not scan_cursor.is_oldest_first))
+    positions = [(key[1:] for key, _ in pages) for pages in ranges]
+    merged = positions[0] if len(positions) == 1 else heapq.merge(*positions, reverse=not scan_cursor.is_oldest_first)
     while chunk := list(islice(merged, _CHUNK)):
-        headers = txn.get_many(Table.TASKS, [place[8:] for place in chunk])
-        for place in chunk:
-            yield place, place[8:], headers[place[8:]]
+        headers = txn.get_many(Table.TASKS, [position[8:] for position in chunk])
+        for position in chunk:
+            yield position, position[8:], headers[position[8:]]
 
 
-def _scan_ids(txn: ReadTxn, ids: set[bytes], walk: _Cursor) -> Iterator[_Row]:
-    start, stop = walk.remaining_range(b"", b"", None)
-    left = sorted([id for id in ids if id >= start and (stop is None or id < stop)], reverse=not walk.is_oldest_first)
-    for at in range(0, len(left), _CHUNK):
-        chunk = left[at : at + _CHUNK]
+def _scan_ids(txn: ReadTxn, ids: set[bytes], scan_cursor: _Cursor) -> Iterator[_Row]:
+    start, stop = scan_cursor.remaining_range(b"", b"", None)
+    remaining = sorted(
+        [id for id in ids if id >= start and (stop is None or id < stop)], reverse=not scan_cursor.is_oldest_first
+    )
+    for offset in range(0, len(remaining), _CHUNK):
+        chunk = remaining[offset : offset + _CHUNK]
         headers = txn.get_many(Table.TASKS, chunk)
         for id in chunk:
             yield id, id, headers[id]
 
 
-# ---- few tasks of live states -------------------------------------------------------------------------
+# ---- Small sets of unfinished tasks ----
 
 
-def _gather_ids(txn: ReadTxn, wanted: Filter, states: tuple[State, ...], matcher: Matcher) -> set[bytes] | None:
-    """The ids of all tasks in these states (what else is asked of them is looked at
-    later), None if they may be many."""
+def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], matcher: Matcher) -> set[bytes] | None:
+    """Return candidate IDs from the indexes of these states, or None if there may be too many."""
     if not _INDEXED_STATES.issuperset(state for state in states if state is not State.WAITING):
         return None
-    holders = None if wanted.worker is None or State.RUNNING not in states else _find_sessions(txn, wanted.worker)
+    holders = (
+        None if task_filter.worker is None or State.RUNNING not in states else _find_sessions(txn, task_filter.worker)
+    )
     rows = _count_index_rows(txn, states, matcher.queue, are_running_few=holders is not None)
     if rows is None or rows > GATHERED_MAX:
         return None
-    ids: set[bytes] = set()  # a task with limits has a row of its own besides
+    ids: set[bytes] = set()  # A set, because a task with key limits can have two rows.
     if State.PENDING in states:
         prefixes = [b"" if matcher.queue is None else keys.U32.pack(matcher.queue)]
         if prefixes[0] and matcher.type is not None:
-            prefixes = [prefixes[0] + keys.U32.pack(line) for line in feature_queues.lanes_of(matcher.type)]
+            prefixes = [prefixes[0] + keys.U32.pack(lane) for lane in feature_queues.lanes_of(matcher.type)]
         ids.update(id for prefix in prefixes for _, id in scan(txn, Table.READY, prefix))
         limited = key_limits.list_limited_tasks(txn, GATHERED_MAX)
         if len(limited) == GATHERED_MAX:
@@ -270,31 +280,31 @@ def _gather_ids(txn: ReadTxn, wanted: Filter, states: tuple[State, ...], matcher
 
 
 def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
-    """Open sessions of this name or id, None if they may be many."""
-    found = []
+    """Return the open sessions with this name or ID, or None if they may hold too many tasks."""
+    sessions = []
     rows = txn.scan(Table.SESSIONS, b"\x00", None, COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None
     for key, _ in rows:
         if len(key) == limits.ID_BYTES and worker in (key.hex(), read_worker_name(txn, key)):
-            found.append(key)
-    return found if len(found) * limits.SESSION_TASKS_MAX <= GATHERED_MAX else None
+            sessions.append(key)
+    return sessions if len(sessions) * limits.SESSION_TASKS_MAX <= GATHERED_MAX else None
 
 
 def _count_index_rows(
     txn: ReadTxn, states: tuple[State, ...], queue: int | None, *, are_running_few: bool
 ) -> int | None:
-    """Rows that ``_gather`` would read; None: that is too many to count."""
+    """Return how many rows ``_gather_ids`` would read, or None if they cannot be counted cheaply."""
     rows = txn.scan(Table.COUNTS, b"s", keys.prefix_end(b"s"), COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None
     total = 0
     for key, value in rows:
-        _, at, state, _ = keys.COUNT_STATE.unpack(key)
+        _, row_queue, state, _ = keys.COUNT_STATE.unpack(key)
         if state not in states or (state == State.RUNNING and are_running_few):
             continue
         if state == State.WAITING:
-            return None  # they stand in no other table
-        if state != State.PENDING or queue is None or queue == at:
+            return None  # Waiting tasks have no index.
+        if state != State.PENDING or queue is None or queue == row_queue:
             total += keys.unpack_u64(value)
     return total

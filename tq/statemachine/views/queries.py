@@ -1,6 +1,6 @@
-"""Questions about the state, answered from a transaction alone: they change nothing and need no machine.
+"""Read-only queries that need only a transaction, not a state machine.
 
-Each is bounded: by a task, by a page (``listing.py``, ``queue_pages``), by the number of names, sessions or leases.
+Each is bounded by one task, by a page, or by the number of names, sessions or leases.
 """
 
 from __future__ import annotations
@@ -48,40 +48,43 @@ has_workflows = dependency_edges.has_workflows
 
 BANDS: Final = ("low", "normal", "high")
 READY_TYPES_MAX: Final = 10
-PAGE_READS: Final = 300  # at first tasks of lines, for a page of queues
-QUEUE_COST: Final = 6  # a queue without ready tasks, in such looks
+PAGE_READS: Final = 300  # The number of lane heads read for one page of queues.
+QUEUE_COST: Final = 6  # The fixed cost of one queue, in such reads.
 
 
-# ---- tasks --------------------------------------------------------------------------------------------
+# ---- Tasks ----
 
 
 def get_task(txn: ReadTxn, id: bytes, parts: int) -> dict[str, Any]:
-    """TASK_FIELDS of one task; ``parts`` as in show.py; or a group (show_group.py).
-    Raises NotFound, with ``detail["purged"]``."""
+    """Return the view of a task or group. ``parts`` is a combination of the ``task_view.PART_*`` flags.
+
+    Raises:
+        NotFound: There is no such task or group. ``detail["purged"]`` tells whether it was purged.
+    """
     raw = txn.get(Table.TASKS, id)
     if raw is None:
-        found = group.read(txn, id)
-        if found is None:
+        found_group = group.read(txn, id)
+        if found_group is None:
             raise task_not_found(txn, id)
-        return group_view(found)
+        return group_view(found_group)
     return task_view(txn, t.unpack(id, raw), parts)
 
 
 def state_of(txn: ReadTxn, id: bytes) -> str | None:
-    """The word for that of a task or a group; None: there is no such one."""
+    """Return the state name of a task or group, or None if it does not exist."""
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         return STATE_NAMES[t.state_of(raw)]
-    found = group.read(txn, id)
-    return None if found is None else found.state.name.lower()
+    found_group = group.read(txn, id)
+    return None if found_group is None else found_group.state.name.lower()
 
 
 def queues_of(txn: ReadTxn, id: bytes) -> Sequence[str] | None:
-    """That of a task, those of the members of a group; None: it is not there."""
+    """Return a task's queue or the queues of a group's members, or None if it does not exist."""
     raw = txn.get(Table.TASKS, id)
     if raw is None:
-        found = group.read(txn, id)
-        return None if found is None else found.queues
+        found_group = group.read(txn, id)
+        return None if found_group is None else found_group.queues
     return [find_name(txn, keys.KIND_QUEUE, keys.U32.unpack_from(raw, t.QUEUE_OFFSET)[0])]
 
 
@@ -106,48 +109,50 @@ def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
 
 
 def id_of_spec(spec: bytes) -> bytes:
-    """The id in the bytes of a task that the machine accepted."""
+    """Return the task ID from an encoded spec that the state machine has accepted."""
     return parse(spec).id
 
 
 def filter_to_command(fields: dict[str, Any]) -> list[object]:
-    """A filter as on the wire to a filter as in JOB_START. Raises InvalidRequest, naming the field."""
+    """Convert a filter from its wire form to its command form. Raise InvalidRequest for an invalid field."""
     return Filter.from_map(fields).to_command()
 
 
-# ---- the cluster --------------------------------------------------------------------------------------
+# ---- Cluster ----
 
 
 def log_time_ms(txn: ReadTxn) -> int:
-    """Of the last entry applied; 0 in a new store."""
+    """Return the log time of the last applied entry, or 0 for a new store."""
     return keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
 
 
 def next_due_ms(txn: ReadTxn, kind: Timer, settings: Settings) -> int | None:
-    """When ``Advance(kind)`` has something to do, in log time; maybe long over. None: nothing waits."""
+    """Return the log time at which ``Advance(kind)`` next has work, which may be in the past, or None."""
     if kind is Timer.RETENTION:
         return retention.next_due_ms(txn, settings, keys.unpack_u64(txn.get(Table.COUNTS, keys.COUNT_FINISHED)))
     row = txn.first(Table.TIMERS, bytes((kind,)), bytes((kind + 1,)))
     return None if row is None else int.from_bytes(row[0][1:9], "big")
 
 
-# ---- sessions and leases ------------------------------------------------------------------------------
+# ---- Sessions and leases ----
 
 
 SessionRecord = tuple[str, list[str], list[str], str | None]
-"""Of a session: name, types, queues, and the id of the key whose it is."""
+"""A session's worker name, types, queues and API key ID."""
 
 
 def iter_sessions(txn: ReadTxn) -> Iterator[tuple[bytes, SessionRecord]]:
-    """Each open session, in the order of their ids."""
+    """Yield the open sessions in ID order."""
     for key, value in scan(txn, Table.SESSIONS):
         if len(key) == limits.ID_BYTES:
             yield key, _decode_session(value)
 
 
 def worker_coverage(txn: ReadTxn) -> Container[tuple[str, ...]]:
-    """``(queue, type)`` of all tasks that open sessions would take, and ``(queue, type, feature)`` of those that know
-    one: sessions are of the log, so every node knows them. Looked up when it is asked for a pair."""
+    """Return a lazy container of the ``(queue, type)`` and ``(queue, type, feature)`` tuples that open sessions serve.
+
+    Sessions are replicated, so this works on every node.
+    """
     return _WorkerCoverage(txn)
 
 
@@ -160,7 +165,7 @@ class _WorkerCoverage:
         queue, type_, *features = pair
         queue_bytes, type_bytes = cbor.dumps(queue), cbor.dumps(type_)
         for key, raw in scan(self._txn, Table.SESSIONS):
-            if len(key) == limits.ID_BYTES and type_bytes in raw and queue_bytes in raw:  # most need not be decoded
+            if len(key) == limits.ID_BYTES and type_bytes in raw and queue_bytes in raw:  # Avoids decoding most rows.
                 _, types, queues, _ = _decode_session(raw)
                 if queue in queues and {type_, *features} <= set(types):
                     return True
@@ -168,7 +173,7 @@ class _WorkerCoverage:
 
 
 def session_record(txn: ReadTxn, session: bytes) -> SessionRecord | None:
-    """None: not open."""
+    """Return a session's record, or None if it is not open."""
     raw = txn.get(Table.SESSIONS, session)
     return None if raw is None else _decode_session(raw)
 
@@ -179,23 +184,22 @@ def _decode_session(raw: bytes) -> SessionRecord:
 
 
 def last_seq(txn: ReadTxn, session: bytes) -> int:
-    """The number of the session's last claim that granted something; -1: none did."""
+    """Return the sequence number of the session's last claim that granted a task, or -1."""
     raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
     return -1 if raw is None else int(keys.LAST_CLAIM.unpack(raw)[0])
 
 
 def leases_of_claim(txn: ReadTxn, session: bytes, seq: int) -> list[tuple[bytes, int]]:
-    """``(id, fence)`` of what the session still holds of its claim ``seq``, if no later one has granted anything."""
+    """Return ``(id, fence)`` for the leases still held from claim ``seq``, if it was the last to grant any."""
     raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
-    last, first, n = (-1, 0, 0) if raw is None else keys.LAST_CLAIM.unpack(raw)
+    last, first, count = (-1, 0, 0) if raw is None else keys.LAST_CLAIM.unpack(raw)
     if last != seq:
         return []
-    return [(id, fence) for id, fence in read_leases(txn, session) if first <= fence < first + n]
+    return [(id, fence) for id, fence in read_leases(txn, session) if first <= fence < first + count]
 
 
 def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
-    """``(session, id, fence, grace)`` of each running task; ``grace``: ms left in
-    log time where it is being cancelled."""
+    """Yield ``(session, id, fence, grace_ms)`` per running task. ``grace_ms`` is the time left, if cancelling."""
     now_ms = log_time_ms(txn)
     for key, value in scan(txn, Table.HELD):
         id = key[16:]
@@ -207,36 +211,34 @@ def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
         yield key[:16], id, keys.unpack_u64(value), grace_ms
 
 
-# ---- numbers ------------------------------------------------------------------------------------------
+# ---- Statistics ----
 
 
 def count_tasks(txn: ReadTxn) -> dict[str, int]:
-    """Tasks by the name of their state; every state is there. Where there is a
-    machine, its ``tasks`` says it at once."""
-    found = {state.name.lower(): 0 for state in State}
+    """Count the tasks in every state. A state machine has these counts in memory, which is faster."""
+    counts = {state.name.lower(): 0 for state in State}
     for key, value in scan(txn, Table.COUNTS, b"s"):
-        found[State(keys.COUNT_STATE.unpack(key)[2]).name.lower()] += keys.unpack_u64(value)
-    return found
+        counts[State(keys.COUNT_STATE.unpack(key)[2]).name.lower()] += keys.unpack_u64(value)
+    return counts
 
 
 def queue_pages(
     txn: ReadTxn, now_ms: int, numbers: Iterable[int] | None = None
 ) -> Iterator[list[tuple[int, dict[str, Any]]]]:
-    """``(number, row)`` of each queue that has tasks, ended ones too, or settings: its counts by state (``pending`` by
-    band), and since when the one that has been ready longest waits: ``oldest_ready_ms`` (log time) and
-    ``oldest_ready_age_ms``; null and 0: none. ``settings``: what was decided for it, as in ``QueueSettings.shown``.
-    ``ready_types``: of tasks that can run now, some of them.
+    """Yield pages of ``(number, row)`` for each queue that has tasks or settings, or only for the queues in
+    ``numbers``.
 
-    In pages of about a millisecond of work, some of them empty, in no order by name. Entries may be applied between two
-    pages: each queue is shown as it was when it was looked at.
+    A row has the counts by state (``pending`` by priority band), the ``settings``, a sample of ``ready_types``, and the
+    oldest ready task's ``oldest_ready_ms`` and ``oldest_ready_age_ms`` (None and 0 if there is none). ``now_ms`` must
+    be the current log time, not that of the last entry, so that a stuck queue keeps ageing.
 
-    now_ms: log time of this moment, and not of the last entry: a queue that is stuck
-    grows older. numbers: of these queues alone.
+    Each page takes about a millisecond and may be empty. Queues are not sorted by name. Entries may be applied between
+    pages, so each row reflects the moment it was read.
     """
     page: list[tuple[int, dict[str, Any]]] = []
-    looks = 0
+    reads = 0
     for number in _iter_queue_numbers(txn) if numbers is None else numbers:
-        looks += QUEUE_COST
+        reads += QUEUE_COST
         if not has_queue(txn, number):
             continue
         row = _read_queue(txn, number)
@@ -245,11 +247,11 @@ def queue_pages(
         start: bytes | None = keys.U32.pack(number)
         stop = keys.U32.pack(number + 1)
         while start is not None:
-            if looks >= PAGE_READS:
+            if reads >= PAGE_READS:
                 yield page
-                page, looks = [], 0
+                page, reads = [], 0
             since_ms, type_, start = _read_head(txn, start, stop)
-            looks += 1
+            reads += 1
             if type_ is not None and type_ not in types and len(types) < READY_TYPES_MAX:
                 types[type_] = find_name(txn, keys.KIND_TYPE, type_)
             if since_ms is not None and (oldest_ms is None or since_ms < oldest_ms):
@@ -262,28 +264,28 @@ def queue_pages(
 
 
 def has_queue(txn: ReadTxn, number: int) -> bool:
-    """Whether it has tasks or settings."""
+    """Return whether the queue has tasks or settings."""
     return _next_queue(txn, number) == number
 
 
 def _iter_queue_numbers(txn: ReadTxn) -> Iterator[int]:
-    """Of all queues there are."""
+    """Yield the number of every queue that has tasks or settings."""
     number = _next_queue(txn, 0)
     while number is not None:
         yield number
         number = _next_queue(txn, number + 1)
 
 
-def _next_queue(txn: ReadTxn, least: int) -> int | None:
-    """The first number from ``least`` on of a queue that has tasks or settings."""
-    counted = txn.first(Table.COUNTS, keys.count_state(least, 0, 0), b"t")
-    decided = txn.first(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(least), _SETTINGS_RANGE_END)
-    found = []
-    if counted is not None:
-        found.append(keys.COUNT_STATE.unpack(counted[0])[1])
-    if decided is not None:
-        found.append(keys.U32.unpack(decided[0][len(keys.QUEUE_SETTINGS) :])[0])
-    return min(found, default=None)
+def _next_queue(txn: ReadTxn, start: int) -> int | None:
+    """Return the lowest queue number from ``start`` that has tasks or settings."""
+    count_row = txn.first(Table.COUNTS, keys.count_state(start, 0, 0), b"t")
+    settings_row = txn.first(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(start), _SETTINGS_RANGE_END)
+    candidates = []
+    if count_row is not None:
+        candidates.append(keys.COUNT_STATE.unpack(count_row[0])[1])
+    if settings_row is not None:
+        candidates.append(keys.U32.unpack(settings_row[0][len(keys.QUEUE_SETTINGS) :])[0])
+    return min(candidates, default=None)
 
 
 def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
@@ -304,12 +306,15 @@ def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
 
 
 def _read_head(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, int | None, bytes | None]:
-    """Since when the first task of READY from ``start`` on waits, its type, and where the next type or priority begins.
-    Only the first of each can be the oldest of a queue."""
-    found = txn.first(Table.READY, start, stop)
-    if found is None:
+    """Return the ready time and type of the first task from ``start``, and the key where the next lane or priority
+    begins.
+
+    Only the first task of each lane and priority can be the oldest in its queue.
+    """
+    row = txn.first(Table.READY, start, stop)
+    if row is None:
         return None, None, None
-    key, id = found
+    key, id = row
     raw = txn.get(Table.TASKS, id)
     assert raw is not None, f"ready task {id.hex()} is missing from the store"
     type_ = feature_queues.type_of(keys.READY_PAIR.unpack_from(key)[1])

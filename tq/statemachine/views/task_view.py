@@ -1,6 +1,7 @@
-"""A task as users see it: one map, equal in GET, LIST and WAIT.
+"""The user-facing view of a task: one map that GET, LIST and WAIT all return.
 
-Times are log time in ms, durations in ms; null: not (yet) so. ``state`` is the lower-case name.
+Times are log time in milliseconds, durations are in milliseconds, and None means unset. ``state`` is the lower-case
+name.
 """
 
 from __future__ import annotations
@@ -38,47 +39,46 @@ TASK_FIELDS: Final = (
     "queue",
     "priority",
     "state",
-    "attempt",  # counted attempts, the running one included
+    "attempt",  # Counted attempts, including the running one.
     "attempts_max",
     "crashes",
     "snoozes",
-    "stale",  # outcomes that were refused
-    "fence",  # of the last grant; 0: none yet
+    "stale",  # The number of outcomes rejected as stale.
+    "fence",  # The fencing token of the last grant, or 0.
     "created_ms",
-    "due_ms",  # while scheduled: when it becomes pending; asleep: until when
-    "started_ms",  # the last attempt's
+    "due_ms",  # When a scheduled task becomes pending or a suspended one wakes.
+    "started_ms",  # The start of the last attempt.
     "ended_ms",
-    "expires_ms",  # must have started by then
+    "expires_ms",  # The task must start by this time.
     "deadline_ms",
-    "timeout_ms",  # of one attempt; a duration
-    "reason",  # of a dead task: attempts, permanent, futile, unmet, poison, deadline; of a skipped one: unmet, unneeded; of a waiting one: asleep, unanswered
-    "replaced_by",  # id of the task that took its place
+    "timeout_ms",  # The time limit for one attempt.
+    "reason",  # Why the task is dead, skipped, cancelled or waiting. See ``Reason``.
+    "replaced_by",  # The ID of its debounce replacement.
     "cancelling",
-    "worker",  # name, while it runs and if it completed
-    "checkpoint_bytes",  # of what its attempts have kept for the next one
-    "depends_on",  # [id, on] each; on: success, failure, done
-    "group",  # id of the one that it is in
+    "worker",  # The worker's name, if the task is running or completed.
+    "checkpoint_bytes",  # The size of the saved checkpoint.
+    "depends_on",  # [id, condition] pairs. The condition is success, failure or done.
+    "group",  # The ID of its group.
     *[option.name.lower() for option in OPAQUE_OPTIONS],
-    "payload",  # with PART_PAYLOAD
-    "result",  # with PART_RESULT; null: no result, or its time to live is over
+    "payload",  # With PART_PAYLOAD.
+    "result",  # With PART_RESULT. None if there is no result or it has expired.
     "result_content_type",
-    "error",  # with PART_HISTORY or PART_RESULT: [type, message, traceback], see error_of
-    "history",  # with PART_HISTORY: past attempts, oldest first, each a map of HISTORY_FIELDS
-    "history_dropped",  # how many older ones are not kept
+    "error",  # With PART_HISTORY or PART_RESULT: [type, message, traceback]. See ``task_error``.
+    "history",  # With PART_HISTORY: maps of HISTORY_FIELDS, oldest first.
+    "history_dropped",  # The number of older attempts that are no longer stored.
 )
 
 HISTORY_FIELDS: Final = ("outcome", "fence", "attempt", "started_ms", "ended_ms", "worker", "error", "times")
-"""``outcome``: completed, failed, timed_out, released, followed, snoozed, crashed, cancelled, deadline, or stale (a
-refused one)."""
+"""``outcome`` is completed, failed, timed_out, released, followed, snoozed, crashed, cancelled, deadline or stale."""
 
 
 def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[str, Any]:
-    """TASK_FIELDS, those of the parts asked for. payload_bytes: so many of the payload are in ``payload_start``."""
+    """Return the TASK_FIELDS for the requested ``parts``. ``payload_start`` has the first ``payload_bytes`` bytes."""
     raw = txn.get(Table.SPECS, task.id)
     assert raw is not None, f"task {task.id.hex()} has no spec"
     spec = parse(raw)
-    kept = checkpoint.load(txn, task)
-    shown: dict[str, Any] = {
+    saved_checkpoint = checkpoint.load(txn, task)
+    view: dict[str, Any] = {
         "id": task.id,
         "type": spec.type,
         "queue": spec.queue,
@@ -101,42 +101,42 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
         "replaced_by": debounce.find_replacement(txn, task.id) if task.reason == Reason.REPLACED else None,
         "cancelling": task.is_cancelling,
         "worker": task.worker or None,
-        "checkpoint_bytes": None if kept is None else len(kept),
-        "depends_on": [[parent, ON_NAMES[on]] for parent, on in dependency_edges.read_edges(txn, task.id)]
+        "checkpoint_bytes": None if saved_checkpoint is None else len(saved_checkpoint),
+        "depends_on": [[parent, ON_NAMES[condition]] for parent, condition in dependency_edges.read_edges(txn, task.id)]
         if task.flags & t.HAS_PARENTS
         else [],
         "group": None if task.member is None else task.member.group,
         **opaque_options(spec),
     }
     if payload_bytes:
-        shown["payload_start"] = spec.payload[:payload_bytes]
+        view["payload_start"] = spec.payload[:payload_bytes]
     if parts & PART_PAYLOAD:
-        shown["payload"] = spec.payload
+        view["payload"] = spec.payload
     if parts & PART_RESULT:
         result = txn.get(Table.RESULTS, task.id)
-        shown["result_content_type"], shown["result"] = (None, None) if result is None else cbor.loads(result)
+        view["result_content_type"], view["result"] = (None, None) if result is None else cbor.loads(result)
     if parts & (PART_RESULT | PART_HISTORY):
-        shown["error"] = last_log_lines.add_to_error(txn, task, task_error(txn, task))
+        view["error"] = last_log_lines.add_to_error(txn, task, task_error(txn, task))
     if parts & PART_HISTORY:
-        shown["history"] = _history_view(task, history.read_rows(txn, task))
-        last_log_lines.add_to_history(txn, task.id, shown["history"])
-        shown["history_dropped"] = history.count_dropped(task)
-    return shown
+        view["history"] = _history_view(task, history.read_rows(txn, task))
+        last_log_lines.add_to_history(txn, task.id, view["history"])
+        view["history_dropped"] = history.count_dropped(task)
+    return view
 
 
-def view_bytes(shown: Mapping[str, Any]) -> int:
+def view_bytes(view: Mapping[str, Any]) -> int:
     """Return the weight of a shown task's variable parts, in bytes. Pages and replies are limited by this weight."""
-    errors = [shown.get("error"), *[attempt["error"] for attempt in shown.get("history", ())]]
+    errors = [view.get("error"), *[attempt["error"] for attempt in view.get("history", ())]]
     return (
-        len(shown.get("payload") or b"")
-        + len(shown.get("result") or b"")
+        len(view.get("payload") or b"")
+        + len(view.get("result") or b"")
         + sum([len(text.encode()) for error in errors if error for text in error])
-        + EDGE_WEIGHT_BYTES * len(shown.get("depends_on", ()))
+        + EDGE_WEIGHT_BYTES * len(view.get("depends_on", ()))
     )
 
 
 def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
-    """That of the last attempt that failed; of a task that ended without one, why it did not complete."""
+    """Return the last attempt's error, or the reason that a task without one ended without completing."""
     last = next(
         (_display_error(task, row[7]) for row, _size in history.read_rows_reversed(txn, task) if row[7] is not None),
         None,
@@ -147,10 +147,10 @@ def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
 
 
 def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
-    """HISTORY_FIELDS of each row, and of the attempt that completed, in the order of their ends."""
-    found = [
+    """Return the HISTORY_FIELDS of each attempt, including the one that completed, ordered by end time."""
+    attempts = [
         {
-            "outcome": what,
+            "outcome": outcome,
             "fence": fence,
             "attempt": attempt,
             "started_ms": started or None,
@@ -159,10 +159,10 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
             "error": error and _display_error(task, error),
             "times": times,
         }
-        for what, fence, attempt, started, ended, worker, _, error, times in rows
+        for outcome, fence, attempt, started, ended, worker, _, error, times in rows
     ]
     if task.state is State.COMPLETED:
-        found.append(
+        attempts.append(
             {
                 "outcome": history.COMPLETED,
                 "fence": task.fence,
@@ -174,8 +174,8 @@ def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
                 "times": 1,
             }
         )
-        found.sort(key=lambda row: row["ended_ms"])  # stable: outcomes refused after the end stay behind it
-    return found
+        attempts.sort(key=lambda row: row["ended_ms"])  # The sort is stable, so stale outcomes stay after the end.
+    return attempts
 
 
 def _display_error(task: Task, stored_error: list[str]) -> list[str]:
@@ -183,5 +183,5 @@ def _display_error(task: Task, stored_error: list[str]) -> list[str]:
 
 
 def queue_and_type(txn: ReadTxn, task: Task) -> tuple[str, str]:
-    """Queue and type."""
+    """Return the names of the task's queue and type."""
     return find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
