@@ -44,9 +44,9 @@ class Harness:
         answers = [job_status(answer) for answer in applied.responses]
         holders = [self._unique_key_holders(command) for command in commands]
         wanted = self.model.apply(self.index, self.time_ms, commands)
-        for queue in list(self.model.turns.numbers):
+        for queue in list(self.model.fairness.next_ordinals):
             if self.machine.queue_number(queue) is None:
-                self.model.turns.forget(queue)
+                self.model.fairness.forget(queue)
         self._adopt_jitter()
         self._finish_jobs(commands, answers)
         assert applied.index == self.index
@@ -107,8 +107,8 @@ class Harness:
             "ended_ms": task.ended,
             "result": task.result,
             "history": task.history,
-            "checkpoint": None if task.kept is None else task.kept[2],
-            "memory": task.memory,
+            "checkpoint": None if task.checkpoint is None else task.checkpoint[2],
+            "memory": task.step_log,
         }
 
     def count_lines(self) -> list[str]:
@@ -127,13 +127,13 @@ class Harness:
                 due = seen["due_ms"]
                 assert due is not None, f"{id!r} does not wait"
                 assert least <= due <= most, f"{id!r} waits until {due}, not {least} to {most}"
-                self.model.settle(id, due)
+                self.model.adopt_due_time(id, due)
 
     def _finish_jobs(self, commands: Sequence[c.Command], answers: list[Any]) -> None:
         for command, answer in zip(commands, answers, strict=True):
             is_finished = isinstance(answer, list) and isinstance(command, c.JobStep) and answer[4]
             if is_finished and command.operation in self.model.jobs:
-                self.model.finish(command.operation)
+                self.model.check_job_finished(command.operation)
 
     def _queue_id(self, queue: str) -> bytes:
         """As timers of a queue have it. Numbers are the machine's own affair."""

@@ -178,9 +178,9 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     by_line: dict[bytes, list[bytes]] = {}
     for key, id in read_table(txn, Table.READY):
         by_line.setdefault(key[: keys.READY_PAIR.size], []).append(id)
-    shown = model.lanes.shown()
+    shown = model.key_limits.ready_ids()
     assert {id for _, id in read_table(txn, Table.READY)} == shown, "who can be granted now"
-    pending = [(model.tasks[id].entered, id) for id in shown]
+    pending = [(model.tasks[id].position, id) for id in shown]
     entered = sorted(pending)
     for line in by_line.values():
         want = [id for _, id in entered if id in line]
@@ -196,11 +196,11 @@ def check_groups(txn: ReadTxn, model: Model) -> None:
         got = found[id]
         assert (got.state, t.REASON_NAMES[got.reason], got.open_ms) == (wanted.state, wanted.reason, wanted.open or 0)
         rows_ = [row[1:] for row in group.read_members(txn, id, b"", 1_000)]
-        assert rows_ == [(call.id, call.is_step, call.is_again) for call in wanted.calls]
+        assert rows_ == [(call.id, call.is_step, call.is_alias) for call in wanted.calls]
         assert (got.member_rows, got.placeholder_rows) == (len(wanted.rows), len(rows_) - len(wanted.rows))
         counts = [0] * group.COLUMNS
         for member in wanted.members:
-            state, reason = model.groups.fate(member)
+            state, reason = model.groups.state_of(member)
             if member.is_step:
                 column = group.STEP_ENDED if state in FINAL_STATES else group.STEP_UNFINISHED
             else:
@@ -208,7 +208,7 @@ def check_groups(txn: ReadTxn, model: Model) -> None:
             counts[column] += 1
         assert got.counts == counts, f"the members of {id!r}"
     members = {id: task.member.group for id, raw in read_table(txn, Table.TASKS) if (task := t.unpack(id, raw)).member}
-    homes = {id: home.id for id in model.tasks if (home := model.groups.home(id))}
+    homes = {id: home.id for id in model.tasks if (home := model.groups.group_of(id))}
     assert members == homes
 
 

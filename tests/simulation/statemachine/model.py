@@ -210,10 +210,10 @@ class Model:
         self.index = index
         self.time = max(self.time, time_ms)  # log time never runs backwards
         self.ordinal = self.grants = 0
-        self.key_limits.forget()
+        self.key_limits.expire_unused()
         answers = [self._command(command) for command in commands]
         self.groups.finish()
-        self.queue_limits.wait()
+        self.queue_limits.set_timers()
         return answers
 
     def adopt_due_time(self, id: bytes, due: int) -> None:
@@ -289,11 +289,11 @@ class Model:
             case c.KeyRotate():
                 return self.keys.rotate(self.time, command)
             case c.KeySessionOpen():
-                if not self.keys.is_good(command.key):
+                if not self.keys.is_active(command.key):
                     return PermissionDenied("")
                 return self.session_open(command, command.key)
             case c.AuditNote():
-                self.keys.note(self.time, command, command.what, None)
+                self.keys.audit(self.time, command, command.what, None)
                 return None
             case c.Audited():
                 return self.audited(command)
@@ -330,7 +330,7 @@ class Model:
             what = AUDITED_COMMANDS[type(inner)]
             if isinstance(inner, c.JobStart):
                 what = ("tasks.retry", "tasks.purge", "tasks.cancel")[inner.verb]
-            self.keys.note(self.time, command, what, answer)
+            self.keys.audit(self.time, command, what, answer)
         return answer
 
     # ---- submit ------------------------------------------------------------------------------------
@@ -375,15 +375,15 @@ class Model:
     def finish_submit(self, items: list[Any], before: dict[bytes, Task]) -> list[Any]:
         """Who depends on others begins to wait, when all are there."""
         for former, heir in self.replaced:
-            self.groups.take_place(former, heir)
+            self.groups.replace_member(former, heir)
             self.inputs.inherit(heir, former)
             self.to_final(self.tasks[former], State.CANCELLED, "replaced")
         self.replaced.clear()
         made = [id for id in self.tasks if id not in before]
         for id in made:
             if self.tasks[id].spec.depends_on:
-                self.edges.renew(self.tasks[id], with_inputs=True)
-                self.inputs.begin(self.tasks[id])
+                self.edges.apply_replacements(self.tasks[id], with_inputs=True)
+                self.inputs.register(self.tasks[id])
                 self.edges.wait(self.tasks[id])
         return [[item[0], self.tasks[item[2]].state, *item[2:]] if item and item[2] in made else item for item in items]
 
@@ -406,14 +406,14 @@ class Model:
                 return [SubmitOutcome.CONFLICT, first.state, keyed, Conflict("")]
             return [SubmitOutcome.DUPLICATE, first.state, keyed, None]
         if spec.unique is not None:
-            first = self.key_limits.first(spec.unique[0])
+            first = self.key_limits.timed_unique_holder(spec.unique[0])
             if known := first and (self.tasks.get(first) or self.tombstones.get(first)):
                 return [SubmitOutcome.DUPLICATE, known.state, first, None]
             for id in self.holders(spec.unique[0]):
                 return [SubmitOutcome.DUPLICATE, self.tasks[id].state, id, None]
         if refused:
             return [SubmitOutcome.INVALID, None, None, ParentRejected("")]
-        if self.edges.unknown(spec) or self.inputs.miss(spec):
+        if self.edges.has_unknown_parent(spec) or self.inputs.has_missing_input(spec):
             return [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
         if self.length(spec.queue) >= self.settings(spec.queue).get("max_length", limits.QUEUE_LENGTH_MAX):
             return [SubmitOutcome.QUEUE_FULL, None, None, QueueFull("")]
@@ -441,14 +441,14 @@ class Model:
     def _create(self, spec: Spec, raw: bytes) -> Any:
         task = self.tasks[spec.id] = Task(spec, raw, self.time, self._with_queue_defaults(spec, raw))
         self.fairness.submit(spec)
-        self.key_limits.say(spec)
+        self.key_limits.configure(spec)
         self.key_limits.hold(spec)
         if spec.depends_on:  # workers need not know of it
             task.raw = encode(parse(raw)._replace(depends_on=(), inputs=()))
         if spec.idempotency_key is not None:
             self.idempotency[spec.idempotency_key] = spec.id
         if spec.promise:
-            self.waits.ask(task)
+            self.waits.open_promise(task)
             return [SubmitOutcome.CREATED, task.state, spec.id, None]
         if spec.depends_on:
             task.state = State.WAITING
@@ -458,7 +458,7 @@ class Model:
         if spec.debounce is None:
             self._begin(task, due)
         else:
-            due, former = self.key_limits.due(spec), self.key_limits.take_place(spec)
+            due, former = self.key_limits.due(spec), self.key_limits.replace_previous(spec)
             self._begin(task, due)
             if former is not None:
                 self.replaced.append((former, spec.id))
@@ -489,7 +489,7 @@ class Model:
     # ---- states ------------------------------------------------------------------------------------
 
     def to_pending(self, task: Task, place: tuple[int, int] | None = None) -> None:
-        task.position = self.fairness.place(task) or place or (self.index, self.ordinal)
+        task.position = self.fairness.assign_position(task) or place or (self.index, self.ordinal)
         task.state, task.due, task.due_bounds = State.PENDING, None, None
         task.ready_since = self.time
         self.ordinal += 1
@@ -501,21 +501,21 @@ class Model:
     def to_final(self, task: Task, state: State, reason: str | None = None, *, was_interrupted: bool = False) -> None:
         task.state, task.reason, task.ended = state, reason, self.time
         task.checkpoint = task.order_position = None
-        self.key_limits.over(task)
+        self.key_limits.release_debounce_key(task)
         task.cancelling = False
         task.due = task.due_bounds = task.expires = task.deadline = None
-        task.is_held = self.inputs.are_left(task.spec.id)
+        task.is_held = self.inputs.has_consumer(task.spec.id)
         has_rule = self._own_keep_ms(task, state) is not None
         task.kept_until = self.time + self.keep_ms(task, state) if has_rule and not task.is_held else None
         task.is_retention_skipped = False
         if state is State.COMPLETED:
-            self.inputs.end(task)
+            self.inputs.release_all(task)
         else:
-            self.undos.plan(task, was_interrupted=was_interrupted)
+            self.undos.schedule(task, was_interrupted=was_interrupted)
         task.unresolved_edges = set()
         task.wake_ids = set()
         if task.has_children:
-            self.edges.news.append(("ended", task.spec.id, state, reason, self.edges.place()))
+            self.edges.notifications.append(("ended", task.spec.id, state, reason, self.edges.next_position()))
 
     def keep_ms(self, task: Task, state: State) -> int:
         own = self._own_keep_ms(task, state)
@@ -550,7 +550,7 @@ class Model:
         for _, task in sorted(self.tasks.items()):
             if task.state is State.RUNNING and task.session == session:
                 then(task)
-        self.crons.over(session)
+        self.crons.on_session_end(session)
 
     def claim(self, command: c.Claim) -> Any:
         session = self.sessions.get(command.session)
@@ -569,10 +569,10 @@ class Model:
         slots = command.slots if isinstance(command, c.ClaimAhead) else command.max_n
         granted: list[tuple[bytes, int]] = []
         while len(granted) < room:
-            passed = dict(self.fairness.passed)
+            passed = dict(self.fairness.grants_while_overdue)
             task = self._next_task(session, queues)
             if task is None or (len(granted) >= slots and not self.is_prefetchable(task)):
-                self.fairness.passed = passed
+                self.fairness.grants_while_overdue = passed
                 break
             self._start(task, command.session)
             granted.append((task.spec.id, task.fence))
@@ -582,7 +582,7 @@ class Model:
 
     def _next_task(self, session: Session, queues: list[str]) -> Task | None:
         """Who is granted next, of all that can start now."""
-        free = {queue for queue in queues if "paused" not in self.settings(queue) and self.queue_limits.free(queue)}
+        free = {queue for queue in queues if "paused" not in self.settings(queue) and self.queue_limits.capacity(queue)}
         ready = [
             task
             for task in self.tasks.values()
@@ -591,9 +591,13 @@ class Model:
             and task.spec.type in session.types
             and (not task.spec.inputs or Feature.INPUTS in session.types)
             and (not task.step_log or Feature.STEPS in session.types)
-            and self.key_limits.is_free(task)
+            and self.key_limits.can_start(task)
         ]
-        late = self.fairness.late(ready, [queue for queue in dict.fromkeys(queues) if queue in free]) if ready else None
+        late = (
+            self.fairness.pick_aged_task(ready, [queue for queue in dict.fromkeys(queues) if queue in free])
+            if ready
+            else None
+        )
         return late or min(
             ready, key=lambda t: (-t.spec.priority, queues.index(t.spec.queue), t.position), default=None
         )
@@ -620,7 +624,7 @@ class Model:
         self.grants += 1
         self.queue_limits.start(task)
         self.key_limits.start(task)
-        self.key_limits.over(task)
+        self.key_limits.release_debounce_key(task)
         self.fairness.start(task)
 
     def grant(self, task: Task) -> list[Any]:
@@ -738,8 +742,8 @@ class Model:
         self.end_lease(task, what)
         task.attempt -= 1
         if not task.cancelling:
-            self.queue_limits.give_back(task)
-            self.key_limits.give_back(task)
+            self.queue_limits.refund(task)
+            self.key_limits.refund(task)
         if keeps_position and not task.cancelling:
             task.state = State.PENDING
         else:
@@ -786,13 +790,13 @@ class Model:
         if task is None:
             return [None, self._not_found(id)]
         if task.state in QUEUED_STATES:
-            self.waits.leave(task, grace)
+            self.waits.cancel_children(task, grace)
             self.to_final(task, State.CANCELLED)
         elif task.state is State.RUNNING:
             task.cancelling = True
             task.grace = min(self.time + grace, task.grace or self.time + grace)
         else:
-            self.undos.hasten(task)
+            self.undos.start_early(task)
         return [task.state, None]
 
     def _not_found(self, id: bytes) -> TqError:
@@ -828,15 +832,15 @@ class Model:
         elif kind is Timer.QUEUE_LIMIT:
             return sorted(self.queue_limits.timers())
         elif kind is Timer.GROUP_OPEN:
-            found = [(g.rings, id) for id, g in self.groups.groups.items() if g.open is not None]
+            found = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
-            found = [(g.rings, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
+            found = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
         elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET):
             return []
         elif kind is Timer.UNDO:
             found = [(t.undo_at, id) for id, t in tasks]
         elif kind is Timer.UNIQUE:
-            return sorted(self.key_limits.rings)
+            return sorted(self.key_limits.unique_timers)
         elif kind is Timer.TOMBSTONE:
             found = [(t.until, id) for id, t in self.tombstones.items()]
         else:
@@ -858,32 +862,32 @@ class Model:
             del self.tombstones[id]
             self.idempotency = {key: first for key, first in self.idempotency.items() if first != id}
         elif kind is Timer.KEY:
-            self.keys.ring(self.time, id)
+            self.keys.fire_timer(self.time, id)
         elif kind is Timer.QUEUE_LIMIT:
-            self.queue_limits.ring(id)
+            self.queue_limits.fire_timer(id)
         elif kind is Timer.UNIQUE:
-            self.key_limits.rings.remove(min(ring for ring in self.key_limits.rings if ring[1] == id))
+            self.key_limits.unique_timers.remove(min(ring for ring in self.key_limits.unique_timers if ring[1] == id))
         elif kind is Timer.OPERATION:
             del self.operations[id]
         elif kind in (Timer.GROUP_OPEN, Timer.GROUP_KEPT):
-            self.groups.ring(id)
+            self.groups.fire_timer(id)
         elif kind is Timer.KEPT:
-            self.retention.leave(id)
+            self.retention.expire(id)
         elif kind is Timer.RETENTION:
             if self.tasks[id].kept_until is None and not self.tasks[id].is_held:
-                self.retention.leave(id)
+                self.retention.expire(id)
             if id in self.tasks:
                 self.tasks[id].is_retention_skipped = True
         elif kind is Timer.RESULT_TTL:
             self.tasks[id].result_until = None
-            if not self.retention.any(id, is_over_capacity=True):
+            if not self.retention.has_referrer(id, is_over_capacity=True):
                 self.tasks[id].result = None
         elif kind is Timer.DUE:
             self.to_pending(self.tasks[id])
         elif kind is Timer.WAKE:
             self.waits.wake(self.tasks[id])
         elif kind is Timer.UNDO:
-            self.undos.begin(self.tasks[id])
+            self.undos.start(self.tasks[id])
         elif kind is Timer.EXPIRES:
             self.to_final(self.tasks[id], State.EXPIRED)
         elif kind is Timer.TIMEOUT:
@@ -896,7 +900,7 @@ class Model:
             was_cut_off = task.state is State.RUNNING
             if was_cut_off:
                 self.end_lease(task, "deadline")
-            self.waits.leave(task, limits.CANCEL_GRACE_MS_DEFAULT)
+            self.waits.cancel_children(task, limits.CANCEL_GRACE_MS_DEFAULT)
             self.to_final(task, State.DEAD, "deadline", was_interrupted=was_cut_off)
 
     # ---- after the end -----------------------------------------------------------------------------
@@ -925,35 +929,35 @@ class Model:
             return [None, self._not_found(id)]
         if task.state not in FINAL_STATES or task.state is State.COMPLETED:
             return [task.state, InvalidState("")]
-        if error := self.edges.blocked(task):
+        if error := self.edges.validate_retry(task):
             return [task.state, error]
         self.restart_task(task, delay, alone)
         return [task.state, None]
 
     def restart_task(self, task: Task, delay: int | None, alone: bool = False) -> None:
         task.attempt = task.crashes = task.snoozes = 0
-        self.key_limits.heirs.pop(task.spec.id, None)
+        self.key_limits.replaced.pop(task.spec.id, None)
         task.reason = task.ended = task.kept_until = task.undo_at = None
         task.is_held = False
         task.is_retention_skipped = False
         if task.spec.promise:
-            self.waits.ask(task)
-        elif self.edges.is_held(task):
+            self.waits.open_promise(task)
+        elif self.edges.is_unreleased(task):
             task.deadline = None if task.options.deadline_ms is None else self.time + task.options.deadline_ms
             self.edges.wait(task, delay)
         else:
             assert delay is not None
             self._begin(task, self.time + delay)
-        home = self.groups.home(task.spec.id)
+        home = self.groups.group_of(task.spec.id)
         if alone and home is not None:
             home.alone = True
         if task.has_children and not alone:
-            self.edges.news.append(("retried", task.spec.id, task.state, None, 0))
+            self.edges.notifications.append(("retried", task.spec.id, task.state, None, 0))
 
     def purge(self, id: bytes) -> list[Any]:
         if id in self.groups.groups:
             group = self.groups.groups[id]
-            if group.state in FINAL_STATES and self.inputs.are_asked_for(id):
+            if group.state in FINAL_STATES and self.inputs.has_durable_owner(id):
                 return [group.state, InvalidState("")]
             return self.groups.purge(group)
         task = self.tasks.get(id)
@@ -961,7 +965,7 @@ class Model:
             return [None, self._not_found(id)]
         if task.state not in FINAL_STATES:
             return [task.state, InvalidState("")]
-        if self.undos.is_owed(task) or self.inputs.keep(id) or self.inputs.are_asked_for(id):
+        if self.undos.is_pending(task) or self.inputs.blocks_purge(id) or self.inputs.has_durable_owner(id):
             return [task.state, InvalidState("")]
         self._purge_task(id)
         return [task.state, None]
@@ -996,7 +1000,7 @@ class Model:
                 told = was
             now["paused"] = told if changes["paused"] else None
         if now.get("wait_max_ms") is None:
-            self.fairness.passed.pop(command.queue, None)
+            self.fairness.grants_while_overdue.pop(command.queue, None)
         if self.settings(command.queue).get("rate") != now.get("rate"):
             self.queue_limits.set_rate(command.queue, now.get("rate"))
         self.queues[command.queue] = {name: value for name, value in now.items() if value is not None}
@@ -1060,7 +1064,7 @@ class Model:
                 if job.verb == PURGE:
                     if self.purge(id)[1] is not None:
                         continue  # its result is needed
-                elif self.tasks[id].reason in ("unneeded", "replaced") or self.edges.blocked(self.tasks[id]):
+                elif self.tasks[id].reason in ("unneeded", "replaced") or self.edges.validate_retry(self.tasks[id]):
                     continue
                 else:
                     self.retry(id, job.delay, False)
@@ -1111,14 +1115,14 @@ class Model:
         self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, "job", status)
 
     def _purge_task(self, id: bytes) -> None:
-        self.groups.left(id, self.tasks[id].state, self.tasks[id].reason)
+        self.groups.on_member_purged(id, self.tasks[id].state, self.tasks[id].reason)
         task = self.tasks.pop(id)
-        self.key_limits.heirs.pop(id, None)
+        self.key_limits.replaced.pop(id, None)
         self.tombstones[id] = Tombstone(
             task.spec, task.state, self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, task.reason
         )
         if task.state is not State.COMPLETED:
-            self.inputs.end(task, is_leaving=True)
+            self.inputs.release_all(task, is_leaving=True)
 
 
 def backoff_bounds(spec: Spec, attempt: int) -> tuple[int, int]:

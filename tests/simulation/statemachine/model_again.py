@@ -15,17 +15,17 @@ if TYPE_CHECKING:
 
 
 def run_again(model: Model, command: c.RunAgain) -> Any:
-    known = model._remembered(command.id, "again")
+    known = model._saved_response(command.id, "again")
     if known is not None:
         return known
     old = model.tasks.get(command.task)
     if old is None:
-        return model._missing(command.task)
+        return model._not_found(command.task)
     if old.spec.promise or old.state not in FINAL_STATES:
         return InvalidState("")
-    if command.rows != sorted(set(command.rows)) or any(row >= len(old.memory) for row in command.rows):
+    if command.rows != sorted(set(command.rows)) or any(row >= len(old.step_log) for row in command.rows):
         return InvalidRequest("")
-    if error := model.undos.blocked(old, command.rows):
+    if error := model.undos.validate_reuse(old, command.rows):
         return error
     spec, last = old.spec, model.undos.last(old)
     parents = {id for id, _to in spec.inputs} | ({last} if last is not None else set())
@@ -47,8 +47,8 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
     if item[0] != SubmitOutcome.CREATED:
         return item[3] or Conflict("")
     task = model.tasks[item[2]]
-    task.memory = [old.memory[row] for row in command.rows]
-    model.undos.hand_on(old, task, command.rows)
+    task.step_log = [old.step_log[row] for row in command.rows]
+    model.undos.transfer(old, task, command.rows)
     if task.state is State.SCHEDULED:
-        model.pending(task)
-    return model.once(command.id, "again", lambda: task.state)
+        model.to_pending(task)
+    return model.run_once(command.id, "again", lambda: task.state)

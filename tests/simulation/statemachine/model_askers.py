@@ -28,13 +28,13 @@ class Retention:
     def _direct_referrers(self, id: bytes) -> set[bytes]:
         model = self.model
         found = {t.spec.id for t in model.tasks.values() if any(id == parent for parent, _ in t.spec.depends_on)}
-        found |= {t.spec.id for t in model.tasks.values() if id in t.asks}
+        found |= {t.spec.id for t in model.tasks.values() if id in t.retained_ids}
         found |= {kept_for for kept_for in [self.kept_for(id)] if kept_for is not None}
-        found |= {former for former, heir in model.takers.heirs.items() if heir == id}
-        home, task = model.groups.home(id), model.tasks.get(id)
+        found |= {former for former, heir in model.inputs.replacements.items() if heir == id}
+        home, task = model.groups.group_of(id), model.tasks.get(id)
         found |= {home.id} if home else set()
-        if task is not None and task.state is State.SKIPPED and task.reason == "unmet" and task.comes_with:
-            found.add(task.comes_with)
+        if task is not None and task.state is State.SKIPPED and task.reason == "unmet" and task.skip_cause:
+            found.add(task.skip_cause)
         return {asker for asker in found if model.edges.item(asker) is not None}
 
     def kept_for(self, id: bytes) -> bytes | None:
@@ -67,12 +67,12 @@ class Retention:
 
     def is_retained_by_group(self, id: bytes) -> bool:
         """It leaves with its group."""
-        home = self.model.groups.home(id)
-        return home is not None and not home.leaving
+        home = self.model.groups.group_of(id)
+        return home is not None and not home.is_purging
 
     def expire(self, id: bytes) -> None:
         task = self.model.tasks[id]
-        if self.is_retained_by_group(id) or self.has_referrer(id) or self.model.undos.is_owed(task):
+        if self.is_retained_by_group(id) or self.has_referrer(id) or self.model.undos.is_pending(task):
             task.is_held, task.kept_until, task.result_until = True, self.model.time + self.recheck_delay_ms(task), None
         else:
-            self.model._bury(id)
+            self.model._purge_task(id)

@@ -61,20 +61,20 @@ class Crons:
 
     def set(self, command: c.CronSet) -> Any:
         plan = DEFAULTS | command.plan
-        known = self.model._remembered(command.operation, "cron set")
+        known = self.model._saved_response(command.operation, "cron set")
         if known is not None:
             return known
         if self._is_invalid(command.name, plan):
             return InvalidRequest("")
         self.change(command.name, plan, True)
-        return self.model.once(command.operation, "cron set", lambda: True)
+        return self.model.run_once(command.operation, "cron set", lambda: True)
 
     def update_once(self, operation: bytes, kind: str, name: str, do: Any) -> Any:
-        known = self.model._remembered(operation, kind)
+        known = self.model._saved_response(operation, kind)
         if known is not None:
             return known
         answer = do(self.crons[name]) if name in self.crons else NotFound("")
-        return answer if isinstance(answer, TqError) else self.model.once(operation, kind, lambda: True)
+        return answer if isinstance(answer, TqError) else self.model.run_once(operation, kind, lambda: True)
 
     def remove(self, command: c.CronRemove) -> Any:
         return self.update_once(

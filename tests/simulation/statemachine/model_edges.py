@@ -64,7 +64,7 @@ class Edges:
                     items[place] = [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
                     became.setdefault(id, None)
                     continue
-                heir = self.model.lanes.heir
+                heir = self.model.key_limits.find_replacement
                 meant = {(heir(became.get(parent) or parent), on) for parent, on in spec.depends_on}
                 refused = any(became.get(parent, parent) is None for parent, _ in spec.depends_on)
                 taken = tuple((heir(became.get(parent) or parent), to) for parent, to in spec.inputs)
@@ -101,7 +101,7 @@ class Edges:
     def evaluate(self, task: Task) -> Any:
         """The edges that are undecided; or (parent, reason), if one can never be met."""
         left = []
-        heir = self.model.lanes.heir
+        heir = self.model.key_limits.find_replacement
         for parent, on in sorted({(heir(parent), on) for parent, on in task.spec.depends_on}):
             known = self.item(parent) or self.model.tombstones.get(parent)
             if known is None:
@@ -115,34 +115,34 @@ class Edges:
     def wait(self, task: Task, delay: int | None = None) -> None:
         self.apply_replacements(task)
         found = self.evaluate(task)
-        task.since = self.next_position()
+        task.wait_order = self.next_position()
         if isinstance(found, tuple):
             self.skip(task, *found)
         elif found:
-            task.state, task.undecided = State.WAITING, set(found)
+            task.state, task.unresolved_edges = State.WAITING, set(found)
             for parent, _ in found:
                 self.item(parent).has_children = True
         else:
             self.release(task, delay)
 
     def release(self, task: Task, delay: int | None = None) -> None:
-        model, rules = self.model, task.rules
-        task.released, task.undecided = True, set()
+        model, rules = self.model, task.options
+        task.released, task.unresolved_edges = True, set()
         task.expires = None if rules.expires_in_ms is None else model.time + rules.expires_in_ms
         due = model.time + (rules.delay_ms if delay is None else delay)
         if delay is None and rules.not_before_ms:
             due = rules.not_before_ms
         if due > model.time:
-            model.scheduled(task, due)
+            model.to_scheduled(task, due)
         else:
-            model.pending(task)
+            model.to_pending(task)
 
     def skip(self, task: Task, parent: bytes, why: str) -> None:
         self.record_skip_cause(task, parent)
-        self.model.end(task, State.SKIPPED, why)
+        self.model.to_final(task, State.SKIPPED, why)
 
     def record_skip_cause(self, task: Task, parent: bytes | None) -> None:
-        task.since, task.undecided, task.comes_with = self.next_position(), set(), parent
+        task.wait_order, task.unresolved_edges, task.skip_cause = self.next_position(), set(), parent
         if self.item(parent) is not None:
             self.item(parent).has_children = True
 
@@ -158,26 +158,28 @@ class Edges:
     def deliver_notification(self) -> None:
         """What became of one task or group."""
         what, parent, state, reason, until = self.notifications.pop(0)
-        tasks = sorted(self.model.tasks.values(), key=lambda task: task.since)
+        tasks = sorted(self.model.tasks.values(), key=lambda task: task.wait_order)
         if what == "retried":
-            for task in [t for t in tasks if t.state is State.SKIPPED and t.comes_with == parent]:
+            for task in [t for t in tasks if t.state is State.SKIPPED and t.skip_cause == parent]:
                 self.restore_skipped(task)
             return
         for task in tasks:
-            if parent in task.wakes and task.since <= until:
+            if parent in task.wake_ids and task.wait_order <= until:
                 self.model.waits.wake(task)
-            for edge in sorted(task.undecided):
-                if edge[0] != parent or task.state is not State.WAITING or task.since > until:
+            for edge in sorted(task.unresolved_edges):
+                if edge[0] != parent or task.state is not State.WAITING or task.wait_order > until:
                     continue
-                task.undecided.discard(edge)
+                task.unresolved_edges.discard(edge)
                 if reason == "replaced":
-                    self.follow_replacement(task, edge, self.model.lanes.heir(self.model.takers.heirs[parent]))
+                    self.follow_replacement(
+                        task, edge, self.model.key_limits.find_replacement(self.model.inputs.replacements[parent])
+                    )
                 elif why := skip_reason(edge[1], state, reason):
                     self.skip(task, parent, why)
-                elif not task.undecided:
+                elif not task.unresolved_edges:
                     self.release(task)
         if reason == "replaced":
-            self.model.takers.free(self.model.takers.heirs.pop(parent))
+            self.model.inputs.release(self.model.inputs.replacements.pop(parent))
 
     def follow_replacement(self, task: Task, edge: tuple[bytes, int], heir: bytes) -> None:
         """Another one took the place of its parent."""
@@ -187,19 +189,19 @@ class Edges:
         before = copy.copy(task)
         task.spec = task.spec._replace(depends_on=tuple(sorted(edges | {(heir, edge[1])})), inputs=taken)
         if taken != before.spec.inputs:
-            self.model.takers.end(before)
-            self.model.takers.begin(task)
+            self.model.inputs.release_all(before)
+            self.model.inputs.register(task)
         known = self.model.tasks[heir]
         if not is_double and known.state not in FINAL_STATES:
-            task.undecided.add((heir, edge[1]))
+            task.unresolved_edges.add((heir, edge[1]))
             known.has_children = True
         elif not is_double and (why := skip_reason(edge[1], known.state, known.reason)):
             self.skip(task, heir, why)
-        elif not task.undecided:
+        elif not task.unresolved_edges:
             self.release(task)
 
     def apply_replacements(self, task: Task, with_inputs: bool = False) -> None:
-        heir = self.model.lanes.heir
+        heir = self.model.key_limits.find_replacement
         if with_inputs:
             task.spec = task.spec._replace(inputs=tuple((heir(parent), to) for parent, to in task.spec.inputs))
         task.spec = task.spec._replace(
@@ -209,9 +211,9 @@ class Edges:
     def restore_skipped(self, task: Task) -> None:
         found = self.evaluate(task)
         if not isinstance(found, tuple):
-            self.model.again(task, None)
+            self.model.restart_task(task, None)
         elif found[0] is None:
-            task.comes_with = None
+            task.skip_cause = None
         else:
             task.reason = found[1]
             self.record_skip_cause(task, found[0])

@@ -96,15 +96,15 @@ class Groups:
 
     def submit(self, command: c.SubmitGroups) -> list[list[Any]]:
         model = self.model
-        before = model.before()
+        before = model.snapshot()
         judging = GroupSubmission(self, command)
-        items = model.judge(command.specs, judging)
+        items = model.validate_batch(command.specs, judging)
         self.new.clear()
         if any(item and item[0] not in (0, 1) for item in [*items, *judging.items]):
-            model.undo(before)
-            return [model.none_done(items), model.none_done(judging.items)]
+            model.restore(before)
+            return [model.reject_batch(items), model.reject_batch(judging.items)]
         judging.write()
-        return [model.look_again(items, before[0]), judging.items]
+        return [model.finish_submit(items, before[0]), judging.items]
 
     # ---- life --------------------------------------------------------------------------------------
 
@@ -119,8 +119,8 @@ class Groups:
         """At the end of an entry."""
         while True:
             self.settle()
-            if self.model.edges.news:
-                self.model.edges.tell()
+            if self.model.edges.notifications:
+                self.model.edges.deliver_notification()
             elif self.work_queue:
                 self.run_work(*self.work_queue.pop(0))
             else:
@@ -146,7 +146,7 @@ class Groups:
             group.cancelled = group.abandoned = group.is_purging = False
             group.timer_ms = None
             if group.has_children and not group.alone:
-                model.edges.news.append(("retried", group.id, State.RUNNING, None, 0))
+                model.edges.notifications.append(("retried", group.id, State.RUNNING, None, 0))
             outer = self.group_of(group.id)
             if outer is not None and group.alone:
                 outer.alone = True
@@ -155,9 +155,9 @@ class Groups:
             if state is State.DEAD:
                 group.reason = "abandoned" if group.abandoned else "members"
             group.ended = model.time
-            group.timer_ms = model.time + model.askers.keep_ms(group)
+            group.timer_ms = model.time + model.retention.keep_ms(group)
             if group.has_children:
-                model.edges.news.append(("ended", group.id, state, group.reason, model.edges.place()))
+                model.edges.notifications.append(("ended", group.id, state, group.reason, model.edges.next_position()))
 
     def delete(self, group: Group) -> None:
         from tests.simulation.statemachine.model import Tombstone
@@ -178,10 +178,14 @@ class Groups:
     def fire_timer(self, id: bytes) -> None:
         group = self.groups[id]
         group.timer_ms = None
-        if group.state in FINAL_STATES and not self.model.askers.is_at_home(id) and not self.model.askers.any(id):
+        if (
+            group.state in FINAL_STATES
+            and not self.model.retention.is_retained_by_group(id)
+            and not self.model.retention.has_referrer(id)
+        ):
             self.purge(group)
         elif group.state in FINAL_STATES:
-            group.timer_ms = self.model.time + self.model.askers.look_ms(group)
+            group.timer_ms = self.model.time + self.model.retention.recheck_delay_ms(group)
         elif self.has_unfinished(group):
             assert group.open is not None
             group.timer_ms = self.model.time + group.open
@@ -219,17 +223,17 @@ class Groups:
     def run_work(self, verb: str, id: bytes, ids: list[bytes], argument: Any) -> None:
         model = self.model
         if verb == "undo":
-            model.undos.go_on(id)
+            model.undos.submit_pending(id)
         for member in ids:
             task = model.tasks.get(member)
             if verb == "abandon":
-                model.waits.abandoned(member, *argument)
+                model.waits.cancel_if_orphaned(member, *argument)
             elif verb == "cancel":
                 model.cancel(member, argument)
             elif verb == "purge":
                 if task is None or task.state in FINAL_STATES:
                     model.purge(member)
-            elif task is None or (task.reason not in NO_FAILURE and not model.edges.blocked(task)):
+            elif task is None or (task.reason not in NO_FAILURE and not model.edges.validate_retry(task)):
                 model.retry(member, argument, verb == "retry alone")
         if verb.startswith("retry"):
             self.groups[id].retries -= 1
@@ -252,7 +256,7 @@ class GroupSubmission:
         self.named: dict[bytes, list[bytes]] = {}
         self.extended_groups: set[bytes] = set()
         self.before = set(self.model.tasks)
-        self.replacements = {id: self.model.lanes.heir(id) for id in self.model.lanes.heirs}
+        self.replacements = {id: self.model.key_limits.find_replacement(id) for id in self.model.key_limits.replaced}
         specs = {read.id for raw in command.specs if (read := self.model.read_spec(raw)) is not None}
         seen: list[bytes] = []
         for place, (id, _name, _open, members, steps) in enumerate(command.groups):
@@ -415,8 +419,8 @@ class GroupSubmission:
         return any(
             self._is_within(task, group)
             and (
-                (task.state is State.WAITING and id in [parent for parent, _ in task.undecided])
-                or (task.state is State.SKIPPED and task.comes_with == id)
+                (task.state is State.WAITING and id in [parent for parent, _ in task.unresolved_edges])
+                or (task.state is State.SKIPPED and task.skip_cause == id)
             )
             for task in self.model.tasks.values()
         )

@@ -27,10 +27,10 @@ class Inputs:
 
     def has_durable_owner(self, id: bytes) -> bool:
         """By a function that has not ended: a task or group, or one that it is in."""
-        home = self.model.groups.home(id)
-        kept_for = self.model.askers.kept_for(id)
+        home = self.model.groups.group_of(id)
+        kept_for = self.model.retention.kept_for(id)
         return (home is not None and self.has_durable_owner(home.id)) or any(
-            task.state not in FINAL_STATES and (task.spec.id == kept_for or id in task.asks)
+            task.state not in FINAL_STATES and (task.spec.id == kept_for or id in task.retained_ids)
             for task in self.model.tasks.values()
         )
 
@@ -66,8 +66,8 @@ class Inputs:
             keep = self.model.keep_ms(taken, taken.state)
             since = taken.ended or 0 if is_leaving else self.model.time
             taken.kept_until = max(self.model.time, since + keep)
-            if taken.result is not None and taken.rules.result_ttl_ms < keep:
-                taken.result_until = self.model.time + taken.rules.result_ttl_ms
+            if taken.result is not None and taken.options.result_ttl_ms < keep:
+                taken.result_until = self.model.time + taken.options.result_ttl_ms
 
     def inherit(self, heir: bytes, former: bytes) -> None:
         """Who depends on the former one does not know yet."""

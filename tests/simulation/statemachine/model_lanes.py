@@ -40,11 +40,13 @@ class KeyLimits:
         if order is None:
             return True
         same = [
-            other.turn
+            other.order_position
             for other in self.model.tasks.values()
-            if other.spec.order_key == order and other.spec.queue == task.spec.queue and other.turn is not None
+            if other.spec.order_key == order
+            and other.spec.queue == task.spec.queue
+            and other.order_position is not None
         ]
-        return task.turn == min(same)
+        return task.order_position == min(same)
 
     def is_open(self, key: Key) -> bool:
         kind, queue, _ = key
@@ -69,7 +71,7 @@ class KeyLimits:
             if task.state is State.PENDING and self.can_start(task):
                 own = keys_of(task.spec)
                 lane = (own, task.spec.type, bool(task.spec.inputs), task.spec.priority) if own else task.spec.id
-                if lane not in first or task.entered < first[lane].entered:
+                if lane not in first or task.position < first[lane].position:
                     first[lane] = task
         return {task.spec.id for task in first.values()}
 
@@ -119,8 +121,8 @@ class KeyLimits:
                 self._configure_key(key, number)
 
     def pending(self, task: Task) -> None:
-        if task.turn is None:
-            task.turn = (self.model.index, self.model.ordinal)
+        if task.order_position is None:
+            task.order_position = (self.model.index, self.model.ordinal)
             for key, number in limits_of(task.spec):
                 if number and not self.configured.get(key):
                     self._configure_key(key, number)
@@ -133,7 +135,7 @@ class KeyLimits:
         """Its keys may have others."""
         for key, bucket in self.buckets.items():
             if key[1] == queue and (rate := self.rate(key)) is not None:
-                bucket.take_over(self.model.time, rate)
+                bucket.adopt_rate(self.model.time, rate)
 
     def start(self, task: Task) -> None:
         for key in keys_of(task.spec):

@@ -80,7 +80,7 @@ class QueueLimits:
     def set_timers(self) -> None:
         if not any("rate" in settings for settings in self.model.queues.values()):
             return
-        ready = {self.model.tasks[id].spec.queue for id in self.model.lanes.shown()}
+        ready = {self.model.tasks[id].spec.queue for id in self.model.key_limits.ready_ids()}
         for queue, settings in self.model.queues.items():
             rate = parse("rate", settings["rate"]) if "rate" in settings else None
             if (

@@ -32,8 +32,8 @@ class Fairness:
         line = (spec.queue, spec.priority)
         if line not in self.current_rounds:
             task.state = State.WAITING  # it is not in line yet
-            shown = [model.tasks[id] for id in model.lanes.shown()]
-            rounds = [other.entered[0] for other in shown if (other.spec.queue, other.spec.priority) == line]
+            shown = [model.tasks[id] for id in model.key_limits.ready_ids()]
+            rounds = [other.position[0] for other in shown if (other.spec.queue, other.spec.priority) == line]
             self.current_rounds[line] = min(rounds, default=model.index)
             self.last_rounds[*line, None] = model.index - 1
         last = self.last_rounds.get((*line, spec.fair_key), -1)
@@ -44,7 +44,7 @@ class Fairness:
     def start(self, task: Task) -> None:
         line = (task.spec.queue, task.spec.priority)
         if line in self.current_rounds:
-            self.current_rounds[line] = max(task.entered[0], self.current_rounds[line])
+            self.current_rounds[line] = max(task.position[0], self.current_rounds[line])
 
     # ---- who has waited for long -------------------------------------------------------------------
 
@@ -54,9 +54,9 @@ class Fairness:
         for queue in queues:
             wait_max = self.model.settings(queue).get("wait_max_ms")
             heads: dict[object, Task] = {}
-            for task in sorted([task for task in ready if task.spec.queue == queue], key=lambda task: task.entered):
+            for task in sorted([task for task in ready if task.spec.queue == queue], key=lambda task: task.position):
                 heads.setdefault((task.spec.type, bool(task.spec.inputs), task.spec.priority), task)
-            oldest = min(heads.values(), key=lambda task: (task.ready_since, task.entered), default=None)
+            oldest = min(heads.values(), key=lambda task: (task.ready_since, task.position), default=None)
             if wait_max is None or oldest is None or self.model.time - oldest.ready_since <= wait_max:
                 self.grants_while_overdue.pop(queue, None)
                 continue

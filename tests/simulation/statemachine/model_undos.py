@@ -40,7 +40,7 @@ class Undos:
     def start(self, task: Task) -> None:
         task.undo_at, task.is_undone = None, True
         task.undos_left = task.undos_left or sorted(task.undos, reverse=True)
-        self.model.groups.works.append(("undo", task.spec.id, [], None))
+        self.model.groups.work_queue.append(("undo", task.spec.id, [], None))
 
     def start_early(self, task: Task) -> None:
         if task.undo_at is None or task.is_undone or self._is_failure_final(task):
@@ -65,7 +65,7 @@ class Undos:
             if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
                 before, task.undos[number] = there, undo._replace(id=there)
             else:
-                task.refused.add(number)
+                task.rejected_undos.add(number)
                 del task.undos[number]
             task.undos_left.remove(number)
 
@@ -79,11 +79,11 @@ class Undos:
 
     def validate_reuse(self, task: Task, rows: list[int]) -> TqError | None:
         """Whether a new task can take over these rows."""
-        undone = task.undos.keys() | task.refused
+        undone = task.undos.keys() | task.rejected_undos
         is_owed = self.is_pending(task)
         heir = task
-        while heir.heir in self.model.tasks:
-            heir = self.model.tasks[heir.heir]
+        while heir.successor in self.model.tasks:
+            heir = self.model.tasks[heir.successor]
         if (
             (is_owed and (task.is_undone or self._is_failure_final(task)))
             or (task.is_undone and undone & set(rows))

@@ -35,33 +35,33 @@ class Waits:
         items, until, is_further, *_more = body
         if task.cancelling:
             self.queue_child_cancellations(task, body, limits.CANCEL_GRACE_MS_DEFAULT)
-            task.closed.add(task.fence)
+            task.ended_wait_fences.add(task.fence)
             model.release(task, "cancelled")
             return
-        if not is_further and task.attempt >= task.rules.retry.attempts_max:
-            task.closed.add(task.fence)
+        if not is_further and task.attempt >= task.options.retry.attempts_max:
+            task.ended_wait_fences.add(task.fence)
             model.fail(task, "failed")
             return
-        model.lanes.stop(task)
+        model.key_limits.stop(task)
         task.session = task.timeout = None
         task.attempt -= is_further
         task.awaited = (task.fence, body)
-        task.since = model.edges.place()
+        task.wait_order = model.edges.next_position()
         known = [id for id, _is_own in items if model.edges.item(id) is not None]
         gone = len(known) < len(items)
-        task.asks = {id for id, _is_own in items if id in task.asks or id in known}
+        task.retained_ids = {id for id, _is_own in items if id in task.retained_ids or id in known}
         for id in known:
             model.edges.item(id).has_children = True
-        task.wakes = {id for id in known if model.edges.item(id).state not in FINAL_STATES}
+        task.wake_ids = {id for id in known if model.edges.item(id).state not in FINAL_STATES}
         task.state, task.reason, task.due = State.WAITING, "asleep", until
-        if gone or len(task.wakes) < len(set(known)) or (until is not None and until <= model.time):
+        if gone or len(task.wake_ids) < len(set(known)) or (until is not None and until <= model.time):
             self.wake(task)
 
     def wake(self, task: Task) -> None:
         """Where it would be if it had become pending with its last grant."""
-        task.reason, task.wakes = None, set()
+        task.reason, task.wake_ids = None, set()
         index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
-        self.model.pending(task, (index, (1 << 31) + ordinal))
+        self.model.to_pending(task, (index, (1 << 31) + ordinal))
 
     def queue_child_cancellations(self, task: Task, body: Any, grace: int) -> None:
         """It ends, and what is its own with it."""
@@ -69,7 +69,7 @@ class Waits:
         for more in body[3:]:
             own += more
         if own:
-            self.model.groups.works.append(("abandon", b"", own, (task.created, grace)))
+            self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace)))
 
     def cancel_children(self, task: Task, grace: int) -> None:
         """Also if it was woken, and has not run since."""
@@ -79,20 +79,20 @@ class Waits:
     def cancel_if_orphaned(self, id: bytes, since: int, grace: int) -> None:
         model = self.model
         item = model.edges.item(id)
-        if item is None or item.state in FINAL_STATES or item.created < since or model.groups.home(id) is not None:
+        if item is None or item.state in FINAL_STATES or item.created < since or model.groups.group_of(id) is not None:
             return
         for other in model.tasks.values():
-            if other.state is State.WAITING and (id in other.wakes or {(id, 0), (id, 2)} & other.undecided):
+            if other.state is State.WAITING and (id in other.wake_ids or {(id, 0), (id, 2)} & other.unresolved_edges):
                 return
         if id in model.tasks:
             for parent, _on in sorted(item.undecided):
-                model.groups.works.append(("abandon", b"", [parent], (since, grace)))
+                model.groups.work_queue.append(("abandon", b"", [parent], (since, grace)))
         model.cancel(id, grace)
 
     # ---- promises ----------------------------------------------------------------------------------
 
     def open_promise(self, task: Task) -> None:
-        model, rules = self.model, task.rules
+        model, rules = self.model, task.options
         task.state, task.reason = State.WAITING, "unanswered"
         task.expires = model.time + (YEAR_MS if rules.expires_in_ms is None else rules.expires_in_ms)
         task.deadline = None if rules.deadline_ms is None else model.time + rules.deadline_ms
@@ -122,19 +122,21 @@ class Waits:
             return self._check_repeat(task, outcome, body)
         if outcome == FAIL:
             task.history.append((task.fence, 0, "failed"))
-            model.end(task, State.DEAD, "permanent")
+            model.to_final(task, State.DEAD, "permanent")
         else:
             model.complete(task, body)
         if is_new:
             task.kept_until, task.result_until = model.time + EARLY_COMPLETION_KEEP_MS, None
-        task.answer = [outcome, body]
+        task.promise_outcome = [outcome, body]
         return [SettleOutcome.APPLIED, task.state]
 
     @staticmethod
     def _check_repeat(task: Task, outcome: int, body: Any) -> Any:
-        if not task.spec.promise or task.answer is None or task.state not in (State.COMPLETED, State.DEAD):
+        if not task.spec.promise or task.promise_outcome is None or task.state not in (State.COMPLETED, State.DEAD):
             return InvalidState("")
         if task.reason == "deadline":
             return InvalidState("")
-        is_same = task.answer == [outcome, body] or (task.answer[0] == outcome != FAIL and task.result is None)
+        is_same = task.promise_outcome == [outcome, body] or (
+            task.promise_outcome[0] == outcome != FAIL and task.result is None
+        )
         return [SettleOutcome.ALREADY, task.state] if is_same else Conflict("")

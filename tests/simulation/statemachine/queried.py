@@ -39,11 +39,11 @@ def check(txn: ReadTxn, model: Model) -> None:
 
 def _check_keys(txn: ReadTxn, model: Model) -> None:
     assert {id: key.to_view() for id, key in Keyring(txn).keys.items()} == {
-        id: model.keys.shown(id) for id in model.keys.keys
+        id: model.keys.view(id) for id in model.keys.keys
     }
     rows, _ = audit.read_page(txn, model.time)
     found = [(row["time_ms"], row["by"], row["address"], row["what"], row["outcome"]) for row in rows]
-    wanted = [note for note in model.keys.notes if note[0] + limits.AUDIT_KEEP_MS > model.time]
+    wanted = [note for note in model.keys.audit_log if note[0] + limits.AUDIT_KEEP_MS > model.time]
     assert found == wanted[::-1][: limits.AUDIT_PAGE_MAX]
 
 
@@ -53,12 +53,12 @@ def _check_task(shown: dict[str, Any], task: Task) -> None:
     assert (shown["queue"], shown["type"], shown["priority"]) == (task.spec.queue, task.spec.type, task.spec.priority)
     assert (shown["attempt"], shown["crashes"], shown["fence"]) == (task.attempt, task.crashes, task.fence)
     assert (shown["due_ms"], shown["created_ms"], shown["ended_ms"]) == (task.due, task.created, task.ended)
-    assert shown["timeout_ms"] == task.rules.timeout_ms
-    assert shown["attempts_max"] == task.rules.retry.attempts_max
+    assert shown["timeout_ms"] == task.options.timeout_ms
+    assert shown["attempts_max"] == task.options.retry.attempts_max
     result = None if shown["result"] is None else (shown["result_content_type"], shown["result"])
     assert result == task.result
     assert (shown["worker"] is not None) == (task.state in (State.RUNNING, State.COMPLETED))
-    kept = None if task.kept is None else task.kept[2]
+    kept = None if task.checkpoint is None else task.checkpoint[2]
     assert shown["checkpoint_bytes"] == (None if kept is None else len(kept))
     past = [(row["fence"], row["attempt"], row["outcome"]) for row in shown["history"] if row["outcome"] != "stale"]
     assert past == task.history
@@ -82,14 +82,14 @@ def _check_numbers(txn: ReadTxn, model: Model) -> None:
     assert {name: n for name, n in queries.count_tasks(txn).items() if n} == dict(states)
     rows = [row for page in queries.queue_pages(txn, queries.log_time_ms(txn)) for _number, row in page]
     assert {row["name"] for row in rows} == {task.spec.queue for task in model.tasks.values()} | model.queues.keys()
-    shown = model.lanes.shown()
+    shown = model.key_limits.ready_ids()
     for row in rows:
-        assert row["settings"] == model.shown(row["name"])
+        assert row["settings"] == model.settings_view(row["name"])
         mine = [task for task in model.tasks.values() if task.spec.queue == row["name"]]
         assert row["running"] == sum(task.state is State.RUNNING for task in mine)
         assert sum(row["pending"].values()) == sum(task.state is State.PENDING for task in mine)
         heads: dict[object, Any] = {}  # the first in line of each type and priority
-        for task in sorted([task for task in mine if task.spec.id in shown], key=lambda task: task.entered):
+        for task in sorted([task for task in mine if task.spec.id in shown], key=lambda task: task.position):
             heads.setdefault((task.spec.type, bool(task.spec.inputs), task.spec.priority), task)
         ready = [task.ready_since for task in heads.values()]
         assert row["oldest_ready_ms"] == min(ready, default=None)

@@ -336,7 +336,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for back, step, row, undo, further in rows:
             id, fence = self.grant(back)[:2]
             task = self.pair.model.tasks.get(id)
-            known = 0 if task is None else len(task.memory)
+            known = 0 if task is None else len(task.step_log)
             items.append([id, fence, max(0, known + step), row, undo, further])
         self.issue(c.Remember(items), alone)
 

@@ -80,7 +80,7 @@ class Trouble:
         if not groups:
             return self.submit()
         id, by = self.random.choice(groups), None
-        homes = [(task, home.id) for task, _ in running if (home := model.groups.home(task))]
+        homes = [(task, home.id) for task, _ in running if (home := model.groups.group_of(task))]
         if homes and self.one_in(2):
             adder, id = self.random.choice(homes)
             by = [adder, model.tasks[adder].fence]
