@@ -52,10 +52,10 @@ class Edges:
                     visit(parent)
             if groups and id in groups.named:
                 if id in self._ancestors(named, id):
-                    groups.refuse(id, InvalidRequest(""))
+                    groups.reject(id, InvalidRequest(""))
                     became[id] = None
                 else:
-                    became[id] = groups.judge(id, became)
+                    became[id] = groups.validate(id, became)
                 return
             for place, spec in enumerate(specs):
                 if spec is None or spec.id != id or not spec.depends_on:

@@ -85,7 +85,7 @@ class Waits:
             if other.state is State.WAITING and (id in other.wake_ids or {(id, 0), (id, 2)} & other.unresolved_edges):
                 return
         if id in model.tasks:
-            for parent, _on in sorted(item.undecided):
+            for parent, _on in sorted(item.unresolved_edges):
                 model.groups.work_queue.append(("abandon", b"", [parent], (since, grace)))
         model.cancel(id, grace)
 
