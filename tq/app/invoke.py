@@ -83,7 +83,7 @@ class _TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
-        context.codec, context.teller = self._definition.codec, self._publisher
+        context.codec, context.stream_publisher = self._definition.codec, self._publisher
         try:
             value = self._definition.function(*args, **kwargs, **resources)
             if inspect.iscoroutine(value):
@@ -114,10 +114,10 @@ class _TaskInvoker:
         except InvalidRequest as error:
             raise BadArguments(error) from error
         args, kwargs = self._decode_arguments(payload, context, parent_results)
-        context.codec, context.teller = self._definition.codec, self._publisher
+        context.codec, context.stream_publisher = self._definition.codec, self._publisher
         # Fetch the step now, so that its `result()` does not block the event loop.
         if self._app is not None and is_undo(context):
-            context.undone = await arun_effects(find_compensated_step(self._app, context))
+            context.compensated_steps = await arun_effects(find_compensated_step(self._app, context))
         enter_async_handler()
         try:
             value = await self._definition.function(*args, **kwargs, **resources)

@@ -127,7 +127,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             ```
         """
         context = CURRENT.get(None)
-        if context is not None and (context.memory is not None or self.chosen.get("undo")):
+        if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(self.task(*args, **kwargs).submit())
         spec = self.spec(*args, **kwargs)
         submitted = self.app.client.submit_spec(spec)
@@ -169,7 +169,7 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         event loop's own connection. Otherwise it runs in a thread.
         """
         context = CURRENT.get(None)
-        if context is not None and (context.memory is not None or self.chosen.get("undo")):
+        if context is not None and (context.step_log is not None or self.chosen.get("undo")):
             return self._to_task_handle(await self.task(*args, **kwargs).asubmit())
         spec = self.spec(*args, **kwargs)
         submitted: Submitted = await self.app.ask("submit_spec", spec)

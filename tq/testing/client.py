@@ -128,12 +128,12 @@ class SimulatedDriver(Runner):
 
     # ---- blocking and async callers -------------------------------------------------------------------
 
-    def begin(self, make: RequestFactory, deadline_ms: int | None) -> Call:
+    def begin(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
         with self._runtime.driving():
-            request = self._history.begin_request(make)
+            request = self._history.begin_request(make_request)
             if isinstance(request.message, WORK_CREATING_REQUESTS):
                 self._submitted_by_thread.setdefault(threading.get_ident(), []).append(request.message)
-            return self._core.start(make, deadline_ms, request)
+            return self._core.start(make_request, deadline_ms, request)
 
     def _await_reply(self, call: Call) -> Any:
         try:

@@ -59,7 +59,7 @@ class _CrashRun(MemoryBroker):
         runs = [context for context in self._runtime.contexts if context is not None and context.id_bytes == id]
         called = [context for context in runs if context.codec]  # Only runs that called the function have a codec.
         ambiguous = sorted(
-            name for context in called if context.memory for name in context.memory.ambiguous_calls.step_names
+            name for context in called if context.step_log for name in context.step_log.ambiguous_calls.step_names
         )
         assert not ambiguous, (
             f"concurrent branches called step {ambiguous[0]} with equal arguments and got different results, so a replay "

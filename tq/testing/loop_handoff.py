@@ -269,7 +269,7 @@ class HandoffLoop(ABC):
         return sum(
             not wait.is_resolved
             for attempt in list(self._callbacks)
-            for wait in list(attempt.context.aside.blocked_waits)
+            for wait in list(attempt.context.side_state.blocked_waits)
         )
 
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:

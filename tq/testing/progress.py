@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 from tq.errors import StaleFence, TqError
 from tq.worker.attempts.inputs import Page, PageCallback
-from tq.worker.context import Channel, CheckpointCallback, Context
+from tq.worker.attempts.state import Channel, CheckpointCallback
+from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback, WriteResult
 
 Drive = Callable[[float | None, Callable[[], bool]], object]

@@ -120,7 +120,7 @@ class SyncHandlers:
     def _run(self, attempt: RunningAttempt, thread_id: int) -> AttemptOutcome:
         if attempt.context.cancelled:
             return STOPPED_OUTCOME
-        attempt.context.wait_by(VirtualEvent(self._idle))
+        attempt.context.use_cancel_event(VirtualEvent(self._idle))
         if attempt.context.channel is not None:
             attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive)
         frame = HandlerFrame(attempt, thread_id)

@@ -13,102 +13,25 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from tq import limits
-from tq.errors import InvalidRequest, InvalidState, NotInHandler, TqError
+from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
 from tq.protocol.outcomes import replace_surrogates
 from tq.worker.attempts import checkpoints
-from tq.worker.attempts.inputs import Inputs, PageCallback, Parent
-from tq.worker.attempts.log_capture import LogCapture
+from tq.worker.attempts.inputs import Inputs, Parent
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
+from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState, Channel
 from tq.worker.durable.branches import CURRENT_STEP
 from tq.worker.durable.step_log import StepLog
-from tq.worker.durable.writer import Row, WriteCallback, cluster_too_old
+from tq.worker.durable.writer import cluster_too_old
 from tq.worker.handlers import GivesUp
 from tq.worker.process_state import forks
 
-CheckpointCallback = Callable[[TqError | None], None]
-"""Called once with a checkpoint's error, or with None when the checkpoint is stored."""
 
-ProgressReport = tuple[float, float | None, str | None]
-"""``(done, total, note)``, as passed to ``Context.progress``."""
-
-EarlySubmission = tuple[str, bytes | tuple[bytes], list[bytes]]
-"""A submission made before the task's first step: its name, its step key and its task IDs.
-
-For a single task, the key is a 1-tuple of the payload, from which the real key is computed only if it is needed.
-"""
-
-
-class SideState:
-    """The parts of an attempt's state that most attempts never need.
-
-    Attributes:
-        log_capture: The captured log lines, or None if nothing was logged.
-        progress: The latest progress report.
-        is_progress_queued: Whether the channel already has this context queued for a progress report.
-        observed_errors: The errors that observers have seen, as the middleware's position and the error's name.
-        blocked_waits: The waits of threads that are blocked on the broker, to be woken on cancellation.
-    """
-
-    __slots__ = ("blocked_waits", "is_progress_queued", "log_capture", "observed_errors", "progress")
-
-    def __init__(self) -> None:
-        self.log_capture: LogCapture | None = None
-        self.progress: ProgressReport | None = None
-        self.is_progress_queued = False
-        self.observed_errors: list[tuple[int, str]] = []
-        self.blocked_waits: list[checkpoints.InterruptibleWait] = []
-
-
-class Channel(Protocol):
-    """Carries a handler's requests to the broker. The methods are thread-safe and do not block."""
-
-    def report_progress(self, context: Context) -> None:
-        """Send the context's latest progress report soon."""
-        ...
-
-    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None: ...
-
-    def fetch_page(
-        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
-    ) -> None:
-        """Request the next page of dependency results or step history. ``number`` identifies the request."""
-        ...
-
-    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        """Store step records. ``number`` is the number of the first one, counted across all attempts."""
-        ...
-
-    def suspend(self, context: Context) -> None:
-        """Note that the task is suspended, so that its function is stopped if it keeps running."""
-        ...
-
-    def now_ms(self) -> int:
-        """Return the monotonic time."""
-        ...
-
-    @property
-    def suspend_after_ms(self) -> int:
-        """How long a durable task may do nothing but wait before it is suspended."""
-        ...
-
-    @property
-    def supports_steps(self) -> bool:
-        """Whether all brokers can store step histories."""
-        ...
-
-
-class StreamPublisher(Protocol):
-    """Publishes the partial results of ``Context.stream``."""
-
-    def publish(self, context: Context, part: Any) -> None: ...
-
-
-class Context:
+class Context(AttemptState):
     """Information about the running task and its current attempt, with methods for progress and checkpoints.
 
     Get it with ``current()``. Middleware and low-level handlers receive it as an argument. The worker sets
@@ -135,8 +58,8 @@ class Context:
     """
 
     __slots__ = (
-        "_aside", "_event", "attempt", "cancelled", "channel", "checkpoint_data", "codec", "content_type", "crashes", "deadline", "fence",
-        "gives_up", "headers", "id_bytes", "inputs", "lost", "max_attempts", "memory", "order_key", "queue", "submitted", "teller", "type", "undone", "waits",
+        "attempt", "checkpoint_data", "content_type", "crashes", "deadline", "fence", "headers", "id_bytes",
+        "max_attempts", "order_key", "queue", "type",
     )  # fmt: skip
 
     def __init__(
@@ -163,6 +86,7 @@ class Context:
         ``gives_up`` is the handler's predicate for permanent errors, and ``remembered`` is the step history of earlier
         attempts. Without a ``channel``, as in a unit test, progress is discarded and checkpoints stay in memory.
         """
+        AttemptState.__init__(self, channel, inputs, gives_up)
         self.id_bytes = id_bytes
         self.type = type
         self.queue = queue
@@ -172,22 +96,11 @@ class Context:
         self.deadline = deadline
         self.headers = headers
         self.content_type = content_type
-        self.cancelled = False
-        self.lost = False
         self.checkpoint_data = checkpoint_data
-        self.channel = channel
-        self.inputs = inputs
         self.order_key = order_key
         self.max_attempts = max_attempts
-        self.gives_up = gives_up
-        self.codec: Any = None  # of the task, by which steps are remembered
-        self.submitted: list[EarlySubmission] | None = None
-        self.teller: StreamPublisher | None = None  # of its app; None: parts lead nowhere
-        self.undone: list[Any] | None = None  # in an undo: the step, if it has returned; None: nobody has asked yet
-        self.waits = 0  # for other tasks: calls that are under way now
-        self._event: threading.Event | None = None
-        self._aside: SideState | None = None
-        self.memory = None if remembered is None else StepLog(self, remembered)
+        if remembered is not None:
+            self.step_log = StepLog(self, remembered)
 
     def __repr__(self) -> str:
         return f"<Context {self.type} {self.id} attempt {self.attempt} fence {self.fence}>"
@@ -222,7 +135,7 @@ class Context:
 
         Check it to avoid writing the same log lines again on every replay.
         """
-        return self.memory is not None and self.memory.is_rerun
+        return self.step_log is not None and self.step_log.is_rerun
 
     def wait_cancelled(self, timeout: float) -> bool:
         """Block the calling thread until ``cancelled`` is set or the timeout elapses.
@@ -236,9 +149,9 @@ class Context:
         Returns:
             True if the function should stop, or False if the timeout elapsed first.
         """
-        event = self._event
+        event = self._cancel_event
         if event is None:
-            event = self._event = threading.Event()
+            event = self._cancel_event = threading.Event()
         # Check the flag after publishing the event. A concurrent ``cancel`` then either sees the event or has already
         # set the flag.
         if self.cancelled:
@@ -256,9 +169,9 @@ class Context:
             error: The exception that the task raised.
         """
         outcome, body = outcome_of_error(error, self.gives_up)
-        if self.memory is not None and self.memory.waits.suspension is not None:
+        if self.step_log is not None and self.step_log.waits.suspension is not None:
             return True
-        is_inherited = self.memory is not None and self.memory.waits.is_from_waits(error)
+        is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
         return outcome != FAIL or not (body[1] or is_inherited or is_last_attempt(self))
 
     @property
@@ -278,10 +191,6 @@ class Context:
         """
         return OwnGroup((self.id_bytes, self.fence))
 
-    def wait_by(self, event: Any) -> None:
-        """Make ``wait_cancelled`` use this replacement for ``threading.Event``, so that it follows virtual time."""
-        self._event = event
-
     def progress(self, done: float, total: float | None = None, note: str | None = None) -> None:
         """Report the task's progress, which ``tq status`` and ``TaskInfo.progress`` show while the task is running.
 
@@ -297,7 +206,7 @@ class Context:
         Raises:
             InvalidRequest: ``done`` or ``total`` is not a number from 0 to ``2**53``.
         """
-        self.aside.progress = (
+        self.side_state.progress = (
             _validate_progress_number("done", done),
             None if total is None else _validate_progress_number("total", total),
             None if note is None else replace_surrogates(str(note)[: limits.PROGRESS_NOTE_CHARS_MAX]),
@@ -318,8 +227,8 @@ class Context:
             InvalidRequest: The value cannot be serialized.
             PayloadTooLarge: The serialized value exceeds 4 MiB.
         """
-        if self.teller is not None and not forks.is_forked():
-            self.teller.publish(self, part)
+        if self.stream_publisher is not None and not forks.is_forked():
+            self.stream_publisher.publish(self, part)
 
     def checkpoint(self, data: bytes | None) -> None:
         """Save data from which a later attempt can resume, and block until the cluster has stored it.
@@ -353,66 +262,21 @@ class Context:
         """
         return checkpoints.asave_checkpoint(self, data)
 
-    def has_submitted(self, noted: EarlySubmission) -> None:
-        """Record a submission, so that a replay does not repeat it if the task later runs a step. Called by tq."""
-        with _LAZY_INIT_LOCK:
-            if self.submitted is None:
-                self.submitted = []
-            # One more than the limit, so that the first step fails.
-            if len(self.submitted) <= limits.STEP_LOG_ROWS_MAX:
-                self.submitted.append(noted)
-
-    def take_submitted(self) -> list[EarlySubmission]:
-        with _LAZY_INIT_LOCK:
-            submitted, self.submitted = self.submitted, None
-            return submitted or []
-
-    def remembering(self) -> StepLog:
+    def ensure_step_log(self) -> StepLog:
         """Return the step history, creating it on first use. Raises ``Snooze`` if the cluster cannot store one yet."""
-        if self.memory is not None:
-            return self.memory
-        with _LAZY_INIT_LOCK:
-            if self.memory is None:
+        if self.step_log is not None:
+            return self.step_log
+        with LAZY_INIT_LOCK:
+            if self.step_log is None:
                 if self.channel is not None and not self.channel.supports_steps:
                     raise cluster_too_old()
-                self.memory = StepLog(self, None)
-            return self.memory
-
-    @property
-    def aside(self) -> SideState:
-        """The attempt's progress, log lines and checkpoint waits. Created lazily, because most tasks have none."""
-        if self._aside is None:
-            self._aside = SideState()
-        return self._aside
-
-    @property
-    def word(self) -> ProgressReport | None:
-        """The latest progress report, or None."""
-        return None if self._aside is None else self._aside.progress
-
-    @property
-    def logged(self) -> LogCapture | None:
-        return None if self._aside is None else self._aside.log_capture
-
-    def cancel(self, *, lost: bool = False) -> None:
-        """Notify the running function that it should stop. Called by the worker."""
-        if lost:
-            self.lost = True
-        self.cancelled = True
-        event = self._event
-        if event is not None:
-            event.set()
-        if self._aside is not None:
-            for wait in list(self._aside.blocked_waits):
-                wait.wake()
-
-
-_LAZY_INIT_LOCK: Final = threading.Lock()
+                self.step_log = StepLog(self, None)
+            return self.step_log
 
 
 def is_last_attempt(context: Context) -> bool:
     """Return whether this is the task's last attempt. A run that made progress counts as the first attempt."""
-    attempt = 1 if context.memory is not None and context.memory.has_progressed else context.attempt
+    attempt = 1 if context.step_log is not None and context.step_log.has_progressed else context.attempt
     return attempt >= context.max_attempts
 
 
@@ -448,11 +312,11 @@ def waiting_for_tasks(untimed_task_id: bytes | None = None) -> Iterator[None]:
             "a task cannot wait for its own result, because it would never finish. This happens when a task submits "
             "with its own `unique` or `idempotency_key` value, which returns the running task. Use a different key."
         )
-    context.waits += 1
+    context.task_waits += 1
     try:
         yield
     finally:
-        context.waits -= 1
+        context.task_waits -= 1
 
 
 _worker_checks: Final[list[Callable[[], bool]]] = []

@@ -85,16 +85,16 @@ def admit_and_capture(fields: Mapping[str, Any]) -> bool:
 
 def _get_capture(context: Context) -> LogCapture:
     """Return the attempt's log capture, creating it on first use."""
-    capture = context.logged
+    capture = context.log_capture
     if capture is None:
-        capture = context.aside.log_capture = LogCapture()
+        capture = context.side_state.log_capture = LogCapture()
     return capture
 
 
 def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome:
     """Return the outcome of a finished attempt, with its last lines if it failed."""
     log_setup.flush_printed()
-    capture = context.logged
+    capture = context.log_capture
     if capture is None:
         return outcome
     report_dropped_lines(context)
@@ -113,7 +113,7 @@ def warn_unused_steps(context: Context) -> None:
 
     The check is skipped if the function was not called, as when a workflow that it returned has finished.
     """
-    names = context.memory.unused_step_names if context.memory is not None and context.codec is not None else []
+    names = context.step_log.unused_step_names if context.step_log is not None and context.codec is not None else []
     if names:
         get_log().warning(
             "task completed without replaying some stored steps",
@@ -142,8 +142,8 @@ def warn_cannot_suspend(context: Context) -> None:
 
 def report_dropped_lines(context: Context, count: int = 0) -> None:
     """Report the lines that the rate limit dropped. ``count`` adds those of a child process that was killed."""
-    if context.logged is not None:
-        count += context.logged.take_dropped()
+    if context.log_capture is not None:
+        count += context.log_capture.take_dropped()
     if count:
         log = (
             get_log().error if "error" in log_setup.current_settings() else get_log().warning

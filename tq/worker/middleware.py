@@ -133,7 +133,7 @@ class Observer(Middleware):
 
 def is_suspended(ctx: Context) -> bool:
     """Return whether a durable task is unwinding in order to run again later, so that its exception is no failure."""
-    step_log = ctx.memory
+    step_log = ctx.step_log
     return step_log is not None and (
         step_log.waits.suspension is not None or isinstance(step_log.writer.failure, Stopped)
     )
@@ -145,7 +145,7 @@ def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | N
     variables = copy_context()  # the function may be called within the context of an unrelated task
 
     def notify(failure: Failure) -> None:
-        seen = failure.context.aside.observed_errors
+        seen = failure.context.side_state.observed_errors
         for index, observer in observers:
             if (index, failure.type) in seen:
                 continue
@@ -219,14 +219,14 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
         decisive = deciding(error)
         # These two can still end as a failure, which the observer cannot tell from the exception.
         if not isinstance(decisive, Snooze) and not (isinstance(decisive, Fatal) and decisive.may_fit_elsewhere):
-            ctx.aside.observed_errors.append((index, error_type_name(type(decisive))))
+            ctx.side_state.observed_errors.append((index, error_type_name(type(decisive))))
 
     def on_result(payload: bytes, ctx: Context, result: Any) -> Any:
         if is_result_final and not ctx.cancelled and not is_suspended(ctx):
             kind, body = outcome_of_result("", result)
             if kind == FAIL:
                 type_, message, _trace = body[0]
-                ctx.aside.observed_errors.append((index, type_))
+                ctx.side_state.observed_errors.append((index, type_))
                 layers[index].failed_inside(Failure(ctx, payload, type_, message, will_retry=False))
         return result
 

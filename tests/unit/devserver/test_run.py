@@ -26,15 +26,15 @@ def test_ports_prefer_the_requested_port_unless_it_is_taken() -> None:
 
 
 def test_concurrent_instances_choose_different_ports() -> None:
-    """Neither listens yet."""
-    with PortReservations() as mine, PortReservations() as theirs:
-        first, second = (choose_addresses(None, 3, {}, ports) for ports in (mine, theirs))
+    """Neither instance is listening yet."""
+    with PortReservations() as first_ports, PortReservations() as second_ports:
+        first, second = (choose_addresses(None, 3, {}, ports) for ports in (first_ports, second_ports))
         chosen = [address for node in (*first, *second) for address in (node.listen, node.metrics, node.peer, node.web)]
     assert len(set(chosen)) == len(chosen)
 
 
 def test_released_port_is_immediately_reusable() -> None:
-    """Also for a broker that listens there, and after one that had clients."""
+    """A broker can listen on a reserved port, and the port can be reserved again after it has had clients."""
     with PortReservations() as ports:
         port = ports.choose()
         with socket.create_server((brokers.HOST, port)) as listener, socket.create_connection((brokers.HOST, port)):
@@ -82,8 +82,8 @@ def test_single_broker_command_and_environment() -> None:
 def test_cluster_node_uses_a_config_file_and_ignores_node_variables() -> None:
     command = brokers.broker_command(THREE[1], Path("/data"), "info", is_cluster=True)
     assert command == ["broker", "--config", "/data/n2.toml", "--log-level", "info"]
-    given = {"TQ_NODE__ID": "n9", "TQ_NODE__METRICS_LISTEN": "x", "TQ_LEASES__LEASE_MS": "9"}
-    environ = brokers.broker_environ(given, THREE[1], is_cluster=True)
+    user_environ = {"TQ_NODE__ID": "n9", "TQ_NODE__METRICS_LISTEN": "x", "TQ_LEASES__LEASE_MS": "9"}
+    environ = brokers.broker_environ(user_environ, THREE[1], is_cluster=True)
     assert "TQ_NODE__ID" not in environ
     assert (environ[brokers.METRICS_VARIABLE], environ["TQ_LEASES__LEASE_MS"]) == (THREE[1].metrics, "9")
 

@@ -12,14 +12,14 @@ from tq.worker.handlers import Handlers
 
 
 class CallLog:
-    """What has happened, in order."""
+    """The events that handlers have recorded, in order."""
 
     def __init__(self) -> None:
         self.entries: list[Any] = []
 
 
 def create_handlers(call_log: CallLog) -> Handlers:
-    """Types: echo, fail, fatal, snooze, nap (trio), doze (asyncio); the payload of the last two is how long."""
+    """Return the handlers. ``nap`` sleeps on trio and ``doze`` on asyncio, for the seconds in the payload."""
     registry = Handlers()
 
     @registry.handler("echo")

@@ -17,7 +17,7 @@ Play = Callable[[Callable[[], Awaitable[None]]], None]
 
 @pytest.fixture(params=["trio", "asyncio"])
 def play(request: pytest.FixtureRequest) -> Play:
-    """Runs a scenario, which must not take long: time is virtual."""
+    """Return a function that runs a scenario on each event loop, with a real-time limit."""
 
     async def in_time(scenario: Callable[[], Awaitable[None]]) -> None:
         with anyio.fail_after(30):
@@ -49,7 +49,7 @@ def test_async_client_supports_the_real_operations(play: Play) -> None:
 
 
 def test_other_coroutines_run_before_time_advances(play: Play) -> None:
-    """Two that wait drive one world, and a third one, which does not, is not left behind by the clock."""
+    """Two waiting coroutines drive the simulation, and time does not advance ahead of a third that is not waiting."""
 
     async def scenario() -> None:
         with memory_broker() as broker:
@@ -168,7 +168,7 @@ def test_app_submits_through_the_async_client(play: Play) -> None:
 
 
 def test_sync_handler_can_run_its_own_event_loop() -> None:
-    """As in a worker's thread, though the coroutine of the test drives it in that of its own loop."""
+    """As in a real worker's thread, no loop is running, although the test's coroutine drives the simulation."""
     app = App()
 
     @app.task(name="half")
@@ -182,7 +182,7 @@ def test_sync_handler_can_run_its_own_event_loop() -> None:
     async def scenario() -> None:
         with inline(app):
             assert await (await half.asubmit(4)).aresult(5) == 2
-        async with asyncio.timeout(30):  # which needs the present task
+        async with asyncio.timeout(30):  # This requires the current task to be restored.
             await asyncio.sleep(0)
 
     asyncio.run(scenario())

@@ -68,7 +68,7 @@ def test_thread_work_is_awaited_in_real_time() -> None:
 
 
 def test_executor_threads_exit_with_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However few turns it has: what ends them is real work, too."""
+    """Joining them counts as external work, so it does not use up the loop's turns."""
     monkeypatch.setattr(loop_handoff, "CLOSE_TURNS_MAX", 2)
     registry = Handlers()
 

@@ -124,7 +124,7 @@ def test_faults_are_repaired_before_the_final_checks() -> None:
         nodes.partition(["n1"], ["n2"])
 
 
-# ---- a broken promise is seen --------------------------------------------------------------------------------------
+# ---- violations are detected --------------------------------------------------------------------------
 
 
 def test_diverging_node_is_detected() -> None:

@@ -14,7 +14,7 @@ from tq.testing.connection import ConnectFailed, ReconnectingConnection
 
 
 class Owner:
-    """Of a line; writes down what it is told."""
+    """An actor that owns a ``ReconnectingConnection`` and records its callbacks."""
 
     def __init__(self, nodes: Cluster, endpoint: str = "owner") -> None:
         self.world = nodes._runtime
@@ -72,7 +72,7 @@ def test_unanswered_handshake_times_out() -> None:
     with cluster(3) as nodes:
         runtime = nodes._runtime
         owner = Owner(nodes)
-        owner.line.pump()  # the greeting is on its way
+        owner.line.pump()  # HELLO is now in flight.
         runtime.partitions = [{"owner"}, set(nodes.nodes)]
         nodes.advance(HELLO_REPLY_TIMEOUT_MS / 1000 + 2)
         assert owner.told == []

@@ -1,4 +1,8 @@
-"""Uses each documented feature as a user's test would, to show that the checkers accept correct programs."""
+"""Uses each documented feature as a user's test would, to show that the checkers accept correct programs.
+
+The checkers in ``tq/sim/checkers`` verify all of tq's guarantees, so a feature that they do not model would fail a
+correct test. Each scenario therefore asserts only that its feature was exercised.
+"""
 
 from __future__ import annotations
 
@@ -216,7 +220,7 @@ def weeks_pass(broker: MemoryBroker) -> None:
     assert note.options(idempotency_key="w", unique="w").submit(2) != first
 
 
-# ---- what handlers say ----------------------------------------------------------------------------------------
+# ---- verdicts and checkpoints -------------------------------------------------------------------------
 
 
 @scenario
@@ -285,7 +289,7 @@ def purges(broker: MemoryBroker) -> None:
 
 
 @scenario
-def who_is_refused_has_changed_nothing(broker: MemoryBroker) -> None:
+def rejected_changes_have_no_effect(broker: MemoryBroker) -> None:
     handle = aslow.submit(5)
     broker.advance(1)
     for change in (handle.retry, lambda: broker.client.purge(handle.id)):
@@ -495,14 +499,14 @@ def test_scenario_with_inline(name: str) -> None:
 
 @pytest.mark.parametrize("overlap", ["skip", "queue", "cancel", "allow"])
 def test_advance_starts_no_handlers_past_the_requested_time(overlap: Any) -> None:
-    """A plain handler that has begun ends first: it is in the test's thread. Nothing else begins."""
+    """A ``def`` handler that has started must finish, because it runs in the test's thread. No other one starts."""
     mine = App()
-    begun: list[float] = []
+    start_times: list[float] = []
 
     @mine.cron("@every 60s", overlap=overlap)
     @mine.task
     def sync() -> None:
-        begun.append(broker.now.timestamp())
+        start_times.append(broker.now.timestamp())
         current().wait_cancelled(90)
 
     with memory_broker() as broker:
@@ -511,7 +515,7 @@ def test_advance_starts_no_handlers_past_the_requested_time(overlap: Any) -> Non
         for n in range(1, 4):
             broker.advance(300)
             assert 300 * n <= broker.now.timestamp() - start <= 300 * n + 90 * n
-    assert 6 <= len(begun) <= 20
+    assert 6 <= len(start_times) <= 20
 
 
 @pytest.mark.parametrize("overlap", ["queue", "allow"])

@@ -21,7 +21,7 @@ def history_of(simulation: Any) -> HistoryRecorder:
 
 
 def busy(broker: MemoryBroker) -> None:
-    """A little of all."""
+    """Submit, cancel, read, retry and purge some tasks."""
     client = broker.client
     broker.worker(create_handlers(CallLog()))
     ids = [client.submit("echo", str(number).encode(), priority=50 + number).id for number in range(5)]
@@ -51,7 +51,7 @@ def test_history_records_all_requests() -> None:
         }  # fmt: skip
 
 
-def spoiled(what: str) -> None:
+def run_with_corrupted_history(what: str) -> None:
     with memory_broker() as broker:
         busy(broker)
         records = history_of(broker).records
@@ -73,7 +73,7 @@ def spoiled(what: str) -> None:
 @pytest.mark.parametrize("what", ["invented", "outcome", "fence", "read", "duplicate", "count"])
 def test_violation_is_detected(what: str) -> None:
     with pytest.raises(Breach, match=rf"bug in tq:\n(.|\n)*{what}"):
-        spoiled(what)
+        run_with_corrupted_history(what)
 
 
 def test_unanswered_request_may_have_been_applied() -> None:

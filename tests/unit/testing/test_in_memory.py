@@ -143,7 +143,7 @@ def lit(lamp: str = resource("lamp")) -> str:
     return lamp
 
 
-# ---- a broker alone ----------------------------------------------------------------------------------------------
+# ---- memory_broker ------------------------------------------------------------------------------------
 
 
 def test_memory_broker_serves_the_client_api() -> None:
@@ -191,12 +191,12 @@ def test_handler_can_be_cancelled_while_submitting() -> None:
 
 
 def test_app_gets_its_own_client_back_afterwards() -> None:
-    mine = App("127.0.0.1:1", reach=0.01, timeout=0.02)
+    own_app = App("127.0.0.1:1", reach=0.01, timeout=0.02)
     with memory_broker() as broker:
-        broker.use(mine)
-        assert mine.client is broker.client
-    assert mine.client is not broker.client
-    mine.close()
+        broker.use(own_app)
+        assert own_app.client is broker.client
+    assert own_app.client is not broker.client
+    own_app.close()
 
 
 def test_backoff_and_delay_use_the_virtual_clock() -> None:
@@ -302,7 +302,7 @@ def test_inline_handler_can_wait_for_its_child() -> None:
 
 @pytest.mark.parametrize(("kind", "n"), [("def", 1), ("asyncio", 6), ("trio", 6)])
 def test_handlers_of_two_apps_can_call_each_other(kind: str, n: int) -> None:
-    """Each with a broker of its own. 1: the other one asks back."""
+    """Each app has its own broker. With ``n=1``, the second app calls back into the first."""
     first, second = App(), App()
 
     @second.task(name="add")
@@ -335,7 +335,7 @@ def test_inline_runs_a_delayed_task_immediately() -> None:
 
 
 def test_inline_leaves_delayed_children_for_the_test() -> None:
-    """Its retries do not: they are part of what runs now."""
+    """Retries of the tasks that a handler submits do run immediately."""
     with inline(app) as simulation:
         handle = sign_up.submit("ada")
         assert handle.result() == "welcome ada"
@@ -366,7 +366,7 @@ def test_inline_runs_a_delayed_batch_immediately() -> None:
     with inline(app):
         double.options(delay=86_400).submit_many([(Point(1),), (Point(2),)])
         assert len(RAN) == 3
-        app.client.submit("nobody.has_this", b"")  # waits for a worker, and nobody for it
+        app.client.submit("nobody.has_this", b"")  # No worker has this type, and submit does not wait for one.
 
 
 def test_inline_stops_after_the_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,13 +15,13 @@ KINDS = ("plain", "on_trio", "on_asyncio")
 
 
 def handlers(starts: list[Any], simulation: list[Any]) -> Handlers:
-    """Each goes on where the attempt before has got to, and fails at the third step of the first."""
+    """Return handlers that resume from their checkpoint, and fail at the third step of their first attempt."""
     registry = Handlers()
 
     def steps(ctx: Context) -> range:
-        begun = int(ctx.checkpoint_data or b"0")
-        starts.append((ctx.attempt, begun))
-        return range(begun, 5)
+        start = int(ctx.checkpoint_data or b"0")
+        starts.append((ctx.attempt, start))
+        return range(start, 5)
 
     @registry.handler("plain")
     def plain(payload: bytes, ctx: Context) -> bytes:

@@ -100,8 +100,8 @@ def test_errors_are_the_raised_exceptions() -> None:
         assert "tq/testing" not in str(trace), "our frames are no use to users"
 
 
-def story(seed: int, size: int) -> tuple[list[object], list[object]]:
-    """What handlers did, and what events were seen."""
+def run_scenario(seed: int, size: int) -> tuple[list[object], list[object]]:
+    """Run a fixed scenario, and return the handlers' calls and the events."""
     call_log = CallLog()
     with cluster(size, seed=seed) as nodes:
         events = nodes.client.events()
@@ -121,11 +121,11 @@ def story(seed: int, size: int) -> tuple[list[object], list[object]]:
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_same_seed_gives_the_same_run(size: int) -> None:
-    assert story(7, size) == story(7, size)
+    assert run_scenario(7, size) == run_scenario(7, size)
 
 
 def test_different_seed_gives_a_different_run() -> None:
-    assert story(7, 1)[1] != story(8, 1)[1]
+    assert run_scenario(7, 1)[1] != run_scenario(8, 1)[1]
 
 
 def test_exception_gets_a_note_with_the_seed() -> None:
@@ -136,7 +136,7 @@ def test_exception_gets_a_note_with_the_seed() -> None:
 
 
 def test_other_threads_can_drive_the_simulation() -> None:
-    """As web frameworks' clients for tests do it."""
+    """The test clients of web frameworks do this."""
     results: list[bytes | None] = []
 
     def elsewhere(client: Client) -> None:
@@ -178,7 +178,7 @@ def test_invalid_app_is_rejected() -> None:
         with pytest.raises(ConfigError, match="no tasks yet"):
             broker.worker(type(create_handlers(CallLog()))())
         with pytest.raises(ConfigError, match="App` instance, got <module 'pytest'"):
-            broker.run(pytest)  # the module that has it, perhaps
+            broker.run(pytest)  # A module instead of its app.
 
 
 def test_idle_time_takes_few_steps() -> None:

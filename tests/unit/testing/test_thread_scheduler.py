@@ -14,7 +14,7 @@ import trio
 from tq import App, InvalidState, Retry, TaskFailed
 from tq.testing import Inline, MemoryBroker, cluster, inline, memory_broker, thread_scheduler
 
-pytestmark = pytest.mark.timeout(60)  # what goes wrong here waits for ever
+pytestmark = pytest.mark.timeout(60)  # A failure here would hang forever.
 
 app = App()
 Send = Callable[..., Awaitable[Any]]
@@ -41,7 +41,7 @@ CHILDREN = {"double": double, "slowly": slowly, "idly": idly}
 
 
 async def sends(send: Send, child: str) -> list[int]:
-    """Submits, waits and listens in other threads."""
+    """Submit, wait and subscribe from other threads."""
     task = CHILDREN[child]
     first = await send(task.submit, 1)
     second = await send(task.options(delay=20).submit, 2)
@@ -67,7 +67,7 @@ async def on_asyncio(child: str) -> list[int]:
 
 @app.task(retry=Retry(max_attempts=1))
 def plainly(child: str) -> list[int]:
-    """With several threads at once, one of which has a loop."""
+    """Wait from several threads concurrently, one of which runs an event loop."""
 
     async def ask() -> int:
         return await (await CHILDREN[child].asubmit(2)).aresult()
@@ -114,7 +114,7 @@ def test_coroutine_that_blocks_its_loop_gets_its_result(monkeypatch: pytest.Monk
 
 
 def test_handlers_can_wait_for_each_other_in_any_order() -> None:
-    """The one that came last ends last."""
+    """The handler that started last also finishes last."""
 
     @app.task(runtime="asyncio")
     async def waits_for(id: str) -> str:
@@ -145,7 +145,7 @@ def test_result_from_an_unknown_thread_is_received() -> None:
 
 
 def test_waiting_thread_does_not_advance_time() -> None:
-    """And not because a handler's thread waits. It is told when the simulation is over."""
+    """The thread gets an error when the simulation ends."""
     caught: list[InvalidState] = []
 
     def wait(handle: Any) -> None:

@@ -98,7 +98,7 @@ def test_blocking_client_call_drives_the_simulation() -> None:
 
     @registry.handler("caller")
     async def caller(payload: bytes, ctx: Context) -> bytes:
-        child = broker.client.submit("plain", b"x")  # blocks this loop for a moment
+        child = broker.client.submit("plain", b"x")  # Blocks this loop briefly.
         await trio.sleep(1)
         return broker.client.wait(child.id, 5).result or b""
 

@@ -1,3 +1,3 @@
-"""A module that a worker could import, and its children cannot."""
+"""A module that fails when a child process imports it."""
 
 raise RuntimeError("only the first process may import this")

@@ -21,14 +21,14 @@ def create_attempt(handlers: Handlers, type: str, payload: bytes = b"", number: 
     return RunningAttempt(number.to_bytes(16, "big"), 1_000 + number, payload, handler, create_context(number, type))
 
 
-def request_stop(attempt: RunningAttempt, why: StopReason = StopReason.CANCEL) -> None:
-    """What the core does before it hands a job to ``Executor.stop``."""
-    attempt.context.cancel(lost=why is StopReason.LOST)
-    attempt.stop_reason = why
+def request_stop(attempt: RunningAttempt, reason: StopReason = StopReason.CANCEL) -> None:
+    """Do what the core does before it calls ``Executor.stop``."""
+    attempt.context.cancel(lost=reason is StopReason.LOST)
+    attempt.stop_reason = reason
 
 
 class OutcomeRecorder:
-    """``done`` for an executor: what was said, by number of the task. ``wait`` for as many."""
+    """A ``FinishCallback`` that records each outcome with its task's number."""
 
     def __init__(self) -> None:
         self.outcomes: list[tuple[int, AttemptOutcome]] = []

@@ -39,7 +39,7 @@ def context(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("keeps", executor="process")
 def keeps(payload: bytes, ctx: Context) -> bytes:
-    """Keeps its payload; what was kept before, and what is now."""
+    """Save the payload as a checkpoint, and return the previous and the new checkpoint."""
     global last
     last = ctx
     old = ctx.checkpoint_data
@@ -61,7 +61,7 @@ def pays(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("takes", executor="process")
 def takes(payload: bytes, ctx: Context) -> bytes:
-    """The results of others, and what was kept beside them."""
+    """Save a checkpoint, and return the end of the dependencies' results."""
     ctx.checkpoint(b"here")
     return b" ".join([parent.result or b"" for parent in ctx.parents])[-20:]
 
@@ -71,10 +71,10 @@ last: Context | None = None
 
 @HANDLERS.handler("talks-of-the-last", executor="process")
 def talks_of_the_last(payload: bytes, ctx: Context) -> bytes:
-    """What a thread might do that an earlier job has left behind."""
+    """Use the previous attempt's context, as a leaked thread might."""
     assert last is not None
     last.progress(99)
-    time.sleep(2 * limits.PROGRESS_MS / 1000)  # until that has left
+    time.sleep(2 * limits.PROGRESS_MS / 1000)  # Wait until the report has been sent.
     try:
         last.checkpoint(payload)
     except StaleFence as error:
@@ -100,7 +100,7 @@ def segfault(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("spin", executor="process")
 def spin(payload: bytes, ctx: Context) -> bytes:
-    """Pure Python without end; touches the file that the payload names first, and says when it was stopped."""
+    """Create the file that the payload names, spin until stopped, and record the stop in that file."""
     path = Path(payload.decode())
     path.touch()
     try:
@@ -113,14 +113,14 @@ def spin(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("awaits", executor="process")
 def awaits(payload: bytes, ctx: Context) -> None:
-    """A task of its own."""
-    with ctx.remembering().waits.owning(bytes(16)):
+    """Spin while owning a child task."""
+    with ctx.ensure_step_log().waits.owning(bytes(16)):
         spin(payload, ctx)
 
 
 @HANDLERS.handler("stubborn", executor="process")
 def stubborn(payload: bytes, ctx: Context) -> bytes:
-    """One that no exception ends."""
+    """Ignore every ``Stopped``."""
     Path(payload.decode()).touch()
     while True:
         try:
@@ -131,14 +131,14 @@ def stubborn(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("hog", executor="process")
 def hog(payload: bytes, ctx: Context) -> None:
-    """Holds the interpreter for hours, in one call of C: no other thread of the process runs."""
+    """Hold the GIL for hours in one C call, so that no other thread runs."""
     Path(payload.decode()).touch()
     re.match("(a+)+$", "a" * 60 + "b")
 
 
 @HANDLERS.handler("signals", executor="process")
 def signals(payload: bytes, ctx: Context) -> bytes:
-    """A terminal's Ctrl-C reaches all processes of a group; here the worker decides."""
+    """Receive the signals that a terminal sends to the whole process group. A child must ignore them."""
     os.kill(os.getpid(), signal.SIGINT)
     os.kill(os.getpid(), signal.SIGTERM)
     sys.stderr.flush()
@@ -147,7 +147,7 @@ def signals(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("close", executor="process")
 def close(payload: bytes, ctx: Context) -> bytes:
-    """Closes every descriptor it finds, the worker's too, and works on."""
+    """Close every descriptor, including the pipe to the worker, and keep running."""
     os.closerange(3, 10_000)
     Path("/dev/null").read_bytes()
     time.sleep(float(payload or b"0"))
@@ -156,7 +156,7 @@ def close(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("fork", executor="process")
 def fork(payload: bytes, ctx: Context) -> bytes:
-    """The copy goes on in the way that the payload says."""
+    """Fork, and let the forked process do what the payload says."""
     if payload == b"in a pool":
         with ThreadPoolExecutor() as pool:
             return pool.submit(_fork, payload, ctx).result()
@@ -165,7 +165,7 @@ def fork(payload: bytes, ctx: Context) -> bytes:
 
 def _fork(payload: bytes, ctx: Context) -> bytes:
     if os.fork() == 0:
-        os.close(2)  # what it says there is no matter of the tests
+        os.close(2)  # Keep its traceback out of the test output.
         ctx.progress(99)
         match payload:
             case b"raises":
@@ -185,7 +185,7 @@ def _fork(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("spoil", executor="process")
 def spoil(payload: bytes, ctx: Context) -> bytes:
-    """Changes all that its process has one of."""
+    """Change every kind of process-wide state."""
     os.chdir("/")
     os.umask(0)
     os.environ.clear()
@@ -208,7 +208,7 @@ def spoil(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("leave", executor="process")
 def leave(payload: bytes, ctx: Context) -> bytes:
-    """Threads or descriptors, more than a process should keep."""
+    """Leak threads or descriptors, depending on the payload."""
     if payload == b"threads":
         for _ in range(150):
             threading.Thread(target=threading.Event().wait, daemon=True).start()
@@ -234,7 +234,7 @@ def surroundings(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("abandon", executor="process")
 def abandon(payload: bytes, ctx: Context) -> None:
-    """Never ends, and is given up by another thread."""
+    """Block forever, while another thread exits the process with an outcome."""
     child: Any = ctx.channel
     threading.Timer(0.05, child.exit_with_outcome, (ctx, build_failure("Slow", "too slow", "", permanent=True))).start()
     threading.Event().wait()

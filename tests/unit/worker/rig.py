@@ -28,7 +28,7 @@ async def _async_handler(payload: bytes, ctx: Context) -> bytes:
 
 
 def create_handlers() -> Handlers:
-    """Types ``t``, ``p`` and ``c``, for thread, process and coroutine."""
+    """Return handlers of the types ``t`` (thread), ``p`` (process) and ``c`` (coroutine)."""
     handlers = Handlers()
     handlers.register("t", _sync_handler)
     handlers.register("p", _sync_handler, executor="process")
@@ -50,7 +50,7 @@ class CoreRig:
         features: list[str] | None = None,
         **more: Any,
     ) -> None:
-        self.features = features or []  # of the broker
+        self.features = features or []  # The broker's features.
         self.clock = VirtualClock()
         settings = WorkerSettings("w", ["default"], concurrency, drain_ms, {"pid": 1}, has_others, **more)
         self.core = WorkerCore(settings, handlers or create_handlers(), self.clock, SeededRandom(7))
@@ -62,13 +62,13 @@ class CoreRig:
     # ---- the broker --------------------------------------------------------------------------------
 
     def connect(self, ahead_ms: int = 0) -> None:
-        """ahead_ms: of the cluster's clock, before ours."""
+        """Complete a handshake. ``ahead_ms`` is how far the cluster's clock is ahead of the worker's."""
         time_ms = self.clock.wall_ms() + ahead_ms
         hello = m.HelloReply(0, 1, self.features, {}, 1_000, b"C" * 16, "n1", None, "tq/test", time_ms)
         self.core.on_connected(hello)
 
     def open(self) -> m.ClaimTask:
-        """Connect and register; the first claim."""
+        """Connect and register, and return the first claim."""
         self.connect()
         self.register()
         return self.expect_message(m.ClaimTask)
@@ -79,14 +79,14 @@ class CoreRig:
         return request
 
     def reply_with_grants(self, claim: m.ClaimTask, *grants: list[Any]) -> list[RunningAttempt]:
-        """Answer a claim; the jobs that begin for it."""
+        """Reply to a claim, and return the attempts that start."""
         before = len(self.started)
         self.core.on_message(m.ClaimReply(claim.rid, 5, list(grants)))
         self.last_output = self.step()
         return self.started[before:]
 
     def acknowledge(self, report: m.TaskResult, *items: Any) -> list[m.Message]:
-        """Answer outcomes, with 0 (applied) each unless said; what comes next."""
+        """Acknowledge outcomes, by default as applied, and return the messages that follow."""
         self.core.on_message(m.ResultReply(report.rid, 9, list(items) or [0] * len(report.items)))
         return self.step()
 
@@ -99,18 +99,18 @@ class CoreRig:
     def step(self) -> list[m.Message]:
         core = self.core
         messages = core.step()
-        for mine, theirs in (
+        for collected, pending in (
             (self.started, core.attempts.to_start),
             (self.stopped, core.attempts.to_stop),
             (self.killed, core.attempts.to_kill),
             (self.log_events, core.log_events),
         ):
-            mine.extend(theirs)  # type: ignore[arg-type]
-            theirs.clear()
+            collected.extend(pending)  # type: ignore[arg-type]
+            pending.clear()
         return messages
 
     def advance(self, ms: int) -> list[m.Message]:
-        """Let time pass as the shell does: a step whenever the core asked for one."""
+        """Advance time, stepping the core whenever it asks to be woken. Return the messages that it sends."""
         end_ms = self.clock.monotonic_ms() + ms
         messages = []
         for _ in range(10_000):
@@ -123,7 +123,7 @@ class CoreRig:
         raise AssertionError("the core wants to be woken without end")
 
     def expect_message(self, kind: type[T]) -> T:
-        """The only message of a step, which is of this kind."""
+        """Step the core, and return its only message, which must be of this kind."""
         (message,) = self.step()
         assert isinstance(message, kind), message
         return message
@@ -151,6 +151,6 @@ def create_grant(
 
 
 def only_message(messages: list[m.Message], kind: type[T]) -> T:
-    """The one message of this kind among others."""
+    """Return the only message of this kind."""
     (match,) = [message for message in messages if isinstance(message, kind)]
     return match

@@ -27,7 +27,7 @@ def test_wait_cancelled_returns_on_cancellation() -> None:
     waited = []
     thread = threading.Thread(target=lambda: waited.append(context.wait_cancelled(60)))
     thread.start()
-    while context._event is None:
+    while context._cancel_event is None:
         pass
     context.cancel()
     thread.join(20)
@@ -56,21 +56,21 @@ def test_progress_must_be_a_number(wrong: object) -> None:
     if wrong is not None:
         with pytest.raises(InvalidRequest, match="total"):
             context.progress(0, wrong)  # type: ignore[arg-type]
-    assert context.word is None
+    assert context.latest_progress is None
 
 
 def test_progress_keeps_the_latest_report() -> None:
     context = create_context()
     context.progress(1, 2, "x" * 300)
-    assert context.word == (1, 2, "x" * limits.PROGRESS_NOTE_CHARS_MAX)
+    assert context.latest_progress == (1, 2, "x" * limits.PROGRESS_NOTE_CHARS_MAX)
     context.progress(Fraction(3, 2))  # type: ignore[arg-type]
-    assert context.word == (1.5, None, None)
+    assert context.latest_progress == (1.5, None, None)
 
 
 def test_progress_note_is_valid_utf8() -> None:
     context = create_context()
     context.progress(1, 2, "reading caf\udce9.txt")
-    assert context.word == (1, 2, "reading caf?.txt")
+    assert context.latest_progress == (1, 2, "reading caf?.txt")
     with pytest.raises(InvalidRequest, match="done"):
         context.progress(Fraction(10**400))  # type: ignore[arg-type]
 

@@ -45,7 +45,7 @@ DONE = (COMPLETE, ["", b"done"])
 
 
 def reports(messages: list[m.Message]) -> list[list[Any]]:
-    """All outcomes in these messages: [number of the task, outcome] each."""
+    """Return ``[task number, outcome kind]`` for each outcome in the messages."""
     return [
         [int.from_bytes(item[0], "big"), item[2]]
         for message in messages
@@ -129,13 +129,13 @@ def test_empty_claims_back_off() -> None:
     for _ in range(12):
         rig.core.on_message(m.ClaimReply(claim.rid, 5, []))
         out: list[m.Message] = rig.step()
-        begun = rig.clock.monotonic_ms()
+        started_ms = rig.clock.monotonic_ms()
         while not out:
             wake_ms = rig.core.wake_ms()
             assert wake_ms is not None
             rig.clock.advance_ms(max(1, wake_ms - rig.clock.monotonic_ms()))
             out = rig.step()
-        waits.append(rig.clock.monotonic_ms() - begun)
+        waits.append(rig.clock.monotonic_ms() - started_ms)
         claim = only_message(out, m.ClaimTask)
     assert waits[0] == 0
     assert 50 <= waits[-1] <= 150
@@ -271,7 +271,7 @@ def test_outcomes_are_resent_in_order_after_reconnecting() -> None:
     rig.connect()
     report = only_message(rig.step(), m.TaskResult)
     assert [item[1] for item in report.items] == [1, 2]
-    rig.acknowledge(report, 1, 0)  # the first had arrived: ALREADY
+    rig.acknowledge(report, 1, 0)  # The first one had already been applied.
     assert not rig.core.attempts.leased
     assert rig.core.statistics.stale == 0
 
@@ -337,8 +337,8 @@ def test_outcomes_are_resent_after_backpressure() -> None:
     assert reports(rig.advance(800)) == [[1, COMPLETE]]
 
 
-class Refusing:
-    """A broker that answers each outcome of task 1 with the same error, and all else as it should."""
+class RejectingBroker:
+    """A broker that rejects every outcome of task 1 with the same error, and accepts all others."""
 
     def __init__(self, rig: CoreRig, error: TqError) -> None:
         self.rig = rig
@@ -347,7 +347,7 @@ class Refusing:
         self.is_refusing = True
 
     def serve(self, messages: list[m.Message], ms: int = 0) -> list[m.Message]:
-        """Answer these, and what comes within this time. The claims and good-byes among them."""
+        """Answer these messages and those sent in the next ``ms``. Return the claims and deregistrations among them."""
         others: list[m.Message] = []
         end_ms = self.rig.clock.monotonic_ms() + ms
         while messages or self.rig.clock.monotonic_ms() < end_ms:
@@ -372,7 +372,7 @@ class Refusing:
 
 def test_repeated_internal_error_does_not_block_other_outcomes() -> None:
     rig = CoreRig()
-    broker = Refusing(rig, InternalError("a bug"))
+    broker = RejectingBroker(rig, InternalError("a bug"))
     for attempt in rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3)):
         rig.core.on_finished(attempt, DONE)
     broker.serve(rig.step())
@@ -388,7 +388,7 @@ def test_repeated_internal_error_does_not_block_other_outcomes() -> None:
 
 def test_repeated_internal_error_becomes_a_retryable_failure() -> None:
     rig = CoreRig()
-    broker = Refusing(rig, InternalError("a bug"))
+    broker = RejectingBroker(rig, InternalError("a bug"))
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_finished(attempt, DONE)
     broker.serve(rig.step())
@@ -404,7 +404,7 @@ def test_repeated_internal_error_becomes_a_retryable_failure() -> None:
 
 def test_result_keeps_its_lease_while_the_disk_is_full() -> None:
     rig = CoreRig(concurrency=1)
-    broker = Refusing(rig, DiskFull("no room", retry_after=2))
+    broker = RejectingBroker(rig, DiskFull("no room", retry_after=2))
     claim = rig.open()
     for number in range(1, 30):
         (attempt,) = rig.reply_with_grants(claim, create_grant(number))
@@ -444,7 +444,7 @@ def test_claims_pause_while_rejected_results_are_too_large() -> None:
 
 def test_drain_releases_a_result_rejected_by_a_full_disk() -> None:
     rig = CoreRig(drain_ms=5_000)
-    broker = Refusing(rig, DiskFull("no room", retry_after=2))
+    broker = RejectingBroker(rig, DiskFull("no room", retry_after=2))
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_finished(attempt, DONE)
     broker.serve(rig.step())
@@ -569,7 +569,7 @@ def test_timed_out_process_is_killed_after_a_short_grace_period() -> None:
 
 def test_deadline_uses_the_cluster_clock() -> None:
     rig = CoreRig()
-    rig.connect(ahead_ms=3_600_000)  # our clock is wrong by an hour
+    rig.connect(ahead_ms=3_600_000)  # The worker's clock is wrong by an hour.
     rig.register()
     deadline_ms = rig.clock.wall_ms() + 3_600_000 + 2_000
     (attempt,) = rig.reply_with_grants(rig.expect_message(m.ClaimTask), create_grant(1, deadline_ms=deadline_ms))
@@ -702,7 +702,7 @@ def test_unanswered_deregistration_times_out() -> None:
 
 
 def test_deregistration_waits_for_outcomes_in_flight() -> None:
-    """Behind it they would be stale."""
+    """Outcomes that arrive after the deregistration would be stale."""
     rig = CoreRig(drain_ms=1_000)
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     rig.core.on_finished(attempt, DONE)
@@ -763,7 +763,7 @@ def test_final_messages_are_empty_without_a_connection() -> None:
     assert rig.core.state is WorkerState.STOPPED
 
 
-# ---- brokers that refuse, stop, or are silent ----------------------------------------------------------
+# ---- brokers that reject, shut down or stay silent ----------------------------------------------------
 
 
 def test_unknown_error_code_uses_its_retry_hint() -> None:
@@ -794,7 +794,7 @@ def test_permanent_rejection_stops_a_new_worker() -> None:
 
 
 def test_permanent_rejection_does_not_stop_a_registered_worker() -> None:
-    """A key, a certificate, a node are wrong until somebody mends them, which is no reason to end handlers."""
+    """An operator may fix the key, certificate or node, so there is no reason to stop the handlers."""
     rig = CoreRig()
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1))
     claim = only_message(rig.last_output, m.ClaimTask)
@@ -827,7 +827,7 @@ def test_temporarily_rejected_claim_is_repeated_with_its_number() -> None:
 
 
 def test_long_backoff_does_not_busy_loop() -> None:
-    """The rig refuses a core that asks to be woken at once, again and again."""
+    """The rig fails if the core keeps asking to be woken immediately."""
     rig = CoreRig()
     claim = rig.open()
     rig.reject(claim.rid, Backpressure("full", retry_after=8))
@@ -887,7 +887,7 @@ def test_stalled_worker_does_not_blame_the_broker() -> None:
     rig.open()
     rig.advance(PING_AFTER_MS)
     assert rig.core.wake_ms() is not None
-    rig.clock.advance_ms(60_000)  # a handler held the loop; the answer waits in the socket
+    rig.clock.advance_ms(60_000)  # A handler blocked the loop while the reply waited in the socket.
     rig.step()
     assert not rig.core.should_reconnect
 

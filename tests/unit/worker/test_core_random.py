@@ -23,13 +23,13 @@ STEPS = 400
 
 
 class Broker:
-    """Answers requests; ``leases`` maps a fence to its session."""
+    """A minimal broker that randomly fails requests. ``leases`` maps each fence to its session."""
 
     def __init__(self, rng: random.Random) -> None:
         self.chance = rng
-        self.sessions: dict[bytes, tuple[int, list[int]]] = {}  # last claim: number, fences
+        self.sessions: dict[bytes, tuple[int, list[int]]] = {}  # The number and fences of each session's last claim.
         self.leases: dict[int, bytes] = {}
-        self.applied: dict[int, int] = {}  # fence -> outcome
+        self.applied: dict[int, int] = {}  # The outcome of each fence.
         self.stale: set[int] = set()
         self.fence = 0
 
@@ -94,10 +94,10 @@ class Run:
         self.chance = random.Random(seed)
         self.rig = CoreRig(concurrency=SLOTS, drain_ms=20_000, features=["slots"] if self.chance.random() < 0.7 else [])
         self.broker = Broker(self.chance)
-        self.requests: list[m.Message] = []  # on their way
+        self.requests: list[m.Message] = []  # In flight.
         self.answers: list[m.Message] = []
         self.is_connected = False
-        self.said: set[int] = set()  # fences whose handlers said something that the broker must hear
+        self.said: set[int] = set()  # Fences whose outcome the broker must receive.
 
     def turn(self, ms: int) -> None:
         self.requests += self.rig.advance(ms)
@@ -113,7 +113,7 @@ class Run:
 
     @property
     def at_hand(self) -> set[int]:
-        """Fences of what has no slot yet."""
+        """The fences of the prefetched attempts."""
         jobs = self.rig.core.attempts
         return {
             fence for fence, attempt in jobs.leased.items() if fence not in jobs.running and not attempt.is_finished
@@ -123,7 +123,7 @@ class Run:
         if self.is_connected:
             self.is_connected = False
             for request in self.requests[: self.chance.randint(0, len(self.requests))]:
-                self.broker.answer(request)  # it arrived; its answer will not
+                self.broker.answer(request)  # The request arrives, but its reply is lost.
             self.requests.clear()
             self.answers.clear()
             self.rig.core.on_disconnected()
@@ -196,8 +196,8 @@ def test_no_grant_starts_twice_and_every_outcome_is_reported(number: int) -> Non
     for _ in range(300):
         run.deliver()
         run.turn(50)
-    mine = {fence for fence, session in broker.leases.items() if session == core.session}
-    assert mine <= {attempt.fence for attempt in run.rig.started} | run.at_hand, (
+    leased = {fence for fence, session in broker.leases.items() if session == core.session}
+    assert leased <= {attempt.fence for attempt in run.rig.started} | run.at_hand, (
         "the broker believes that we have what we never saw"
     )
     core.drain()
@@ -217,11 +217,11 @@ def test_no_grant_starts_twice_and_every_outcome_is_reported(number: int) -> Non
         }
         assert run.said <= broker.applied.keys() | broker.stale | too_late, "an outcome was lost"
         assert not broker.leases, "a lease was kept"
-    begun = {attempt.fence for attempt in run.rig.started}
-    by_others = {fence for fence, outcome in broker.applied.items() if fence not in begun}
+    started = {attempt.fence for attempt in run.rig.started}
+    by_others = {fence for fence, outcome in broker.applied.items() if fence not in started}
     unbegun = {RELEASE, UNSTARTED, CANCELLED}
     assert {broker.applied[fence] for fence in by_others} <= unbegun, "an outcome of a task that was never begun"
     cancelled = {attempt.fence for attempt in run.rig.started if attempt.stop_reason is not None}
     assert all(
-        fence in cancelled for fence, outcome in broker.applied.items() if outcome == CANCELLED and fence in begun
+        fence in cancelled for fence, outcome in broker.applied.items() if outcome == CANCELLED and fence in started
     )

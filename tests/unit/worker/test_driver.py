@@ -32,7 +32,7 @@ class Orders:
 
 @attrs.define
 class FakeCore:
-    """Says what the test puts into ``out``, once; ``steps`` counts the turns."""
+    """A fake core that sends the messages in ``out`` once. ``steps`` counts the ticks."""
 
     state: WorkerState = WorkerState.RUNNING
     session: bytes | None = None
@@ -84,7 +84,7 @@ class FakeCore:
 
 
 class Recorder:
-    """An executor that notes what it is told."""
+    """An executor that records its calls."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, Any]] = []
@@ -106,9 +106,9 @@ def a_shell(core: Any, brokers: str = "127.0.0.1:1") -> WorkerDriver:
     return driver
 
 
-async def until(core: FakeCore, look: Any) -> None:
+async def until(core: FakeCore, condition: Any) -> None:
     with trio.fail_after(20):
-        while not look():
+        while not condition():
             await core.changed.wait()
 
 
@@ -187,7 +187,7 @@ async def test_messages_are_sent_and_replies_delivered(nursery: trio.Nursery) ->
 
 
 async def test_driver_ticks_between_large_step_replies(nursery: trio.Nursery) -> None:
-    turns = []  # before each answer
+    turns = []  # The tick count before each reply.
 
     class Counting(FakeCore):
         def on_message(self, message: m.Message) -> None:
@@ -203,7 +203,7 @@ async def test_driver_ticks_between_large_step_replies(nursery: trio.Nursery) ->
 
 
 class OneRead:
-    """A connection that brings these messages at once, and no others."""
+    """A connection that delivers these messages in one read, and then nothing."""
 
     address = "127.0.0.1:1"
 
@@ -259,7 +259,7 @@ async def test_message_can_move_the_wakeup_earlier(nursery: trio.Nursery) -> Non
         await until(core, lambda: core.connections == 1)
         await trio.testing.wait_all_tasks_blocked(0.01)
         core.out = [m.Ping(1)]
-        core.wakes = RealClock().monotonic_ms() + 20  # as of the turn that the answer causes
+        core.wakes = RealClock().monotonic_ms() + 20  # Takes effect in the next tick.
         driver._tick_now()
         steps = core.steps
         with trio.fail_after(20):
@@ -330,7 +330,7 @@ async def test_reconnects_back_off_with_jitter(nursery: trio.Nursery, autojump_c
 
 
 def test_log_level_tables_match_the_cores_events() -> None:
-    """A note that was renamed in the core would be told as a whisper."""
+    """An event that is renamed only in the core would be logged at the wrong level."""
     import inspect
 
     from tq.worker import core

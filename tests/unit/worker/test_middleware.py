@@ -24,7 +24,7 @@ Raises = dict[str, Exception]
 
 
 class Layer(Middleware):
-    """Writes what it sees into ``log``, and raises what the test wants, where it wants it."""
+    """A middleware that logs each call, and raises the exception that ``raises`` has for that call."""
 
     def __init__(self, name: str, log: list[str], raises: Raises | None = None) -> None:
         self.name = name
@@ -56,7 +56,7 @@ class Layer(Middleware):
 
 
 class Rig:
-    """Runs one attempt in both kinds of executors."""
+    """Runs one attempt with a ``def`` or an ``async def`` handler."""
 
     def __init__(self, is_async: bool) -> None:
         self.is_async = is_async
@@ -131,7 +131,7 @@ async def test_stopped_propagates_unchanged(rig: Rig) -> None:
     rig.context.cancel()
     rig.raises = Stopped()
     outcome = await rig.run(Layer("a", rig.log))
-    if not rig.is_async:  # coroutines are cancelled by their loop
+    if not rig.is_async:  # Coroutines are cancelled by their loop instead.
         assert outcome == STOPPED_OUTCOME
     assert rig.log[-1] == "a.after Stopped"
 
@@ -231,9 +231,9 @@ def test_handlers_are_prepared_only_in_their_own_process() -> None:
     handlers = Handlers()
     handlers.register("thread", handler)
     handlers.register("process", handler, executor="process")
-    for child, mine, other in ((False, "thread", "process"), (True, "process", "thread")):
+    for child, local_type, other in ((False, "thread", "process"), (True, "process", "thread")):
         prepared = prepare_handlers(handlers, [Layer("a", log)], {"db": b" and db"}, child=child)
-        runs = prepared.get(mine)
+        runs = prepared.get(local_type)
         left = prepared.get(other)
         assert runs is not None
         assert left is not None

@@ -17,17 +17,17 @@ from tq.worker.resources import ResourcePlan, create_async_resources, create_res
 
 
 def handlers_that_ask(**asks: str) -> Handlers:
-    """thread="db,cache": a handler in a thread asks for these."""
+    """Return one handler per executor. With ``thread="db,cache"``, the thread handler requests those resources."""
     handlers = Handlers()
     for executor, names in asks.items():
         expected = {name: name for name in names.split(",") if name}
         if executor in ("async_", "asyncio"):
 
-            async def coroutine(payload: bytes, ctx: Any, **given: Any) -> None: ...
+            async def coroutine(payload: bytes, ctx: Any, **injected: Any) -> None: ...
 
             handlers.register(executor, coroutine, executor=executor.strip("_"), asks=expected)  # type: ignore[arg-type]
         else:
-            handlers.register(executor, lambda payload, ctx, **given: None, executor=executor, asks=expected)  # type: ignore[arg-type]
+            handlers.register(executor, lambda payload, ctx, **injected: None, executor=executor, asks=expected)  # type: ignore[arg-type]
     return handlers
 
 
@@ -82,7 +82,7 @@ def test_unsatisfiable_request_is_rejected(asks: dict[str, str], factories: dict
         plan_resources(handlers_that_ask(**asks), factories)
 
 
-# ---- made and closed -------------------------------------------------------------------------------------
+# ---- creating and closing -----------------------------------------------------------------------------
 
 
 class Log(list[str]):
@@ -136,7 +136,7 @@ class Log(list[str]):
 
 
 class Transaction:
-    """As a connection to a database: ``with`` means something else than its life."""
+    """An object like a database connection, whose ``with`` block starts a transaction."""
 
     def __enter__(self) -> str:
         raise AssertionError("entered")

@@ -84,7 +84,7 @@ for request in iter(sys.stdin.readline, ""):
             end()
         sys.stdout.flush()
         with open("kept.json", "w") as kept:
-            json.dump([context.id, context.logged.lines() if context.logged else []], kept)
+            json.dump([context.id, context.log_capture.lines() if context.log_capture else []], kept)
     except BaseException:
         traceback.print_exc()
         os._exit(1)

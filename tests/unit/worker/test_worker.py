@@ -30,7 +30,7 @@ from tq.worker.lifecycle.signals import ExitTimer
 
 
 class Broker:
-    """``MachineBroker`` with heartbeats; claims that find nothing are answered at once. ``intercept`` answers first."""
+    """A ``MachineBroker`` with heartbeats and without long polling. ``intercept`` can override any reply."""
 
     def __init__(self) -> None:
         self.machine = MachineBroker()
@@ -48,7 +48,7 @@ class Broker:
 
 
 class Worker:
-    """``serve`` on the main thread, and the test beside it on another: signals need it so."""
+    """Runs a worker on the main thread, which signals require, and the test's code on another thread."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Worker:
         recycling: RecyclingLimits = NO_RECYCLING,
         hangs: Callable[[int], None] | None = None,
     ) -> None:
-        """hangs: told the exit code if something does not end."""
+        """``hangs`` receives the exit code if the exit is forced."""
         self._failures: list[BaseException] = []
         self.worker = worker.Worker(
             WorkerSettings("w-1", ["default"], slots, drain_ms, {"pid": os.getpid()}),
@@ -78,7 +78,7 @@ class Worker:
         def work() -> None:
             try:
                 beside()
-            except BaseException as error:  # noqa: BLE001 - to be raised again below
+            except BaseException as error:  # noqa: BLE001  # re-raised below
                 self._failures.append(error)
                 os.kill(os.getpid(), signal.SIGTERM)
                 os.kill(os.getpid(), signal.SIGTERM)
@@ -108,7 +108,7 @@ def submit(client: Client, type: str, payload: bytes = b"") -> Any:
 
 
 def until_ended(client: Client, id: Any) -> Any:
-    """The stand-in answers a wait at once, so ask until it is over."""
+    """Poll until the task has finished, because the fake broker answers waits immediately."""
     while True:
         info = client.get(id)
         if info.state in ("completed", "dead", "cancelled"):
@@ -156,7 +156,7 @@ def test_outcome_is_resent_after_a_lost_connection(inside: Broker) -> None:
 
     def lose(request: Any) -> Any:
         if isinstance(request, m.TaskResult) and losses:
-            inside.machine(request)  # it arrives, and its answer does not
+            inside.machine(request)  # The request is applied, but its reply is lost.
             return losses.pop()
         return None
 
@@ -176,10 +176,10 @@ def test_outcome_is_resent_after_a_lost_connection(inside: Broker) -> None:
 
 
 def test_drain_finishes_tasks_but_a_second_signal_does_not_wait(inside: Broker) -> None:
-    begun, go_on = threading.Semaphore(0), threading.Event()
+    started, go_on = threading.Semaphore(0), threading.Event()
 
     def handler(payload: bytes, ctx: Context) -> bytes:
-        begun.release()
+        started.release()
         go_on.wait(20)
         return b"done"
 
@@ -189,7 +189,7 @@ def test_drain_finishes_tasks_but_a_second_signal_does_not_wait(inside: Broker) 
         id = submit(client, "t")
 
         def drain() -> None:
-            assert begun.acquire(timeout=20)
+            assert started.acquire(timeout=20)
             stop()
             threading.Event().wait(0.05)
             assert client.get(id).state == "running"
@@ -202,9 +202,9 @@ def test_drain_finishes_tasks_but_a_second_signal_does_not_wait(inside: Broker) 
         id = submit(client, "t")
 
         def quit_() -> None:
-            assert begun.acquire(timeout=20)
+            assert started.acquire(timeout=20)
             stop()
-            threading.Event().wait(0.05)  # two signals at once are one
+            threading.Event().wait(0.05)  # Two simultaneous signals would be merged.
             stop()
 
         assert Worker(broker, handlers).run(quit_) == 130
@@ -216,10 +216,10 @@ def test_drain_finishes_tasks_but_a_second_signal_does_not_wait(inside: Broker) 
 
 
 def test_drain_timeout_releases_tasks(inside: Broker) -> None:
-    begun = threading.Event()
+    started = threading.Event()
 
     async def handler(payload: bytes, ctx: Context) -> None:
-        begun.set()
+        started.set()
         await trio.sleep_forever()
 
     handlers = Handlers()
@@ -228,7 +228,7 @@ def test_drain_timeout_releases_tasks(inside: Broker) -> None:
         id = submit(client, "t")
 
         def beside() -> None:
-            assert begun.wait(20)
+            assert started.wait(20)
             stop()
 
         assert Worker(broker, handlers, drain_ms=50).run(beside) == 0
@@ -313,10 +313,10 @@ def test_task_limit_drains_and_restarts(inside: Broker) -> None:
 
 
 def test_signal_cancels_a_pending_restart(inside: Broker) -> None:
-    begun, go_on = threading.Event(), threading.Event()
+    started, go_on = threading.Event(), threading.Event()
 
     def slow(payload: bytes, ctx: Context) -> None:
-        begun.set()
+        started.set()
         go_on.wait(20)
 
     handlers = Handlers()
@@ -326,7 +326,7 @@ def test_signal_cancels_a_pending_restart(inside: Broker) -> None:
         id = submit(client, "slow")
 
         def beside() -> None:
-            assert begun.wait(20)
+            assert started.wait(20)
             until_ended(client, submit(client, "quick"))
             stop()
             go_on.set()
@@ -354,19 +354,19 @@ def test_stuck_slots_restart_the_worker(inside: Broker, monkeypatch: pytest.Monk
     handlers = Handlers()
     handlers.register("hangs", lambda payload, ctx: is_over.wait(60) and None)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
-        for _ in range(50):  # on a busy machine the time of some is over before they begin
+        for _ in range(50):  # On a busy machine, some time out before they start.
             client.submit("hangs", timeout=0.1, retry=Retry(max_attempts=1))
         assert Worker(broker, handlers, slots=2, drain_ms=0).run(lambda: None) == worker.RESTART
         is_over.set()
 
 
 def test_hung_handler_does_not_prevent_a_restart(inside: Broker) -> None:
-    """The process is then ended around it, to begin anew."""
-    begun, is_over = threading.Event(), threading.Event()
+    """The exit timer forces the restart."""
+    started, is_over = threading.Event(), threading.Event()
     codes: list[int] = []
 
     async def hangs(payload: bytes, ctx: Context) -> None:
-        begun.set()
+        started.set()
         while not is_over.is_set():
             try:
                 await asyncio.sleep(0.01)
@@ -378,7 +378,7 @@ def test_hung_handler_does_not_prevent_a_restart(inside: Broker) -> None:
         is_over.set()
 
     def quick(payload: bytes, ctx: Context) -> None:
-        assert begun.wait(20)
+        assert started.wait(20)
 
     handlers = Handlers()
     handlers.register("hangs", hangs, executor="asyncio")

@@ -115,7 +115,7 @@ def current_durable_context() -> Context | None:
     Only such a task is written to be replayed, so only such a task may be suspended while it waits for a handle.
     """
     context = context_outside_step()
-    return None if context is None or context.channel is None or context.memory is None else context
+    return None if context is None or context.channel is None or context.step_log is None else context
 
 
 def wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:

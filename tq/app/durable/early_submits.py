@@ -8,19 +8,20 @@ from __future__ import annotations
 
 from tq.app.durable.step_keys import occurrence_key, submit_key, task_key
 from tq.model import step_record
-from tq.worker.context import Context, EarlySubmission
+from tq.worker.attempts.state import EarlySubmission
+from tq.worker.context import Context
 
 
 def note_submission(context: Context, submission: EarlySubmission) -> None:
     """Note a submission in the context, and record it immediately if the task has gained a step log meanwhile."""
     context.has_submitted(submission)
-    if context.memory is not None:
+    if context.step_log is not None:
         record_early_submissions(context)
 
 
 def record_early_submissions(context: Context) -> None:
     """Append all noted submissions to the task's step log, so that a replay does not submit them again."""
-    step_log = context.remembering()
-    for name, key_or_payload, ids in context.take_submitted():
+    step_log = context.ensure_step_log()
+    for name, key_or_payload, ids in context.take_early_submissions():
         key = key_or_payload if isinstance(key_or_payload, bytes) else submit_key([task_key(name, key_or_payload[0])])
         step_log.append(step_record.encode_tasks(occurrence_key(key, step_log.count_call(key, None)), name, ids))

@@ -98,9 +98,9 @@ class _BaseStep(Generic[P, R]):
                 f"cannot call `result()` on step {self.identity.name} here: it is available only inside the step's "
                 "`undo` task"
             )
-        if context.undone is None:
-            context.undone = run_effects(find_compensated_step(self.undo.app, context))
-        for step_info in context.undone:
+        if context.compensated_steps is None:
+            context.compensated_steps = run_effects(find_compensated_step(self.undo.app, context))
+        for step_info in context.compensated_steps:
             hint = self.identity.definition.result_hint
             value: R = decode(
                 context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", hint

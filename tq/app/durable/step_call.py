@@ -72,8 +72,8 @@ class DurableOperation:
             owner: The function's module or instance, used to detect different functions with the same key.
             creator_branch: The branch that created the step, if it was created inside a task.
         """
-        self.step_log = context.remembering()
-        if context.submitted is not None:
+        self.step_log = context.ensure_step_log()
+        if context.early_submissions is not None:
             record_early_submissions(context)
         self.name = name
         self._hint = hint

@@ -64,7 +64,7 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
     if context is None:
         _check_no_undo_in_step(workflow)
         return (yield _send_workflow(workflow, workflow.new_ids(), by))
-    if context.memory is None and not any(map(_get_undo, workflow.nodes)):
+    if context.step_log is None and not any(map(_get_undo, workflow.nodes)):
         ids, keys = workflow.new_ids(), list[bytes]()
         handle = yield _send_workflow(workflow, ids, by, keys)
         note_submission(
@@ -291,7 +291,7 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
     under the same IDs, and the broker deduplicates the tasks that it already has.
     """
     context = context_outside_step() if specs else None
-    if context is None or context.memory is None:
+    if context is None or context.step_log is None:
         outcomes: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
         if context is not None and _are_all_accepted(outcomes):
             note_submission(context, (specs[0].type, _key_for_batch(specs), [item.raw_id for item in outcomes]))

@@ -68,7 +68,7 @@ class RunningAttempt:
         """Return the last lines that the attempt has logged so far."""
         if self.read_lines is not None:
             return self.read_lines()
-        capture = self.context.logged
+        capture = self.context.log_capture
         return [] if capture is None else capture.lines()
 
     def __repr__(self) -> str:

@@ -72,7 +72,7 @@ def save_checkpoint(context: Context, data: bytes | None) -> None:
     channel = context.channel
     if channel is not None:
         wait = InterruptibleWait()
-        waits = context.aside.blocked_waits
+        waits = context.side_state.blocked_waits
         waits.append(wait)
         try:
             channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
@@ -98,7 +98,7 @@ def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) ->
             results.append(page)
         wait.resolve(page if isinstance(page, TqError) else None)
 
-    waits = context.aside.blocked_waits
+    waits = context.side_state.blocked_waits
     waits.append(wait)
     try:
         context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)

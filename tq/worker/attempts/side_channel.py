@@ -25,7 +25,8 @@ from tq.model.enums import ReportOutcome
 from tq.protocol import messages as m
 from tq.system import Clock
 from tq.worker.attempts.inputs import PageCallback
-from tq.worker.context import CheckpointCallback, Context
+from tq.worker.attempts.state import CheckpointCallback
+from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.session.retransmit import RetransmitQueue
 
@@ -94,7 +95,7 @@ class SideChannel:
 
     def report_progress(self, context: Context) -> None:
         """Queue the context's latest progress report."""
-        side_state = context.aside
+        side_state = context.side_state
         if not side_state.is_progress_queued:
             side_state.is_progress_queued = True
             self._progress_pending.append(context)
@@ -205,17 +206,17 @@ class SideChannel:
         reports: list[list[Any]] = []
         while self._progress_pending and len(reports) < limits.SESSION_TASKS_MAX:
             context = self._progress_pending.popleft()
-            context.aside.is_progress_queued = False  # Clear first, so that a newer report is queued again.
-            if context.word is not None and not context.lost:
-                reports.append([context.id_bytes, context.fence, *context.word])
+            context.side_state.is_progress_queued = False  # Clear first, so that a newer report is queued again.
+            if context.latest_progress is not None and not context.lost:
+                reports.append([context.id_bytes, context.fence, *context.latest_progress])
         return reports
 
     def on_connected(self, contexts: Iterable[Context]) -> None:
         """Queue the latest progress of all running attempts again, because the new broker may not have it."""
         self._progress_sent_ms = None
         for context in contexts:
-            if context.word is not None and not context.aside.is_progress_queued:
-                context.aside.is_progress_queued = True
+            if context.latest_progress is not None and not context.side_state.is_progress_queued:
+                context.side_state.is_progress_queued = True
                 self._progress_pending.append(context)
 
     def on_checkpoint_reply(self, rid: int, items: list[Any]) -> None:

@@ -41,7 +41,8 @@ from tq.worker.attempts.inputs import Inputs
 from tq.worker.attempts.last_log_lines import SEND_EARLY_MS, LastLinesSender
 from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
-from tq.worker.context import Channel, Context, is_last_attempt
+from tq.worker.attempts.state import Channel
+from tq.worker.context import Context, is_last_attempt
 from tq.worker.handlers import Handlers
 from tq.worker.session.retransmit import RetransmitQueue
 
@@ -166,7 +167,7 @@ class AttemptTracker:
 
         There is no grace period. A handler that does not stop keeps its lease, so that its work is not lost.
         """
-        step_log = attempt.context.memory
+        step_log = attempt.context.step_log
         if attempt.stop_reason is not None or step_log is None:
             return
         if step_log.prepare_to_stop():
@@ -314,7 +315,7 @@ class AttemptTracker:
             self._statistics.completed += 1
         elif kind == STOPPED:
             self._statistics.stopped += 1
-            step_log = attempt.context.memory
+            step_log = attempt.context.step_log
             if attempt.stop_reason is StopReason.CANCEL:
                 children = outcome[1] or (None if step_log is None else step_log.waits.children_to_cancel())
                 outcome = (WAIT, children) if children else (CANCELLED, None)

@@ -22,7 +22,7 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
     """Block until the condition holds. It is checked whenever the step writer notifies its waiters."""
     if condition():
         return
-    waits = step_log.context.aside.blocked_waits
+    waits = step_log.context.side_state.blocked_waits
     waiter = InterruptibleWait()
     waits.append(waiter)
     try:

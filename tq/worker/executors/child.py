@@ -32,7 +32,8 @@ from tq.system import RealClock
 from tq.verdicts import Stopped
 from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
 from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error
-from tq.worker.context import CheckpointCallback, Context, running_as_worker
+from tq.worker.attempts.state import CheckpointCallback
+from tq.worker.context import Context, running_as_worker
 from tq.worker.durable.writer import Row
 from tq.worker.durable.writer import WriteCallback as Remembered
 from tq.worker.executors import pipe_protocol, shared_log_buffer
@@ -183,8 +184,8 @@ class ChildRunner:
             except Stopped:
                 # The interrupt arrived after the handler returned. There is never a second one.
                 self._leave_handler()
-            if outcome == STOPPED_OUTCOME and context.memory is not None:
-                outcome = (STOPPED, context.memory.waits.children_to_cancel())
+            if outcome == STOPPED_OUTCOME and context.step_log is not None:
+                outcome = (STOPPED, context.step_log.waits.children_to_cancel())
             initial_state.limits.restore()
             is_tainted = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
             frame = [
@@ -193,7 +194,7 @@ class ChildRunner:
                 outcome[0],
                 outcome[1],
                 is_tainted,
-                *context.aside.observed_errors,
+                *context.side_state.observed_errors,
             ]
             try:
                 self._pipe.send(frame)
@@ -367,10 +368,10 @@ class ProgressSender(threading.Thread):
             self._has_progress.wait()
             self._has_progress.clear()  # Clear first, so that a newer report is sent too.
             context = self._context
-            if context is None or context.word is None:
+            if context is None or context.latest_progress is None:
                 continue
             try:
-                self._send([pipe_protocol.PROGRESS, context.fence, *context.word])
+                self._send([pipe_protocol.PROGRESS, context.fence, *context.latest_progress])
             except OSError:
                 return  # The worker has exited.
             self._stopped.wait(self._interval_s)

@@ -148,7 +148,7 @@ class TrioExecutor:
                 attempt.executor_handle = scope
                 current[0] = attempt
                 outcome = await ainvoke(attempt.handler, attempt.payload, context, trio.Cancelled)
-                if context.memory is not None:
+                if context.step_log is not None:
                     # Reset the step variables, which would otherwise count as changed by the handler.
                     enter_function()
                 is_stopped = attempt.executor_handle is None

@@ -34,8 +34,8 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
     try:
         if context.inputs is not None and not handler.reads_pages:
             fetch_all_inputs(context)
-        if context.memory is not None:
-            load_history(context.memory)
+        if context.step_log is not None:
+            load_history(context.step_log)
         result = run(handler.function, payload, context)
     except BaseException as error:  # noqa: BLE001 - any exception from user code is an outcome
         if forks.is_forked():
@@ -45,8 +45,8 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
         if forks.is_forked():
             forks.exit_process(None)
         outcome = outcome_of_result(handler.content_type, result)
-    if context.memory is not None:
-        outcome = finish_run(context.memory, outcome)
+    if context.step_log is not None:
+        outcome = finish_run(context.step_log, outcome)
         if outcome[0] == COMPLETE:
             warn_unused_steps(context)
     return with_last_lines(context, outcome)
@@ -62,8 +62,8 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
     try:
         if context.inputs is not None and not handler.reads_pages:
             await afetch_all_inputs(context)
-        if context.memory is not None:
-            await aload_history(context.memory)
+        if context.step_log is not None:
+            await aload_history(context.step_log)
         result = await handler.function(payload, context)
     except cancelled:
         report_dropped_lines(context)
@@ -83,8 +83,8 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         if forks.is_forked():
             forks.exit_process(None)
         outcome = outcome_of_result(handler.content_type, result)
-    if context.memory is not None:
-        outcome = await afinish_run(context.memory, outcome)
+    if context.step_log is not None:
+        outcome = await afinish_run(context.step_log, outcome)
         if outcome[0] == COMPLETE:
             warn_unused_steps(context)
     return with_last_lines(context, outcome)
@@ -101,13 +101,13 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     if isinstance(error, NeedsUpgrade):
         warn_needs_upgrade(context, error)
     kind, body = outcome_of_error(error, handler.gives_up)
-    if kind == FAIL and context.memory is not None:
-        failures = context.memory.waits.failures_causing(error)
-        if context.memory.waits.is_from_waits(error):
+    if kind == FAIL and context.step_log is not None:
+        failures = context.step_log.waits.failures_causing(error)
+        if context.step_log.waits.is_from_waits(error):
             is_final = any(failure.is_final for failure in failures)
             # A retry would raise the same errors.
             body = [body[0], True, None] if is_final else [body[0], True, None, True]
         if body[1] or is_last_attempt(context):  # Record these tasks, so that a manual retry retries them first.
             for failure in failures:
-                context.memory.append(failure.record, continues=False)
+                context.step_log.append(failure.record, continues=False)
     return kind, body

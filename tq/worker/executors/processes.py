@@ -475,7 +475,7 @@ def _unpack_outcome(attempt: RunningAttempt, fields: list[Any]) -> AttemptOutcom
     """Unpack an OUTCOME frame, and copy the errors that the child's middleware has seen to the attempt."""
     kind, body, _is_tainted, *seen = fields
     if seen:
-        attempt.context.aside.observed_errors.extend(map(tuple, seen))
+        attempt.context.side_state.observed_errors.extend(map(tuple, seen))
     return kind, body
 
 
@@ -552,7 +552,7 @@ def _pack_run_frame(attempt: RunningAttempt) -> bytes:
         [
             pipe_protocol.RUN, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
             context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
-            None if context.memory is None else context.memory.grant_fields, context.channel is None or context.channel.supports_steps,
+            None if context.step_log is None else context.step_log.grant_fields, context.channel is None or context.channel.supports_steps,
         ]
     )  # fmt: skip
 

@@ -48,7 +48,7 @@ class StuckSlotDetector:
             self._fences, self._unchanged_since_ms = fences, now_ms
         elif self._unchanged_since_ms is None or now_ms - self._unchanged_since_ms < BLOCKED_WARNING_MS:
             return
-        elif fences and all(attempt.context.waits for attempt in running):
+        elif fences and all(attempt.context.task_waits for attempt in running):
             self._unchanged_since_ms = None
             types = sorted({attempt.context.type for attempt in running})
             get_log().warning("all slots are blocked waiting for other tasks", types=types, hint=HINT)

@@ -6,11 +6,11 @@ is logged once, and only if the cluster has other queues or the app has a simila
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from tq.protocol import messages as m
+from tq.util.suggest import find_closest
 
 DEFAULT_QUEUE: Final = "default"
 UNKNOWN_QUEUE_EVENT: Final = "queue name may be misspelled"
@@ -45,7 +45,7 @@ class QueueNameChecker:
         for name in unchecked:
             if name in cluster_queues:
                 continue
-            similar = difflib.get_close_matches(name, sorted(self._app_queues | cluster_queues), 1)
+            similar = find_closest(name, sorted(self._app_queues | cluster_queues))
             if not (cluster_queues or similar):
                 continue
             suggestion = f" Did you mean {similar[0]!r}?" if similar else ""

@@ -467,7 +467,7 @@ def test_wait_inside_a_loop_timeout_is_not_suspended(broker: MemoryBroker, task:
 
 def test_long_wait_that_cannot_suspend_is_logged() -> None:
     clock = DurableTaskRig(slow)
-    waits = Context(bytes(16), "t", "q", 1, 0, 1, None, {}, None, clock).remembering().waits
+    waits = Context(bytes(16), "t", "q", 1, 0, 1, None, {}, None, clock).ensure_step_log().waits
     with structlog.testing.capture_logs() as logs, waits.awaiting(ActiveWait({}, None, has_loop_timeout=True)):
         for clock.now in (59_999, 60_000, 200_000):
             waits.suspend_if_idle()
@@ -534,7 +534,7 @@ def test_cancellation_cascades_to_awaited_children(broker: MemoryBroker) -> None
 
 def test_cancellation_reports_all_awaited_children() -> None:
     """This includes children beyond the limit for one wait."""
-    memory = Context(bytes(16), "t", "q", 1, 0, 1, None, {}).remembering()
+    memory = Context(bytes(16), "t", "q", 1, 0, 1, None, {}).ensure_step_log()
     ids = [number.to_bytes(16) for number in range(limits.AWAITED_MAX + 2)]
     with memory.waits.owning(*ids):
         body = memory.waits.children_to_cancel()

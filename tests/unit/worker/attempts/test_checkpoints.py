@@ -13,12 +13,13 @@ import trio.testing
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, StaleFence, TqError
 from tq.verdicts import Stopped
-from tq.worker.context import CheckpointCallback, Context
+from tq.worker.attempts.state import CheckpointCallback
+from tq.worker.context import Context
 from tq.worker.executors.interrupt import interrupt
 
 
 class FakeChannel:
-    """Answers when it is told to, on the thread of the test."""
+    """A channel whose checkpoints the test acknowledges explicitly."""
 
     def __init__(self) -> None:
         self.saves: list[tuple[int, bytes | None, CheckpointCallback]] = []
@@ -26,7 +27,7 @@ class FakeChannel:
         self.came = threading.Semaphore(0)
 
     def report_progress(self, context: Context) -> None:
-        self.words.append(context.word)
+        self.words.append(context.latest_progress)
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self.saves.append((number, data, done))
@@ -37,12 +38,12 @@ class FakeChannel:
         self.saves[-1][2](error)
 
 
-def a_context(channel: FakeChannel | None, kept: bytes | None = None) -> Context:
-    return Context(bytes(16), "t", "q", 1, 0, 5, None, {}, kept, channel)
+def a_context(channel: FakeChannel | None, checkpoint_data: bytes | None = None) -> Context:
+    return Context(bytes(16), "t", "q", 1, 0, 5, None, {}, checkpoint_data, channel)
 
 
 class Handler(threading.Thread):
-    """Keeps a checkpoint, and remembers how that ended."""
+    """A thread that saves a checkpoint and records any exception."""
 
     def __init__(self, context: Context, data: bytes | None = b"d", *, saves_again: bool = False) -> None:
         super().__init__(daemon=True)
@@ -76,7 +77,7 @@ def test_thread_blocks_until_the_checkpoint_is_stored() -> None:
     channel.saves[0][2](None)
     assert handler.over() is None
     assert context.checkpoint_data == b"d"
-    assert context.aside.blocked_waits == []
+    assert context.side_state.blocked_waits == []
 
 
 def test_rejection_is_raised_and_keeps_the_old_data() -> None:
@@ -101,8 +102,7 @@ def test_checkpoint_numbers_increase() -> None:
 
 
 def test_waiting_thread_can_be_stopped() -> None:
-    """The order comes as in threads.py: the context first, then the exception,
-    which a blocked thread would not hear."""
+    """Like the thread executor, cancel the context first, because a blocked thread would not receive the exception."""
     channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context)
@@ -111,19 +111,19 @@ def test_waiting_thread_can_be_stopped() -> None:
     assert handler.ident is not None
     interrupt(handler.ident)
     assert isinstance(handler.over(), Stopped)
-    channel.saves[0][2](None)  # it came too late, and hurts nobody
+    channel.saves[0][2](None)  # A late acknowledgement is harmless.
 
 
 def test_woken_thread_keeps_waiting_unless_stopped() -> None:
-    """A thread that the handler made: nobody raises anything in it."""
+    """The worker never interrupts a thread that the handler started."""
     channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context)
     assert channel.came.acquire(timeout=20)
-    (wait,) = context.aside.blocked_waits
+    (wait,) = context.side_state.blocked_waits
     context.cancel()
     while wait._event.is_set() and handler.is_alive():
-        pass  # until it has heard that
+        pass  # Wait until the thread has noticed the wakeup.
     assert handler.is_alive()
     channel.saves[0][2](StaleFence("gone"))
     assert isinstance(handler.over(), StaleFence)

@@ -21,7 +21,7 @@ def caught(error: BaseException, gives_up: Any = None) -> AttemptOutcome:
 
     try:
         handler()
-    except BaseException as seen:  # noqa: BLE001 - as the frame does
+    except BaseException as seen:  # noqa: BLE001  # like invoke()
         return outcome_of_error(seen, gives_up)
     raise AssertionError
 
@@ -55,7 +55,7 @@ def test_exception_has_type_message_and_traceback() -> None:
 
 
 def test_only_leading_internal_frames_are_removed() -> None:
-    """As the frame calls a handler; ``exec`` gives a function another module."""
+    """``exec`` creates functions that appear to belong to tq's own module."""
     ours: dict[str, Any] = {"__name__": "tq.worker.executors.invoke"}
     text = (
         "def outer(f, raised):\n try: f()\n except ValueError as e: return raised(e)\ndef inner():\n raise ValueError"
@@ -93,7 +93,7 @@ def test_verdicts_map_to_outcomes() -> None:
 
 
 def test_group_with_one_error_is_unwrapped() -> None:
-    """So do nurseries and task groups raise whatever fails in them."""
+    """Nurseries and task groups wrap every error in a group."""
     _outcome, (error, permanent, _after) = caught(ExceptionGroup("1 sub-exception", [ConnectionError("gone")]))
     assert (error[:2], permanent) == (["ConnectionError", "gone"], False)
     assert "Exception Group Traceback" in error[2]
@@ -145,7 +145,7 @@ def test_lone_surrogates_are_replaced() -> None:
 
 
 class Raises(Exception):
-    """When anything is asked of it."""
+    """An exception whose ``str`` and ``repr`` raise."""
 
     def __str__(self) -> str:
         raise SystemExit
@@ -155,11 +155,11 @@ class Raises(Exception):
 
 class Timeless(RetryAfter):
     def __init__(self) -> None:
-        """As those forget who do not call the constructor of the base."""
+        """Omit the call to the base constructor, as a user's subclass might."""
 
 
 def timed(verdict: Any, seconds: Any) -> Any:
-    """As one that was changed later."""
+    """Change the verdict's delay after its constructor has validated it."""
     verdict.seconds = seconds
     return verdict
 

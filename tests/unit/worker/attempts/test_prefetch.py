@@ -21,9 +21,11 @@ from tq.worker.core import REPORT_LINGER_MS, WorkerState
 DONE = (COMPLETE, ["", b"done"])
 
 
-class Busy(CoreRig):
-    """One slot, tasks of a millisecond, and a broker that has as many as are asked for. The task under way
-    is always the last one in ``started``."""
+class BusyRig(CoreRig):
+    """A worker with one slot, 1 ms tasks and an unlimited backlog.
+
+    The running attempt is the last one in ``started``.
+    """
 
     def __init__(self, concurrency: int = 1, features: tuple[str, ...] = ("slots",), **more: Any) -> None:
         super().__init__(concurrency, features=list(features), **more)
@@ -32,7 +34,7 @@ class Busy(CoreRig):
         self.said: list[list[Any]] = []  # outcomes
 
     def feed(self, *grants: list[Any]) -> None:
-        """Answer the last claim: with all that it asks for, or with these."""
+        """Reply to the last claim with these grants, or by default with as many as it asks for."""
         claim = self.claims[-1]
         if not grants:
             first, self.number = self.number + 1, self.number + claim.max_n
@@ -54,7 +56,7 @@ class Busy(CoreRig):
         self.hear(self.step())
 
     def work(self, tasks: int) -> None:
-        """So many end, a millisecond each."""
+        """Finish this many tasks, one per millisecond."""
         for _ in range(tasks):
             claims = len(self.claims)
             self.end()
@@ -66,9 +68,9 @@ class Busy(CoreRig):
         return sorted(set(self.core.attempts.leased) - set(self.core.attempts.running))
 
 
-def busy(**more: Any) -> Busy:
-    """It has tasks at hand."""
-    rig = Busy(**more)
+def busy(**more: Any) -> BusyRig:
+    """Return a rig that has prefetched tasks."""
+    rig = BusyRig(**more)
     rig.feed()
     rig.work(100)
     assert len(rig.at_hand) > RATE_WINDOW_MS // 4
@@ -77,7 +79,7 @@ def busy(**more: Any) -> Busy:
 
 def test_prefetch_count_follows_the_recent_rate() -> None:
     rig = busy()
-    assert [claim.slots for claim in rig.claims[:3]] == [None, 1, 0]  # nothing is known yet
+    assert [claim.slots for claim in rig.claims[:3]] == [None, 1, 0]  # The rate is not known yet.
     seen = []
     for _ in range(100):
         rig.work(1)
@@ -90,7 +92,7 @@ def test_prefetch_count_follows_the_recent_rate() -> None:
 
 
 def test_long_tasks_are_not_prefetched() -> None:
-    rig = Busy(concurrency=4)
+    rig = BusyRig(concurrency=4)
     rig.feed()
     for _ in range(20):
         rig.end(RATE_WINDOW_MS * 2, rig.started[-4])
@@ -100,7 +102,7 @@ def test_long_tasks_are_not_prefetched() -> None:
 
 
 def test_no_prefetch_if_disabled_or_unsupported() -> None:
-    for rig in (Busy(prefetch_max=0), Busy(features=())):
+    for rig in (BusyRig(prefetch_max=0), BusyRig(features=())):
         rig.feed()
         rig.work(50)
         assert {(claim.max_n, claim.slots) for claim in rig.claims} == {(1, None)}
@@ -130,10 +132,10 @@ def test_highest_priority_starts_first() -> None:
         rig.end()
     waiting = rig.at_hand
     rig.feed(create_grant(9_001, priority=100), create_grant(9_002, priority=200), create_grant(9_003, priority=200))
-    begun = len(rig.started)
+    started_count = len(rig.started)
     for _ in range(len(waiting) + 3):
         rig.end()
-    assert [attempt.fence for attempt in rig.started[begun : begun + len(waiting) + 3]] == [
+    assert [attempt.fence for attempt in rig.started[started_count : started_count + len(waiting) + 3]] == [
         9_002,
         9_003,
         *waiting,
@@ -182,14 +184,14 @@ def test_prefetched_task_with_a_lost_lease_does_not_start() -> None:
     assert lost not in [attempt.fence for attempt in rig.started]
     rig.core.on_session_lost(rig.core.session)
     assert rig.at_hand == []
-    begun = len(rig.started)
+    started_count = len(rig.started)
     rig.core.on_finished(rig.started[-1], DONE)
     rig.step()
-    assert len(rig.started) == begun
+    assert len(rig.started) == started_count
 
 
 def test_older_leader_disables_prefetching() -> None:
-    rig = Busy()
+    rig = BusyRig()
     rig.feed()
     rig.end()
     claim = rig.claims[-1]
@@ -201,18 +203,18 @@ def test_older_leader_disables_prefetching() -> None:
 
 def test_successor_started_by_an_executor_is_not_started_again() -> None:
     rig = busy()
-    first, begun = rig.started[-1], len(rig.started)
+    first, started_count = rig.started[-1], len(rig.started)
     second = rig.core.attempts.take_successor(first)
     assert second is not None
     second.is_started_by_executor = True
-    third = rig.core.attempts.take_successor(second)  # one for another executor
+    third = rig.core.attempts.take_successor(second)  # This one is left for the loop to start.
     rig.core.on_finished(first, DONE)
     rig.step()
     assert list(rig.core.attempts.running.values()) == [second]
     rig.core.on_finished(second, DONE)
     rig.step()
     assert list(rig.core.attempts.running.values()) == [third]
-    assert rig.started[begun:] == [third]
+    assert rig.started[started_count:] == [third]
 
 
 def test_outcomes_linger_only_while_tasks_are_prefetched() -> None:
@@ -235,9 +237,8 @@ def test_outcomes_linger_only_while_tasks_are_prefetched() -> None:
 # ---- over time ---------------------------------------------------------------------------------------
 
 
-class Life:
-    """A worker with 4 slots at a broker that has tasks without end, and answers after
-    ``answer_ms``. ``task_ms``: of each, by number."""
+class Simulation:
+    """Simulates a worker with 4 slots and an unlimited backlog. ``task_ms`` maps a task's number to its duration."""
 
     def __init__(self, answer_ms: int, task_ms: Callable[[int], int]) -> None:
         self.rig = CoreRig(4, features=["slots"])
@@ -250,7 +251,7 @@ class Life:
         self.rig.connect()
         self.rig.register()
 
-    def run(self, ms: int) -> Life:
+    def run(self, ms: int) -> Simulation:
         rig, events = self.rig, self._events
         end_ms = rig.clock.monotonic_ms() + ms
         self._take(rig.step())
@@ -287,15 +288,15 @@ class Life:
 
 @pytest.mark.parametrize(("answer_ms", "least"), [(1, 3_900), (3, 3_900), (10, 3_600), (20, 1_600), (50, 500)])
 def test_short_tasks_rarely_wait_for_the_broker(answer_ms: int, least: int) -> None:
-    """Four at a time of 1 ms could be 4,000 in a second; a claim for each four would let 80 to 2,000 end."""
-    simulation = Life(answer_ms, lambda _number: 1).run(1_000)
+    """Four slots could finish 4,000 tasks of 1 ms per second. Without prefetching, they would finish 80 to 2,000."""
+    simulation = Simulation(answer_ms, lambda _number: 1).run(1_000)
     assert simulation.ended > least
     assert simulation.most_at_hand <= 4 * RATE_WINDOW_MS
     assert simulation.given_back == 0
 
 
 def test_mixed_durations_release_few_tasks() -> None:
-    """Every hundredth takes a second, so that all slots are taken again and again."""
-    simulation = Life(3, lambda number: 1_000 if number % 100 == 0 else 1).run(20_000)
+    """Every hundredth task takes a second, so that long tasks repeatedly occupy all slots."""
+    simulation = Simulation(3, lambda number: 1_000 if number % 100 == 0 else 1).run(20_000)
     assert simulation.ended > 5_000
     assert simulation.given_back < simulation.ended / 5

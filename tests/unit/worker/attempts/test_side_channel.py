@@ -17,8 +17,8 @@ from tq.worker.context import Context
 from tq.worker.session.retransmit import IN_FLIGHT_MAX
 
 
-class Told:
-    """What became of checkpoints, in order."""
+class CheckpointResults:
+    """A checkpoint callback that records each result."""
 
     def __init__(self) -> None:
         self.errors: list[TqError | None] = []
@@ -32,7 +32,7 @@ def running(count: int = 1) -> tuple[CoreRig, list[RunningAttempt]]:
     return rig, rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, count + 1)])
 
 
-def save(rig: CoreRig, attempt: RunningAttempt, number: int, data: bytes | None, results: Told) -> None:
+def save(rig: CoreRig, attempt: RunningAttempt, number: int, data: bytes | None, results: CheckpointResults) -> None:
     rig.core.side_channel.save_checkpoint(attempt.context, number, data, results)
 
 
@@ -80,7 +80,7 @@ def test_burst_of_progress_wakes_the_loop_once() -> None:
 
 
 def test_progress_is_resent_after_reconnecting() -> None:
-    """It may be to a leader that was told nothing."""
+    """The new connection may lead to a leader that has no progress reports."""
     rig, (attempt,) = running()
     attempt.context.progress(7)
     rig.step()
@@ -110,7 +110,7 @@ def test_rejected_progress_is_not_resent() -> None:
 
 def test_checkpoint_callback_runs_on_acknowledgement() -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     save(rig, attempt, 5, b"half", results)
     message = only(rig.step())
     assert message == m.Checkpoint(message.rid, message.session, [[task_id(1), 1, 5, b"half"]])
@@ -119,13 +119,13 @@ def test_checkpoint_callback_runs_on_acknowledgement() -> None:
     assert results.errors == [None]
     save(rig, attempt, 6, None, results)
     message = only(rig.step())
-    rig.core.on_message(m.CheckpointReply(message.rid, 9, [1]))  # a later one is kept, of another connection
+    rig.core.on_message(m.CheckpointReply(message.rid, 9, [1]))  # A later checkpoint is already stored.
     assert results.errors == [None, None]
 
 
 def test_stale_checkpoint_is_an_error() -> None:
     rig, jobs = running(2)
-    results = Told()
+    results = CheckpointResults()
     for attempt in jobs:
         save(rig, attempt, 1, b"x", results)
     message = only(rig.step())
@@ -136,7 +136,7 @@ def test_stale_checkpoint_is_an_error() -> None:
 
 def test_checkpoint_is_retransmitted_with_its_number() -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     save(rig, attempt, 5, b"half", results)
     first = only(rig.step())
     rig.core.on_disconnected()
@@ -155,7 +155,7 @@ def test_checkpoint_is_retransmitted_with_its_number() -> None:
 
 def test_checkpoint_of_a_lost_lease_fails_while_disconnected() -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     rig.core.on_disconnected()
     save(rig, attempt, 5, b"half", results)
     rig.step()
@@ -166,7 +166,7 @@ def test_checkpoint_of_a_lost_lease_fails_while_disconnected() -> None:
 
 def test_permanent_rejection_reaches_the_handler() -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     save(rig, attempt, 5, b"half", results)
     rig.reject(only(rig.step()).rid, InvalidRequest("no"))
     assert [type(error) for error in results.errors] == [InvalidRequest]
@@ -175,7 +175,7 @@ def test_permanent_rejection_reaches_the_handler() -> None:
 
 def test_repeated_internal_error_fails_only_that_checkpoint() -> None:
     rig, (first, second) = running(2)
-    one, other = Told(), Told()
+    one, other = CheckpointResults(), CheckpointResults()
     save(rig, first, 5, b"bad", one)
     save(rig, second, 6, b"good", other)
     for _ in range(100):
@@ -192,7 +192,7 @@ def test_repeated_internal_error_fails_only_that_checkpoint() -> None:
 
 def test_checkpoints_are_batched_within_limits() -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     for number in range(400):
         save(rig, attempt, number, bytes(limits.CHECKPOINT_BYTES_MAX), results)
     seen = 0
@@ -217,7 +217,7 @@ def test_grant_can_include_a_checkpoint() -> None:
 
 def test_checkpoints_are_sent_while_draining() -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     rig.core.drain()
     rig.step()
     save(rig, attempt, 5, b"half", results)
@@ -227,7 +227,7 @@ def test_checkpoints_are_sent_while_draining() -> None:
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_goaway_waits_for_checkpoints_in_flight(is_answered: bool) -> None:
     rig, (attempt,) = running()
-    results = Told()
+    results = CheckpointResults()
     save(rig, attempt, 5, b"half", results)
     message = only(rig.step())
     rig.core.on_message(m.GoAway("stops"))

@@ -121,7 +121,7 @@ def test_stop_cancels_the_handler_at_its_await(rig: Rig) -> None:
         try:
             await rig.for_ever(payload, ctx)
         finally:
-            await asyncio.sleep(0)  # asyncio cancels once: what cleans up may wait
+            await asyncio.sleep(0)  # asyncio cancels only once, so cleanup code can await.
             cleaned.append(ctx.cancelled)
 
     attempt = rig.start(cleans)
@@ -131,7 +131,7 @@ def test_stop_cancels_the_handler_at_its_await(rig: Rig) -> None:
     rig.until_ended(1)
     assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert cleaned == [True]
-    rig.asyncio.stop(attempt)  # late: it hits nobody
+    rig.asyncio.stop(attempt)  # A late stop has no effect.
     rig.start(rig.quick, 2)
     rig.until_ended(2)
 
@@ -178,7 +178,7 @@ def test_attempt_stopped_before_starting_does_not_run(rig: Rig) -> None:
 
 
 def test_task_cancelled_before_its_first_step_finishes(rig: Rig) -> None:
-    """The stop is done in the same turn as the start, behind it; nothing of the handler runs."""
+    """The stop is processed right after the start, in the same loop iteration, so the handler never runs."""
     held, ran = threading.Event(), []
 
     async def block(payload: bytes, ctx: Context) -> None:
@@ -191,7 +191,7 @@ def test_task_cancelled_before_its_first_step_finishes(rig: Rig) -> None:
     rig.start(block, 1)
     rig.until_entered()
     attempt = rig.start(runs, 2)
-    rig.asyncio.stop(attempt)  # the context says nothing yet
+    rig.asyncio.stop(attempt)  # The context is not cancelled.
     held.set()
     rig.until_ended(2)
     assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
@@ -217,7 +217,7 @@ def test_unrequested_cancellation_is_a_failure(rig: Rig) -> None:
     outcome, (error, permanent, _after) = rig.ends.outcome_of(1)
     assert (outcome, error[0], permanent) == (FAIL, "asyncio.exceptions.CancelledError", False)
     assert "in awaits_another" in error[2]
-    assert rig.ends.outcome_of(2)[1][0][0] == "ValueError"  # what is left without the CancelledError
+    assert rig.ends.outcome_of(2)[1][0][0] == "ValueError"  # The CancelledError is removed from the group.
 
 
 def test_current_works_in_child_tasks_and_threads(rig: Rig) -> None:
@@ -375,5 +375,5 @@ def test_executor_starts_prefetched_successors(rig: Rig) -> None:
     others = prefetched[:]
     rig.start(rig.quick)
     rig.until_ended(3)
-    assert [number for number, _said in rig.ends.outcomes] == [1, 2, 3]
+    assert [number for number, _outcome in rig.ends.outcomes] == [1, 2, 3]
     assert [attempt.is_started_by_executor for attempt in others] == [True, True, False]

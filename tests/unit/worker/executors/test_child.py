@@ -27,18 +27,18 @@ MODULE = "tests.unit.worker.process_handlers"
 
 class Wire:
     def __init__(self, parent: int | None = None, module: str = MODULE) -> None:
-        self.socket, theirs = socket.socketpair()
+        self.socket, child_end = socket.socketpair()
         self.socket.settimeout(60)
         argv = [
             sys.executable,
             "-m",
             "tq.worker.executors.child",
             module,
-            str(theirs.fileno()),
+            str(child_end.fileno()),
             str(parent or os.getpid()),
         ]
-        with theirs:
-            self.process = subprocess.Popen(argv, pass_fds=[theirs.fileno()])
+        with child_end:
+            self.process = subprocess.Popen(argv, pass_fds=[child_end.fileno()])
         self._unpacker = pipe_protocol.Unpacker()
         self._frames: list[list[Any]] = []
         self.words: list[list[Any]] = []
@@ -75,7 +75,7 @@ class Wire:
         return self._frames.pop(0)
 
     def receive_but_words(self) -> list[Any]:
-        """Progress leaves by a thread of its own: before the rest or behind it."""
+        """Return the next frame that is not a progress report. Another thread sends those, so their order varies."""
         while True:
             frame = self.receive()
             if frame[0] != pipe_protocol.PROGRESS:
@@ -170,7 +170,7 @@ def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
     number = wire.receive_but_words()[2]
     wire.send(pipe_protocol.STOP, False)
     assert wire.receive_but_words()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
-    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)  # nobody waits for it any more
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)  # Nothing is waiting for this reply any more.
     wire.job("pid")
     assert wire.receive_but_words()[2] == COMPLETE
 
@@ -187,20 +187,20 @@ def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:
 
 def test_progress_sender_coalesces_reports_in_order() -> None:
     sent: list[list[Any]] = []
-    came = threading.Semaphore(0)
+    arrived = threading.Semaphore(0)
 
     def send(fields: list[Any]) -> None:
         sent.append(fields)
-        came.release()
+        arrived.release()
 
     sender = ProgressSender(send, 0.001)
     context = create_context()
-    context.channel = sender  # type: ignore[assignment]  # it is all of one that is used
+    context.channel = sender  # type: ignore[assignment]  # only report_progress is called
     sender.start()
     for done in range(1, 1_000):
         context.progress(done)
     while not sent or sent[-1][2] != 999:
-        assert came.acquire(timeout=20)
+        assert arrived.acquire(timeout=20)
     assert len(sent) < 999
     assert [fields[2] for fields in sent] == sorted({fields[2] for fields in sent})
     sender.stop()
@@ -268,8 +268,8 @@ def test_child_exits_if_the_worker_is_already_dead() -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's word for it is Linux's own")
 def test_kernel_kills_the_child_with_its_worker(tmp_path: Path) -> None:
-    """The worker is killed; no thread of the child can notice, since its handler holds the interpreter."""
-    begun = tmp_path / "begun"
+    """The worker is killed while the handler holds the GIL, so no thread of the child can react."""
+    started_file = tmp_path / "begun"
     program = f"""
 import os, socket, subprocess, sys
 sys.path.insert(0, {os.getcwd()!r})
@@ -277,8 +277,8 @@ from tests.unit.worker.executors.test_child import Wire, until_exists
 from pathlib import Path
 wire = Wire()
 wire.receive()
-wire.job("hog", {str(begun)!r}.encode())
-until_exists(Path({str(begun)!r}), wire.process)
+wire.job("hog", {str(started_file)!r}.encode())
+until_exists(Path({str(started_file)!r}), wire.process)
 print(wire.process.pid, flush=True)
 sys.stdin.read()
 """

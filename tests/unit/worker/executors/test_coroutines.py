@@ -43,14 +43,14 @@ async def at_once(payload: bytes, ctx: Context) -> bytes:
 async def test_handlers_wait_concurrently(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     rig = Rig(nursery)
     rig.handlers.register("sleep", sleeper)
-    begun = trio.current_time()
+    started_s = trio.current_time()
     for number in range(1, 101):
         rig.start("sleep", number, b"10")
     await trio.testing.wait_all_tasks_blocked(0.001)
     await trio.sleep(10)
     await trio.testing.wait_all_tasks_blocked(0.001)
     assert len(rig.ends.outcomes) == 100
-    assert trio.current_time() - begun < 11
+    assert trio.current_time() - started_s < 11
     assert rig.ends.outcome_of(7) == (COMPLETE, ["application/octet-stream", b"slept 10"])
 
 
@@ -112,7 +112,7 @@ async def test_shielded_handler_completes_despite_a_stop(
     rig.coroutines.stop(attempt)
     await trio.sleep(11)
     assert rig.ends.outcome_of(1) == (COMPLETE, ["application/octet-stream", b"finished"])
-    rig.coroutines.stop(attempt)  # late: it hits nobody
+    rig.coroutines.stop(attempt)  # A late stop has no effect.
 
 
 async def test_stop_does_not_affect_the_runners_next_attempt(
@@ -127,7 +127,7 @@ async def test_stop_does_not_affect_the_runners_next_attempt(
             try:
                 await trio.sleep_forever()
             except trio.Cancelled:
-                rig.start("next", 2)  # so the same runner goes on with it, at once
+                rig.start("next", 2)  # The same runner picks this up next.
                 return
         with trio.CancelScope(shield=True):
             await trio.sleep(10)
@@ -201,7 +201,7 @@ async def test_attempt_cancelled_before_starting_does_not_run(
 
 
 async def test_long_batch_yields_to_other_tasks(nursery: trio.Nursery) -> None:
-    """On the real clock: handlers that never wait, for much longer than a slice; somebody else runs in between."""
+    """This uses the real clock, with handlers that never await and take much longer than a time slice."""
     rig = Rig(nursery)
 
     async def busy(payload: bytes, ctx: Context) -> None:
@@ -237,7 +237,7 @@ COLOUR: ContextVar[Any] = ContextVar("colour", default="none")
 
 
 async def test_context_variables_do_not_leak_between_attempts(nursery: trio.Nursery) -> None:
-    """Side by side, step by step in turns; and one after the other, more than there are runners."""
+    """Covers interleaved handlers, and consecutive handlers that share a runner."""
     rig = Rig(nursery)
 
     async def handler(payload: bytes, ctx: Context) -> bytes:
@@ -384,7 +384,7 @@ async def test_leaked_scope_or_nursery_affects_no_other_task(
     with structlog.testing.capture_logs() as logs:
         rig.start("leaves_scope", 1, b"5")
         rig.start("leaves_nursery", 2)
-        rig.start("leaves_scope", 3, b"0.5")  # its own scope ends it
+        rig.start("leaves_scope", 3, b"0.5")  # Its own leaked scope cancels it.
         for number in range(4, 10):
             rig.start("sleeper", number, b"50")
         await trio.sleep(200)

@@ -44,7 +44,7 @@ def test_pending_interrupt_can_be_cancelled() -> None:
 
     def run() -> None:
         entered.set()
-        go_on.acquire()  # inside one call of C: nothing is raised here
+        go_on.acquire()  # No exception is raised during a C call.
         seen.append("went on")
 
     thread = threading.Thread(target=run)
@@ -70,7 +70,7 @@ def test_interrupting_an_exited_thread_is_harmless() -> None:
 
 @pytest.mark.timeout(20)
 def test_tracing_works_after_a_cancelled_interrupt() -> None:
-    """By a debugger, or for coverage."""
+    """Debuggers and coverage use tracing."""
     events = []
 
     def trace(frame: FrameType, event: str, _arg: object) -> None:
@@ -91,7 +91,9 @@ def _called() -> None:
 
 
 def test_interrupt_does_not_leak_the_logging_lock() -> None:
-    """As ``logging.getLogger`` takes it up to Python 3.12, so it is played by its file."""
+    """The code is compiled with the file name of ``logging``, and takes a lock as ``getLogger`` does
+    up to Python 3.12.
+    """
     lock, asks = threading.Lock(), threading.Event()
     source = "def log(lock, asks):\n    asks.set()\n    lock.acquire()\n    try:\n        pass\n    finally:\n        lock.release()\n"
     names: dict[str, Any] = {}
@@ -119,22 +121,22 @@ def test_interrupt_does_not_leak_the_logging_lock() -> None:
 def test_interrupt_does_not_hang_thread_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "tq.worker.executors.interrupt.POLLS_MAX", 100_000
-    )  # a busy machine may take longer than the others wait for
+    )  # A busy machine may need longer than the default.
     threads = []
     for _ in range(100):
-        begun = threading.Event()
+        started = threading.Event()
 
-        def run(begun: threading.Event = begun) -> None:
+        def run(started: threading.Event = started) -> None:
             with suppress(Stopped):
                 while True:
-                    begun.set()
+                    started.set()
                     threading.Thread(target=lambda: None).start()
                     sorted(range(10_000), key=str)
 
         thread = threading.Thread(target=run, daemon=True)
         thread.start()
         threads.append(thread)
-        assert begun.wait(60)
+        assert started.wait(60)
         assert thread.ident is not None
         interrupt(thread.ident)
     for thread in threads:

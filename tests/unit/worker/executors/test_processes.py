@@ -21,7 +21,8 @@ from tq.sim.random import SeededRandom
 from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.outcomes import CRASHED, STOPPED, STOPPED_OUTCOME
-from tq.worker.context import CheckpointCallback, Context
+from tq.worker.attempts.state import CheckpointCallback
+from tq.worker.context import Context
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Row, WriteResult
 from tq.worker.executors.processes import ProcessExecutor
@@ -52,9 +53,9 @@ class Rig:
         return result
 
 
-async def until(look: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     with trio.fail_after(60):
-        while not look():
+        while not condition():
             await trio.sleep(0.005)
 
 
@@ -69,7 +70,7 @@ async def a_rig(target: str = MODULE, recycling: RecyclingLimits = NO_RECYCLING)
             nursery.cancel_scope.cancel()
     finally:
         if processes is not None:
-            processes.close()  # once its tasks are over, as the worker does
+            processes.close()  # After its trio tasks have finished, as in the worker.
 
 
 async def test_child_is_reused() -> None:
@@ -82,7 +83,7 @@ async def test_child_is_reused() -> None:
 
 
 class FakeChannel:
-    """A channel that answers at once."""
+    """A channel that acknowledges checkpoints immediately."""
 
     supports_steps = True
 
@@ -92,7 +93,7 @@ class FakeChannel:
         self._error = error
 
     def report_progress(self, context: Context) -> None:
-        self.words.append(context.word)
+        self.words.append(context.latest_progress)
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self.saves.append((context.fence, data))
@@ -102,14 +103,14 @@ class FakeChannel:
 async def test_progress_and_checkpoints_use_the_attempts_channel() -> None:
     async with a_rig() as rig:
         channel = FakeChannel()
-        for number, kept in ((1, None), (2, b"old")):
+        for number, checkpoint_data in ((1, None), (2, b"old")):
             attempt = create_attempt(HANDLERS, "keeps", b"new", number)
-            attempt.context.channel, attempt.context.checkpoint_data = channel, kept
+            attempt.context.channel, attempt.context.checkpoint_data = channel, checkpoint_data
             rig.processes.start(attempt)
             await rig.until_ended(number)
         assert [rig.ends.outcome_of(number)[1][1] for number in (1, 2)] == [b"nothing new", b"old new"]
         assert channel.saves == [(1_001, b"new"), (1_002, b"new")]
-        # A word may be lost, or overtaken by the next one, on a busy machine; none is made up.
+        # On a busy machine a report may be lost or superseded, but none is invented.
         assert {word[:2] for word in channel.words} <= {(1, 2), (2, 2)}
 
 
@@ -146,7 +147,7 @@ async def test_steps_are_stored_and_replayed() -> None:
             attempt.context.id_bytes = bytes(16)
             attempt.context.channel = Remembering()
             if rows:
-                attempt.context.memory = StepLog(attempt.context, [7, rows, None])
+                attempt.context.step_log = StepLog(attempt.context, [7, rows, None])
             rig.processes.start(attempt)
             await rig.until_ended(number)
         first, second, third = (rig.ends.outcome_of(number)[1][1] for number in (1, 2, 3))
@@ -166,13 +167,13 @@ async def test_rejected_checkpoint_fails_the_attempt() -> None:
 
 
 async def test_remaining_dependency_results_are_fetched() -> None:
-    large = b"x" * 3_000_000  # more than the pipe takes at once
+    large = b"x" * 3_000_000  # More than the pipe accepts in one write.
 
     class More(FakeChannel):
-        def fetch_page(self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool) -> None:
+        def fetch_page(self, context: Context, number: int, cursor: bytes, done: PageCallback, is_memory: bool) -> None:
             page = int.from_bytes(cursor, "big")
             row = [0, bytes(16), "completed", "text/plain", large + b"%d" % page, None]
-            got(
+            done(
                 ([row], None if page == 3 else (page + 1).to_bytes(1, "big"))
                 if context.fence == 1_001
                 else StaleFence("gone")

@@ -9,7 +9,7 @@ from tq.sim.random import SeededRandom
 from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, RecyclingLimits
 
 
-def tasks_of_a_life(tasks_max: int, seed: int) -> int:
+def tasks_until_recycling(tasks_max: int, seed: int) -> int:
     budget = RecyclingBudget(RecyclingLimits(tasks_max=tasks_max), SeededRandom(seed))
     for count in range(1, 10_000):
         reason = budget.count_task()
@@ -21,15 +21,15 @@ def tasks_of_a_life(tasks_max: int, seed: int) -> int:
 
 
 def test_task_limit_has_jitter() -> None:
-    lives = [tasks_of_a_life(1_000, seed) for seed in range(50)]
-    assert max(lives) <= 1_000
-    assert min(lives) >= 900
-    assert len(set(lives)) > 30
+    task_counts = [tasks_until_recycling(1_000, seed) for seed in range(50)]
+    assert max(task_counts) <= 1_000
+    assert min(task_counts) >= 900
+    assert len(set(task_counts)) > 30
 
 
 @pytest.mark.parametrize("count", [1, 2, 9])
 def test_small_task_limits_are_exact(count: int) -> None:
-    assert tasks_of_a_life(count, 7) == count
+    assert tasks_until_recycling(count, 7) == count
 
 
 def test_memory_limit_has_jitter() -> None:

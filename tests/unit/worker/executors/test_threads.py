@@ -28,8 +28,8 @@ class Loop:
     def soon(self, function: Callable[[], None]) -> None:
         self._calls.put(function)
 
-    def until(self, look: Callable[[], bool]) -> None:
-        while not look():
+    def until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
             self._calls.get(timeout=20)()
             self.wakes += 1
 
@@ -56,7 +56,7 @@ def rig() -> Iterator[Rig]:
 
 
 def spin(rig: Rig) -> Callable[[bytes, Context], bytes]:
-    """A handler in pure Python that only an interrupt ends."""
+    """Return a pure Python handler that spins until it is interrupted or ``rig.go_on`` is set."""
 
     def handler(payload: bytes, ctx: Context) -> bytes:
         rig.entered.release()
@@ -100,7 +100,7 @@ def test_burst_of_completions_wakes_the_loop_once(rig: Rig) -> None:
     for _ in range(3):
         assert rig.entered.acquire(timeout=20)
     rig.go_on.set()
-    while len(rig.threads.completions.snapshot()) < 3:  # the loop does not look meanwhile
+    while len(rig.threads.completions.snapshot()) < 3:  # The loop does not run meanwhile.
         threading.Event().wait(0.001)
     rig.until_ended(3)
     assert rig.loop.wakes == 1
@@ -161,7 +161,7 @@ def test_except_exception_does_not_catch_stopped(rig: Rig) -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         try:
             return spin(rig)(payload, ctx)
-        except Exception:  # noqa: BLE001 - what users write
+        except Exception:  # noqa: BLE001  # as users would write it
             return b"swallowed"
 
     rig.handlers.register("t", handler)
@@ -193,7 +193,7 @@ def test_late_stop_affects_nothing(rig: Rig) -> None:
     while not rig.threads.completions.snapshot():
         threading.Event().wait(0.001)
     request_stop(attempt)
-    rig.threads.stop(attempt)  # the handler is over, the loop does not know yet
+    rig.threads.stop(attempt)  # The handler has finished, but the loop has not been told.
     rig.until_ended(1)
     assert rig.ends.outcome_of(1)[0] == COMPLETE
     rig.threads.stop(attempt)
@@ -203,7 +203,10 @@ def test_late_stop_affects_nothing(rig: Rig) -> None:
 
 
 def test_stop_at_any_moment_loses_no_attempt_or_thread(rig: Rig) -> None:
-    """Short handlers, each interrupted about when it ends: all end once, and the same thread runs them all."""
+    """Short handlers are interrupted at about the time they return.
+
+    Each finishes once, and one thread runs them all.
+    """
 
     def handler(payload: bytes, ctx: Context) -> bytes:
         for _ in range(20):
@@ -219,7 +222,7 @@ def test_stop_at_any_moment_loses_no_attempt_or_thread(rig: Rig) -> None:
             attempt = create_attempt(rig.handlers, "t", number=number)
             rig.threads.start(attempt)
             for _ in range(number % 100 * 10):
-                pass  # shift the moment
+                pass  # Vary the timing.
             request_stop(attempt)
             rig.threads.stop(attempt)
             rig.until_ended(number)
@@ -259,7 +262,7 @@ def test_thread_start_failure_fails_only_that_attempt(rig: Rig, monkeypatch: pyt
 
 
 def test_thread_starts_prefetched_successors_without_the_loop(rig: Rig) -> None:
-    """And leaves to the loop what is not for threads."""
+    """A successor for another executor is left to the loop."""
     rig.handlers.register("t", lambda payload, ctx: payload)
     rig.handlers.register("p", lambda payload, ctx: payload, executor="process")
     prefetched = [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("tttp", 2)]
@@ -271,10 +274,10 @@ def test_thread_starts_prefetched_successors_without_the_loop(rig: Rig) -> None:
     threads = ThreadExecutor(rig.ends, rig.loop.soon, follow)
     first = create_attempt(rig.handlers, "t")
     threads.start(first)
-    while len(threads.completions.snapshot()) < 4:  # the loop does not look meanwhile
+    while len(threads.completions.snapshot()) < 4:  # The loop does not run meanwhile.
         threading.Event().wait(0.001)
     rig.until_ended(4)
-    assert [number for number, _said in rig.ends.outcomes] == [1, 2, 3, 4]
+    assert [number for number, _outcome in rig.ends.outcomes] == [1, 2, 3, 4]
     assert first.successor is not None
     assert first.successor.is_started_by_executor
     assert not prefetched

@@ -23,8 +23,8 @@ from tq.worker.lifecycle.reload import (
     user_module_files,
 )
 
-ANEW = -1
-NOW_MS = 4_000_000_000_000  # later than any file is written
+RESTART = -1
+NOW_MS = 4_000_000_000_000  # Later than any file's modification time.
 
 
 def module(name: str, file: object) -> types.ModuleType:
@@ -39,7 +39,7 @@ def write(path: Path, text: str, mtime_ns: int) -> None:
 
 
 def test_only_user_modules_are_watched() -> None:
-    mine = module("mine", "/home/me/app/mine.py")
+    user_module = module("mine", "/home/me/app/mine.py")
     others = [
         module("of_debian", "/usr/lib/python3/dist-packages/yaml.py"),
         os,
@@ -50,7 +50,7 @@ def test_only_user_modules_are_watched() -> None:
         sys,
         module("builtin", None),
     ]
-    assert user_module_files([mine, *others]) == {"/home/me/app/mine.py"}
+    assert user_module_files([user_module, *others]) == {"/home/me/app/mine.py"}
     assert __file__ in user_module_files(), "of all that is imported"
 
 
@@ -75,7 +75,7 @@ def test_modules_imported_later_are_watched(tmp_path: Path) -> None:
     files.add(str(path))
     assert detector.poll() is None
     write(path, "x = 2", 2)
-    files.clear()  # nor is one forgotten whose module went
+    files.clear()  # A file stays watched after its module is gone.
     assert detector.poll() == str(path)
 
 
@@ -113,7 +113,7 @@ def failure(text: str, path: Path) -> Exception:
     path.write_text(text)
     try:
         exec(compile(text, str(path), "exec"), {})
-    except Exception as error:  # noqa: BLE001 - as the worker does
+    except Exception as error:  # noqa: BLE001  # like the worker
         return error
     raise AssertionError("it can be loaded")
 
@@ -150,7 +150,7 @@ def test_load_error_is_logged_and_a_change_awaited(name: str, tmp_path: Path, mo
         raise failure("x = (", tmp_path / "a.py")
 
     with structlog.testing.capture_logs() as logs:
-        assert run_or_wait_for_change(run, NOW_MS, wait, ANEW) == ANEW
+        assert run_or_wait_for_change(run, NOW_MS, wait, RESTART) == RESTART
     assert len(waits) == 3
     assert [entry["event"] for entry in logs] == [
         "worker failed to start, waiting for a code change",
@@ -169,8 +169,8 @@ def test_broker_rejection_is_raised() -> None:
         raise AssertionError("it waits")
 
     with pytest.raises(Unsupported):
-        run_or_wait_for_change(refused, NOW_MS, no_wait, ANEW)
-    assert run_or_wait_for_change(lambda: 0, NOW_MS, no_wait, ANEW) == 0
+        run_or_wait_for_change(refused, NOW_MS, no_wait, RESTART)
+    assert run_or_wait_for_change(lambda: 0, NOW_MS, no_wait, RESTART) == 0
 
 
 @pytest.mark.parametrize("error", [ConfigError("no handlers"), ResourceFailed("no database")])
@@ -183,5 +183,5 @@ def test_fixable_startup_errors_wait_for_a_change(
         raise error
 
     with structlog.testing.capture_logs() as logs:
-        assert run_or_wait_for_change(run, NOW_MS, lambda _seconds: write(tmp_path / "a.py", "", 1), ANEW) == ANEW
+        assert run_or_wait_for_change(run, NOW_MS, lambda _seconds: write(tmp_path / "a.py", "", 1), RESTART) == RESTART
     assert (logs[0].get("error") == str(error)) == isinstance(error, ConfigError)

@@ -28,7 +28,7 @@ def test_first_signal_drains_and_later_ones_quit(numbers: tuple[signal.Signals, 
 def test_repeated_sighup_only_drains(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         signals, "SHUTDOWN_SIGNALS", (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-    )  # also where nohup runs the tests
+    )  # Include SIGHUP even under nohup.
     calls: list[str] = []
     with ShutdownSignals(lambda: calls.append("drain"), lambda: calls.append("quit")):
         for number in (signal.SIGHUP, signal.SIGHUP, signal.SIGTERM):
@@ -40,7 +40,7 @@ def test_replaced_signal_handlers_are_detected_and_reinstalled() -> None:
     calls: list[str] = []
     former = signal.signal(signal.SIGALRM, signal.SIG_DFL)
     with ShutdownSignals(lambda: calls.append("drain"), lambda: None) as taken:
-        signal.raise_signal(signal.SIGALRM)  # of a timer that was left behind: it would end the process
+        signal.raise_signal(signal.SIGALRM)  # By default, a leftover alarm would terminate the process.
         assert not taken.is_overridden
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         assert taken.is_overridden

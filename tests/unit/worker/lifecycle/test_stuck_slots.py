@@ -52,9 +52,9 @@ def test_all_slots_waiting_is_logged_once() -> None:
         return [entry["event"] for entry in logs]
 
     assert looked() == [], "they do something"
-    running[0].context.waits = 1
+    running[0].context.task_waits = 1
     assert looked() == [], "one of them does"
-    running[1].context.waits = 2
+    running[1].context.task_waits = 2
     assert looked() == ["all slots are blocked waiting for other tasks"]
 
 
@@ -64,11 +64,11 @@ def test_waiting_handler_is_counted(runtime: Any) -> None:
 
     @app.task(name="leaf")
     def leaf() -> int:
-        seen.append(waits[0].waits)
+        seen.append(waits[0].task_waits)
         return 1
 
     waits: list[Any] = []
-    later = leaf.options(delay=1)  # when it is waited for
+    later = leaf.options(delay=1)  # Delayed, so that it runs while it is being awaited.
 
     if runtime is None:
 
@@ -89,4 +89,4 @@ def test_waiting_handler_is_counted(runtime: Any) -> None:
         broker.run(app)
         assert root.submit().result(timeout=60) == 2
     assert seen == [1, 1, 1]
-    assert waits[0].waits == 0
+    assert waits[0].task_waits == 0

@@ -20,7 +20,7 @@ def test_closed_standard_stream_is_reopened(monkeypatch: pytest.MonkeyPatch) -> 
     assert state.restore() == ["sys.stdin", "sys.stdout"]
     print(end="", flush=True)
     assert sys.stdin.readable()
-    mine = io.StringIO()
-    monkeypatch.setattr(sys, "stdout", mine)
+    redirected = io.StringIO()
+    monkeypatch.setattr(sys, "stdout", redirected)
     assert state.restore() == []
-    assert sys.stdout is mine, "who redirects it may be at work"
+    assert sys.stdout is redirected, "who redirects it may be at work"

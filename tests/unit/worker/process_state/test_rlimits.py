@@ -35,7 +35,7 @@ def test_lowered_limits_are_restored_and_raised_ones_kept() -> None:
 
 
 class System:
-    """That of a process which may not raise a hard limit again."""
+    """A fake ``resource`` module for a process that cannot raise its hard limits."""
 
     RLIM_INFINITY = resource.RLIM_INFINITY
 

@@ -50,7 +50,7 @@ def test_draining_is_reported_only_while_draining() -> None:
 
 
 def test_measurement_errors_are_tolerated(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that keeps the leases asks for it."""
+    """An exception would stop the heartbeat thread, which renews the leases."""
 
     def fails(_process: object) -> None:
         raise OSError(24, "Too many open files")

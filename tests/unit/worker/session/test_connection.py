@@ -67,12 +67,12 @@ async def test_read_reports_a_closed_connection() -> None:
         connection.send([m.Ping(1)])
         with pytest.raises(ConnectionLost):
             await connection.read()
-        connection.send([m.Ping(2)])  # takes nothing, says nothing
+        connection.send([m.Ping(2)])  # A closed connection discards this without an error.
         connection.close()
 
 
 class Peer:
-    """The broker's end, by hand."""
+    """A connection whose broker end the test controls."""
 
     def __init__(self) -> None:
         ours, self.socket = socket.socketpair()
@@ -139,7 +139,8 @@ async def test_buffered_output_is_sent_in_order() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.drain_output)
         connection.send([m.TaskResult(1, bytes(16), big)])
-        peer.protocol.receive_data(peer.socket.recv(1 << 20))  # there is room again, but not for the next one
+        # Frees buffer space, which the next message must not use yet.
+        peer.protocol.receive_data(peer.socket.recv(1 << 20))
         connection.send([m.Ping(2)])
         first, second = await peer.receive(), await peer.receive()
         assert (first.rid, second.rid) == (1, 2)

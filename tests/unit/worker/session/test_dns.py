@@ -18,7 +18,7 @@ from tq.worker.session.heartbeats import BlockingConnection
 
 
 class Server:
-    """Answers as long as it is not ``away``; then it lets people wait."""
+    """A fake ``getaddrinfo`` that blocks while ``is_there`` is cleared."""
 
     def __init__(self, *addresses: str) -> None:
         self.places = addresses
@@ -34,30 +34,30 @@ class Server:
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port)) for address in self.places]
 
 
-def found(resolver: CachingResolver, host: str, wait_s: float) -> list[str]:
+def resolve_hosts(resolver: CachingResolver, host: str, wait_s: float) -> list[str]:
     return [address[4][0] for address in resolver.resolve((host, 7), wait_s)]
 
 
 def test_cached_result_is_used_while_dns_is_unavailable() -> None:
     server = Server("127.0.0.1")
     resolver = CachingResolver(server)
-    assert found(resolver, "broker.test", 60) == ["127.0.0.1"]
+    assert resolve_hosts(resolver, "broker.test", 60) == ["127.0.0.1"]
     server.is_there.clear()
     for _ in range(3):
-        assert found(resolver, "broker.test", 60) == ["127.0.0.1"]
+        assert resolve_hosts(resolver, "broker.test", 60) == ["127.0.0.1"]
     assert server.asked == 2, "one look-up at a time"
     with pytest.raises(TimeoutError, match=r"other\.test .*0\.01 s"):
         resolver.resolve(("other.test", 7), 0.01)
     server.places = ("127.0.0.2",)
     server.is_there.set()
-    assert found(resolver, "other.test", 60) == ["127.0.0.2"]
+    assert resolve_hosts(resolver, "other.test", 60) == ["127.0.0.2"]
 
 
 def test_ip_addresses_skip_the_lookup_and_errors_propagate() -> None:
     server = Server()
     resolver = CachingResolver(server)
-    assert found(resolver, "127.0.0.1", 60) == ["127.0.0.1"]
-    assert found(resolver, "::1", 60) == ["::1"]
+    assert resolve_hosts(resolver, "127.0.0.1", 60) == ["127.0.0.1"]
+    assert resolve_hosts(resolver, "::1", 60) == ["::1"]
     assert server.asked == 0
     with pytest.raises(OSError, match="not known"):
         resolver.resolve(("broker.test", 7), 60)
@@ -65,7 +65,7 @@ def test_ip_addresses_skip_the_lookup_and_errors_propagate() -> None:
 
 async def test_both_connections_try_every_address_of_a_name() -> None:
     with FakeBroker(lambda request: m.PingReply(request.rid, 7)) as broker, socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))  # and does not listen
+        deaf.bind(("127.0.0.1", 0))  # Bound but not listening.
         addresses = [deaf.getsockname(), parse_one(broker.address)]
         resolver = CachingResolver(
             lambda host, port, **_more: [(socket.AF_INET, socket.SOCK_STREAM, 6, "", address) for address in addresses]

@@ -27,7 +27,7 @@ GOOD = SessionSnapshot(SESSION, 2 * LONG_MS, LONG_MS, [[b"T" * 16, 5]], ["t"])
 
 @attrs.define
 class Rig:
-    """``said`` has what was told to the loop, in order."""
+    """A heartbeat thread and the queue of replies that it passes to the loop."""
 
     heartbeats: HeartbeatThread
     said: queue.SimpleQueue[tuple[bytes, Any]]
@@ -101,7 +101,7 @@ def test_first_heartbeat_follows_the_session_immediately(start: Start) -> None:
 
 
 def test_releases_are_sent_before_the_next_heartbeat(start: Start) -> None:
-    """Again, if its connection is lost."""
+    """They are sent again if the connection is lost."""
     item = [b"T" * 16, 5, UNSTARTED, None]
     answers = [CLOSE, None]
 
@@ -183,7 +183,7 @@ def test_unreachable_broker_is_skipped(start: Start) -> None:
 
 
 def test_late_heartbeat_logs_the_running_types() -> None:
-    """Without its thread: the time it was due is long past."""
+    """Calls the check directly, with a due time in the past."""
     beat = SessionSnapshot(SESSION, 30_000, 15_000, [], ["resize", "scan"])
     clock = VirtualClock()
     heartbeats = HeartbeatThread(
@@ -201,7 +201,7 @@ def test_late_heartbeat_logs_the_running_types() -> None:
 @pytest.mark.parametrize("addresses", [1, 3, 5, 7])
 @pytest.mark.parametrize(("lease_ms", "heartbeat_ms"), [(30_000, 15_000), (6_000, 2_000), (1_500, 400)])
 def test_request_timeout_allows_trying_every_address(addresses: int, lease_ms: int, heartbeat_ms: int) -> None:
-    """The old connection and every other address say nothing, each to the end of its time."""
+    """The old connection and every other address each use up a full timeout."""
     answer_s = request_timeout_s(SessionSnapshot(SESSION, lease_ms, heartbeat_ms, [], []), addresses)
     if lease_ms == 30_000 or addresses <= 3:
         assert heartbeat_ms + addresses * answer_s * 1000 < lease_ms
@@ -209,15 +209,15 @@ def test_request_timeout_allows_trying_every_address(addresses: int, lease_ms: i
 
 
 def test_unresponsive_brokers_use_only_part_of_the_lease(start: Start) -> None:
-    """Two brokers take the connection and say nothing, as one does that stands still."""
+    """Two brokers accept the connection and never reply, like a paused process."""
     with (
         FakeBroker(lambda request: None) as first,
         FakeBroker(lambda request: None) as second,
         FakeBroker(fine) as third,
     ):
         brokers = f"{first.address},{second.address},{third.address}"
-        begun = RealClock().monotonic_ms()
+        started_ms = RealClock().monotonic_ms()
         start(brokers, SessionSnapshot(SESSION, 3_000, 1_000, [], [])).next_said()
-        assert RealClock().monotonic_ms() - begun < 2_000
+        assert RealClock().monotonic_ms() - started_ms < 2_000
         assert first.requests
         assert second.requests

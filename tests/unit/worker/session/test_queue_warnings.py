@@ -14,8 +14,8 @@ from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameCheck
 NEAR = "Did you mean 'mail'?"
 
 
-def said(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[str, bool]]:
-    """Each queue that is said, and whether with the near name."""
+def warnings_for(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[str, bool]]:
+    """Return each queue that gets a warning, and whether the warning suggests "mail"."""
     checker = QueueNameChecker(typed, known)
     if not checker:
         return []
@@ -26,21 +26,21 @@ def said(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[st
 @pytest.mark.parametrize(
     ("typed", "known", "theirs", "wanted"),
     [
-        (["mial"], ["mail"], [], [("mial", True)]),  # of a task of the app
-        (["mial"], ["default"], ["mail", "other"], [("mial", True)]),  # of a queue that the cluster has
+        (["mial"], ["mail"], [], [("mial", True)]),  # Similar to one of the app's queues.
+        (["mial"], ["default"], ["mail", "other"], [("mial", True)]),  # Similar to one of the cluster's queues.
         (["zebra"], ["default"], ["mail"], [("zebra", False)]),
         (["mail", "mial", "zebra"], ["mail"], ["x"], [("mial", True), ("zebra", False)]),
         (["mail"], ["mail"], ["x"], []),
         (["mail"], ["default"], ["mail"], []),
         (["default"], ["mail"], ["mail"], []),
-        (["zebra"], ["default"], [], []),  # the first worker of a new cluster
+        (["zebra"], ["default"], [], []),  # The first worker of a new cluster.
         ([], ["mail"], ["x"], []),
     ],
 )
 def test_queue_unknown_to_app_and_cluster_is_reported(
     typed: list[str], known: list[str], theirs: list[str], wanted: list[tuple[str, bool]]
 ) -> None:
-    assert said(typed, known, theirs) == wanted
+    assert warnings_for(typed, known, theirs) == wanted
 
 
 def opened(**settings: Any) -> tuple[CoreRig, list[m.Message]]:

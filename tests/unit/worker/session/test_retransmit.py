@@ -103,7 +103,7 @@ def test_repeatedly_rejected_item_backs_off_without_blocking_others(outbox: Outc
         now_ms = due_ms
     assert waits == [100, 200, 400, 800, 1_600, 3_200, 3_200, 3_200, 3_200]
     ((rid, _items),) = outbox.sent(now_ms)
-    outbox.on_disconnected()  # which does not give it new tries
+    outbox.on_disconnected()  # This does not reset its tries.
     ((rid, _items),) = outbox.sent(now_ms)
     assert outbox.on_rejected(rid, now_ms, 100, 10) == item(0, b"large")
     assert (len(outbox), outbox.wake_ms()) == (0, None)

@@ -23,8 +23,8 @@ def declared(out: list[m.Message]) -> list[m.DeclareCrons]:
     return [message for message in out if isinstance(message, m.DeclareCrons)]
 
 
-def lived(rig: CoreRig, ms: int) -> list[m.Message]:
-    """Time passes, and the broker shows that it is there."""
+def advance_connected(rig: CoreRig, ms: int) -> list[m.Message]:
+    """Advance time while the broker stays responsive, and return the messages sent."""
     out = []
     for _ in range(ms // 500):
         out += rig.advance(500)
@@ -45,7 +45,7 @@ def test_each_session_declares_all_schedules(rig: CoreRig) -> None:
     assert request.crons == [list(cron) for cron in CRONS]
     rig.core.on_message(m.DeclareCronsReply(request.rid, 1, [None, to_wire(InvalidRequest("no such zone"))]))
     assert (SCHEDULE_REJECTED_EVENT, {"name": "hourly", "error": "no such zone"}) in rig.core.log_events
-    assert declared(lived(rig, 300_000)) == []
+    assert declared(advance_connected(rig, 300_000)) == []
     assert rig.core.session is not None
     rig.core.on_session_lost(rig.core.session)
     rig.register()
@@ -59,7 +59,7 @@ def test_unsupported_declaration_is_retried_later(rig: CoreRig) -> None:
     assert [values for event, values in rig.log_events if event == SCHEDULES_UNSUPPORTED_EVENT] == [
         {"error": "upgrade n2"}
     ]
-    (again,) = declared(lived(rig, 61_000))
+    (again,) = declared(advance_connected(rig, 61_000))
     rig.reject(again.rid, Unsupported("upgrade n2"))
     assert [event for event, _values in rig.log_events].count(SCHEDULES_UNSUPPORTED_EVENT) == 1
     assert rig.core.session is not None, "it works on meanwhile"
@@ -68,10 +68,10 @@ def test_unsupported_declaration_is_retried_later(rig: CoreRig) -> None:
 def test_temporary_error_is_retried_and_permanent_one_logged(rig: CoreRig) -> None:
     request = opened(rig)
     rig.reject(request.rid, BrokerUnavailable("not now"))
-    (again,) = declared(lived(rig, 1_500))
+    (again,) = declared(advance_connected(rig, 1_500))
     rig.reject(again.rid, PermissionDenied("not yours"))
     assert (SCHEDULE_REJECTED_EVENT, {"name": "all", "error": "not yours"}) in rig.log_events
-    assert declared(lived(rig, 300_000)) == []
+    assert declared(advance_connected(rig, 300_000)) == []
     assert rig.core.session is not None
 
 

@@ -1,0 +1,184 @@
+"""The part of an attempt's state that only tq uses, and the interfaces through which a handler reaches the broker.
+
+The public ``Context`` extends ``AttemptState`` instead of holding one, so that each attempt needs only one object.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from tq import limits
+from tq.errors import TqError
+from tq.worker.attempts import checkpoints
+from tq.worker.attempts.inputs import Inputs, PageCallback
+from tq.worker.attempts.log_capture import LogCapture
+from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.writer import Row, WriteCallback
+from tq.worker.handlers import GivesUp
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+LAZY_INIT_LOCK: Final = threading.Lock()
+"""Guards an attempt's early submissions and the creation of its step log. It is shared because few attempts need it."""
+
+CheckpointCallback = Callable[[TqError | None], None]
+"""Called once with a checkpoint's error, or with None when the checkpoint is stored."""
+
+ProgressReport = tuple[float, float | None, str | None]
+"""``(done, total, note)``, as passed to ``Context.progress``."""
+
+EarlySubmission = tuple[str, bytes | tuple[bytes], list[bytes]]
+"""A submission made before the task's first step: its name, its step key and its task IDs.
+
+For a single task, the key is a 1-tuple of the payload, from which the real key is computed only if it is needed.
+"""
+
+
+class SideState:
+    """The parts of an attempt's state that most attempts never need.
+
+    Attributes:
+        log_capture: The captured log lines, or None if nothing was logged.
+        progress: The latest progress report.
+        is_progress_queued: Whether the channel already has this context queued for a progress report.
+        observed_errors: The errors that observers have seen, as the middleware's position and the error's name.
+        blocked_waits: The waits of threads that are blocked on the broker, to be woken on cancellation.
+    """
+
+    __slots__ = ("blocked_waits", "is_progress_queued", "log_capture", "observed_errors", "progress")
+
+    def __init__(self) -> None:
+        self.log_capture: LogCapture | None = None
+        self.progress: ProgressReport | None = None
+        self.is_progress_queued = False
+        self.observed_errors: list[tuple[int, str]] = []
+        self.blocked_waits: list[checkpoints.InterruptibleWait] = []
+
+
+class Channel(Protocol):
+    """Carries a handler's requests to the broker. The methods are thread-safe and do not block."""
+
+    def report_progress(self, context: Context) -> None:
+        """Send the context's latest progress report soon."""
+        ...
+
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None: ...
+
+    def fetch_page(
+        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
+    ) -> None:
+        """Request the next page of dependency results or step history. ``number`` identifies the request."""
+        ...
+
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        """Store step records. ``number`` is the number of the first one, counted across all attempts."""
+        ...
+
+    def suspend(self, context: Context) -> None:
+        """Note that the task is suspended, so that its function is stopped if it keeps running."""
+        ...
+
+    def now_ms(self) -> int:
+        """Return the monotonic time."""
+        ...
+
+    @property
+    def suspend_after_ms(self) -> int:
+        """How long a durable task may do nothing but wait before it is suspended."""
+        ...
+
+    @property
+    def supports_steps(self) -> bool:
+        """Whether all brokers can store step histories."""
+        ...
+
+
+class StreamPublisher(Protocol):
+    """Publishes the partial results of ``Context.stream``."""
+
+    def publish(self, context: Context, part: Any) -> None: ...
+
+
+class AttemptState:
+    """The internal state of one attempt, shared by the worker, the executors and ``tq.app``.
+
+    Attributes:
+        channel: The route to the broker, or None outside a worker.
+        inputs: The results of the task's dependencies, or None if it receives none.
+        gives_up: The handler's predicate for permanent errors.
+        step_log: The step history, or None while the task has none.
+        codec: The task's codec, which also serializes its steps. None until the task's function is called.
+        early_submissions: The submissions made before the first step, or None.
+        stream_publisher: The app's publisher of partial results. Without one, they are discarded.
+        compensated_steps: In a compensation, a list with the step being compensated if that step returned. None until
+            it has been looked up.
+        task_waits: The number of calls that are currently waiting for other tasks.
+    """
+
+    __slots__ = (
+        "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "early_submissions",
+        "gives_up", "inputs", "lost", "step_log", "stream_publisher", "task_waits",
+    )  # fmt: skip
+
+    def __init__(self, channel: Channel | None, inputs: Inputs | None, gives_up: GivesUp | None) -> None:
+        self.channel = channel
+        self.inputs = inputs
+        self.gives_up = gives_up
+        self.cancelled = False
+        self.lost = False
+        self.step_log: StepLog | None = None
+        self.codec: Any = None
+        self.early_submissions: list[EarlySubmission] | None = None
+        self.stream_publisher: StreamPublisher | None = None
+        self.compensated_steps: list[Any] | None = None
+        self.task_waits = 0
+        self._cancel_event: threading.Event | None = None
+        self._side_state: SideState | None = None
+
+    @property
+    def side_state(self) -> SideState:
+        """The attempt's progress, log lines and checkpoint waits. Created lazily, because most tasks have none."""
+        if self._side_state is None:
+            self._side_state = SideState()
+        return self._side_state
+
+    @property
+    def latest_progress(self) -> ProgressReport | None:
+        return None if self._side_state is None else self._side_state.progress
+
+    @property
+    def log_capture(self) -> LogCapture | None:
+        return None if self._side_state is None else self._side_state.log_capture
+
+    def has_submitted(self, noted: EarlySubmission) -> None:
+        """Record a submission, so that a replay does not repeat it if the task later runs a step."""
+        with LAZY_INIT_LOCK:
+            if self.early_submissions is None:
+                self.early_submissions = []
+            # Keep one more than the limit, so that the first step fails.
+            if len(self.early_submissions) <= limits.STEP_LOG_ROWS_MAX:
+                self.early_submissions.append(noted)
+
+    def take_early_submissions(self) -> list[EarlySubmission]:
+        with LAZY_INIT_LOCK:
+            submissions, self.early_submissions = self.early_submissions, None
+            return submissions or []
+
+    def use_cancel_event(self, event: Any) -> None:
+        """Make ``wait_cancelled`` use this replacement for ``threading.Event``, so that it follows virtual time."""
+        self._cancel_event = event
+
+    def cancel(self, *, lost: bool = False) -> None:
+        """Notify the running function that it should stop, and wake its threads that are waiting."""
+        if lost:
+            self.lost = True
+        self.cancelled = True
+        event = self._cancel_event
+        if event is not None:
+            event.set()
+        if self._side_state is not None:
+            for wait in list(self._side_state.blocked_waits):
+                wait.wake()
