@@ -306,8 +306,8 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
         )
     nodes_by_tzdata: dict[str, list[str]] = {}
     for node in nodes:
-        if node.get("tzdata"):
-            nodes_by_tzdata.setdefault(node["tzdata"], []).append(node["id"])
+        if tzdata := node.get("tzdata"):
+            nodes_by_tzdata.setdefault(tzdata, []).append(node["id"])
     if len(nodes_by_tzdata) > 1:
         listing = "; ".join(
             f"{version} on {', '.join(nodes_by_tzdata[version])}" for version in sorted(nodes_by_tzdata)
@@ -438,17 +438,17 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     def report(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
         problems.append(Problem(code, urgency, text, node["id"], action=action, command=command))
 
-    copy = node.get("copy") or {}
+    copy = node.get("copy")
     if is_down(node):
         text = f"cannot be reached: {format_reason(node.get('reason'))}"
         if witnesses := cluster.list_connected_to(node["id"]):
             text += f", although it is still connected to {join_names(witnesses)}"
         report("node_down", "today" if _is_learner(node) else "now", text, *_advise_on_down_node(node, cluster))
         return problems
-    if copy.get("is_slow") and node.get("snapshot") != "installs":
+    if copy and copy.get("is_slow") and node.get("snapshot") != "installs":
         text = (
-            f"cannot catch up: it receives {_format_speed(copy['bytes_per_s'])}, and the log grows by "
-            f"{_format_speed(copy['log_bytes_per_s'])}"
+            f"cannot catch up: it receives {_format_speed(copy['bytes_per_s'] or 0)}, and the log grows by "
+            f"{_format_speed(copy['log_bytes_per_s'] or 0)}"
         )
         if _is_learner(node):
             remove = quote_command("tq cluster remove {}", node["id"])
