@@ -32,7 +32,7 @@ class Worker:
     def run(self) -> list[AttemptOutcome]:
         """Run all ready tasks, and return their outcomes."""
         handlers = self.app.handlers
-        said = []
+        outcomes = []
         with self.app.client.register_worker(handlers.types, ["default", "mail", "q"]) as session:
             while grants := session.claim(100):
                 for grant in grants:
@@ -55,22 +55,22 @@ class Worker:
                         outcome = invoke(handler, grant.payload, context)
                     if outcome[0] == MISMATCHED:  # A worker fails the task if no matching worker takes it in time.
                         outcome = (FAIL, outcome[1])
-                    said.append(outcome)
+                    outcomes.append(outcome)
                     session.report_many([[grant.raw_id, grant.fence, *outcome]])
-        return said
+        return outcomes
 
 
-def completed(said: AttemptOutcome) -> tuple[str, bytes]:
+def completed(outcomes: AttemptOutcome) -> tuple[str, bytes]:
     """Assert that an outcome is a completion, and return its content type and result."""
-    assert said[0] == COMPLETE, said
-    content_type, data = said[1]
+    assert outcomes[0] == COMPLETE, outcomes
+    content_type, data = outcomes[1]
     return content_type, data
 
 
-def failed(said: AttemptOutcome) -> tuple[str, str, bool]:
+def failed(outcomes: AttemptOutcome) -> tuple[str, str, bool]:
     """Assert that an outcome is a failure, and return its error type, message and whether it is permanent."""
-    assert said[0] == FAIL, said
-    error, permanent, _after_ms = said[1]
+    assert outcomes[0] == FAIL, outcomes
+    error, permanent, _after_ms = outcomes[1]
     return error[0], error[1], permanent
 
 

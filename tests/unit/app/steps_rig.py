@@ -92,14 +92,14 @@ class DurableTaskRig:
         executor: Any = {"trio": "async", "asyncio": "asyncio", "thread": "thread"}[self.loop]
         handler = Handler("t", make_handler(self.definition), executor, "", reads_pages=True)
         if self.loop == "thread":
-            said = invoke(handler, self.payload, context)
+            outcome = invoke(handler, self.payload, context)
         elif self.loop == "trio":
-            said = trio.run(ainvoke, handler, self.payload, context, trio.Cancelled)
+            outcome = trio.run(ainvoke, handler, self.payload, context, trio.Cancelled)
         else:
-            said = asyncio.run(ainvoke(handler, self.payload, context, asyncio.CancelledError))
-        if said[0] == WAIT:
-            self.now = max(self.now, said[1][1])
-        return said
+            outcome = asyncio.run(ainvoke(handler, self.payload, context, asyncio.CancelledError))
+        if outcome[0] == WAIT:
+            self.now = max(self.now, outcome[1][1])
+        return outcome
 
     def result(self) -> Any:
         """Run one attempt that must complete, and return its result."""

@@ -51,19 +51,19 @@ def test_access_settings_reach_the_client(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_threads_share_one_client(app: App) -> None:
-    found: list[Any] = []
+    clients: list[Any] = []
     barrier = threading.Barrier(8)
 
     def look() -> None:
         barrier.wait(10)
-        found.append(app.client)
+        clients.append(app.client)
 
     threads = [threading.Thread(target=look) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(10)
-    assert len({id(client) for client in found}) == 1
+    assert len({id(client) for client in clients}) == 1
 
 
 def test_app_reconnects_after_close(app: App) -> None:
@@ -300,8 +300,8 @@ def decide(what: str) -> int:
 def test_verdicts_become_outcomes(app: App, worker: Worker) -> None:
     task = app.task(name="t", retry_on=OSError)(decide)
     task.submit_many([("after",), ("snooze",), ("fatal",), ("refused",)])
-    said = {str(one): one for one in worker.run()}
-    after, snooze, fatal, refused = said.values()
+    outcomes = {str(one): one for one in worker.run()}
+    after, snooze, fatal, refused = outcomes.values()
     assert (after[0], after[1][1:]) == (FAIL, [False, 30_000])
     assert snooze == (SNOOZE, 60_000)
     assert failed(fatal) == ("tq.verdicts.Fatal", "bad address", True)

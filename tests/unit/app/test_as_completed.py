@@ -126,9 +126,9 @@ def test_iteration_in_a_handler(broker: MemoryBroker) -> None:
 def test_blocking_iteration_on_an_event_loop_warns(broker: MemoryBroker) -> None:
     broker.client._operations.would_block_loop = lambda: True
     handle = nap.submit(1)
-    with pytest.warns(RuntimeWarning, match=r"`async for` with `as_completed\(handles\)`") as told:
+    with pytest.warns(RuntimeWarning, match=r"`async for` with `as_completed\(handles\)`") as warned:
         assert list(as_completed([handle])) == [handle]
-    assert told[0].filename == __file__
+    assert warned[0].filename == __file__
     assert list(as_completed([handle])) == [handle], "it has ended: no word"
 
 
@@ -147,25 +147,25 @@ def note(text: str) -> str:
 async def takes_the_first_two(timeout: float | None) -> list[float]:
     await to_thread.run_sync(note, "before")
     handles = [await ages.asubmit(seconds) for seconds in (900, 300, 600)]
-    found = []
+    results = []
     async for handle in as_completed(handles, timeout=timeout):
-        found.append(await handle.aresult())
+        results.append(await handle.aresult())
         await sleep(100)
-        if len(found) == 2:
+        if len(results) == 2:
             break
-    return found
+    return results
 
 
 @app.task
 def takes_the_first_two_plainly(timeout: float | None) -> list[float]:
     note("before")
-    found = []
+    results = []
     for handle in as_completed([ages.submit(seconds) for seconds in (900, 300, 600)], timeout=timeout):
-        found.append(handle.result())
+        results.append(handle.result())
         sleep(400)  # The third task has also finished when the next run starts.
-        if len(found) == 2:
+        if len(results) == 2:
             break
-    return found
+    return results
 
 
 @pytest.mark.parametrize(

@@ -96,9 +96,9 @@ def test_blocks_of_two_coroutines_can_overlap(app: App, backend: str) -> None:
         events = [[anyio.Event() for _ in range(3)] for _ in range(2)]
         with anyio.fail_after(20):
             async with anyio.create_task_group() as group:
-                for mine in events:
-                    group.start_soon(hold, *mine)
-                    await mine[0].wait()
+                for own_events in events:
+                    group.start_soon(hold, *own_events)
+                    await own_events[0].wait()
                 for _, until, left in events:  # The first to enter exits first.
                     until.set()
                     await left.wait()
@@ -189,11 +189,11 @@ def test_blocking_wait_on_an_event_loop_warns(app: App, worker: Worker, backend:
         handle = task.submit(21)  # A submission is quick, so it does not warn.
         assert handle.status().state == "pending"
         with (
-            pytest.warns(RuntimeWarning, match=r"blocks the event loop.* `await handle.aresult\(\)`") as told,
+            pytest.warns(RuntimeWarning, match=r"blocks the event loop.* `await handle.aresult\(\)`") as warned,
             pytest.raises(WaitTimeout),
         ):
             handle.result(0.01)
-        assert told[0].filename == __file__
+        assert warned[0].filename == __file__
         # The test configuration turns warnings into errors.
         with pytest.raises(RuntimeWarning, match="blocks the event loop"):
             handle.result()

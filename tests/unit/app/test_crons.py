@@ -37,8 +37,13 @@ def test_scheduled_task_runs_on_time() -> None:
         broker.run(app)
         broker.advance(86_400)
         assert ran == [(7, at(2024, 10, 27, 0, 30)), (30, at(2024, 10, 27, 12))]
-        found = broker.client.get_cron(clean.name)
-        assert (found.by, found.by_hand, found.queue, found.last_state) == ("worker-1", False, "night", "completed")
+        schedule = broker.client.get_cron(clean.name)
+        assert (schedule.by, schedule.by_hand, schedule.queue, schedule.last_state) == (
+            "worker-1",
+            False,
+            "night",
+            "completed",
+        )
 
 
 def test_unscheduled_task_has_no_scheduled_time() -> None:
@@ -110,7 +115,7 @@ def test_schedules_survive_leader_crashes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("expression", "options", "said"),
+    ("expression", "options", "expected_text"),
     [
         ("0 25 * * *", {}, "schedule nightly: .*'25' .* hour"),
         ("@daily", {"tz": "Berlin"}, "IANA time zone"),
@@ -118,19 +123,21 @@ def test_schedules_survive_leader_crashes() -> None:
         ("@daily", {"overlap": "maybe"}, "overlap"),
     ],
 )
-def test_invalid_schedule_is_rejected_at_declaration(expression: str, options: dict[str, Any], said: str) -> None:
+def test_invalid_schedule_is_rejected_at_declaration(
+    expression: str, options: dict[str, Any], expected_text: str
+) -> None:
     app = App()
 
     @app.task
     def clean(days: int = 7) -> None: ...
 
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=expected_text):
         app.cron(expression, name="nightly", **options)(clean)
     assert app.crons == []
 
 
 @pytest.mark.parametrize(
-    ("expression", "options", "said"),
+    ("expression", "options", "expected_text"),
     [
         ("*/90 * * * *", {}, '"@every 90m"'),
         ("@daily", {"start": START, "end": START.timestamp() - 1}, "before it starts"),
@@ -138,20 +145,20 @@ def test_invalid_schedule_is_rejected_at_declaration(expression: str, options: d
         ("@daily", {"misfire": "skip", "grace": 0}, "grace is 0: .*misfire"),
     ],
 )
-def test_misleading_schedule_warns_but_runs(expression: str, options: dict[str, Any], said: str) -> None:
+def test_misleading_schedule_warns_but_runs(expression: str, options: dict[str, Any], expected_text: str) -> None:
     app = App()
 
     @app.task
     def clean() -> None: ...
 
-    with pytest.warns(RuntimeWarning, match=f"schedule nightly: .*{said}") as warned:
+    with pytest.warns(RuntimeWarning, match=f"schedule nightly: .*{expected_text}") as warned:
         app.cron(expression, name="nightly", **options)(clean)
     assert warned[0].filename == __file__
     with memory_broker(start=START) as broker:
         broker.run(app)
         broker.advance(1)
         assert broker.client.get_cron("nightly").expression == expression
-        with pytest.raises(InvalidRequest, match=said):
+        with pytest.raises(InvalidRequest, match=expected_text):
             broker.client.set_cron("by-hand", expression, "clean", **options)
 
 
@@ -229,7 +236,7 @@ def test_task_that_can_never_start_cannot_be_scheduled(end: str, wait: dict[str,
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected_text"),
     [
         ({"delay": 60, "deadline": 5}, "`deadline` .* delay of 60 s"),
         ({"timeout": 60, "deadline": 5}, "`timeout` .* deadline of 5 s"),
@@ -237,8 +244,8 @@ def test_task_that_can_never_start_cannot_be_scheduled(end: str, wait: dict[str,
         ({"unique": Debounce("k", 60, at_most=5)}, "`debounce.seconds` .* 5 s"),
     ],
 )
-def test_conflicting_options_are_reported(options: Any, said: str) -> None:
-    with pytest.warns(RuntimeWarning, match=said) as warned:
+def test_conflicting_options_are_reported(options: Any, expected_text: str) -> None:
+    with pytest.warns(RuntimeWarning, match=expected_text) as warned:
         App().task(**options)(len)
     assert warned[0].filename == __file__
     with memory_broker() as broker, pytest.raises(InvalidRequest, match="longer than"):
@@ -251,6 +258,6 @@ def test_schedule_accepted_by_an_older_version_runs_and_reports_its_fault(monkey
             older.setattr("tq.model.cron.fault_of", lambda *_: None)
             broker.client.set_cron("a", "*/90 * * * *", "clean", overlap="allow")
         broker.advance(3 * 3600)
-        found = broker.client.get_cron("a")
-        assert found.runs == 3
-        assert "@every 90m" in (found.fault or "")
+        schedule = broker.client.get_cron("a")
+        assert schedule.runs == 3
+        assert "@every 90m" in (schedule.fault or "")

@@ -133,7 +133,7 @@ def test_none_is_distinguished_from_no_result() -> None:
 
 
 @pytest.mark.parametrize(
-    ("payload", "why"),
+    ("payload", "expected_text"),
     [
         (
             b'{"items":[],"cc":1}',
@@ -144,10 +144,10 @@ def test_none_is_distinguished_from_no_result() -> None:
         (b"[]", "the payload must be a JSON object"),
     ],
 )
-def test_mismatched_payload_is_fatal(payload: bytes, why: str) -> None:
+def test_mismatched_payload_is_fatal(payload: bytes, expected_text: str) -> None:
     with pytest.raises(BadArguments) as caught:
         make_handler(define(total))(payload, CONTEXT)
-    assert why in str(caught.value)
+    assert expected_text in str(caught.value)
     assert isinstance(caught.value, Fatal)
 
 

@@ -134,8 +134,8 @@ def test_rejected_batch_item_raises_its_error(app: App) -> None:
 
 def test_handler_error_keeps_its_type(app: App, worker: Worker) -> None:
     app.task(name="t", give_up_on=ValueError)(fails).submit("x")
-    (said,) = worker.run()
-    assert failed(said) == ("ValueError", "no such x", True)
+    (outcome,) = worker.run()
+    assert failed(outcome) == ("ValueError", "no such x", True)
 
 
 @pytest.mark.parametrize("is_async", [False, True])

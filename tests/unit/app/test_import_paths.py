@@ -49,16 +49,18 @@ def sent(value: Any) -> Any:
     return pickle.loads(pickle.dumps(value))
 
 
-@pytest.mark.parametrize("way", [copy.copy, copy.deepcopy, sent], ids=["copy", "deepcopy", "pickle"])
-def test_copies_are_the_same_object(way: Callable[[Any], Any]) -> None:
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, sent], ids=["copy", "deepcopy", "pickle"])
+def test_copies_are_the_same_object(duplicate: Callable[[Any], Any]) -> None:
     for value in (app, first, second, Shop.sell, renamed):
-        assert way(value) is value
-        assert way([value])[0] is value
-    handle = way(HANDLE)
+        assert duplicate(value) is value
+        assert duplicate([value])[0] is value
+    handle = duplicate(HANDLE)
     assert (handle, handle.outcome, handle._submitted) == (HANDLE, "created", HANDLE._submitted)
     assert handle._decode == first.decode
-    assert way(app.handle(bytes(16)))._decode == app.decode
-    refused = way(second.handle(bytes(16)).submitted_as(Submitted(bytes(16), "conflict", None, Conflict("taken"))))
+    assert duplicate(app.handle(bytes(16)))._decode == app.decode
+    refused = duplicate(
+        second.handle(bytes(16)).submitted_as(Submitted(bytes(16), "conflict", None, Conflict("taken")))
+    )
     assert refused.error.message == "taken"
 
 

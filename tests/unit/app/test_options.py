@@ -16,7 +16,7 @@ from tq.worker.middleware import MiddlewareFailed
 
 
 def test_every_option_is_a_task_spec_field() -> None:
-    known = {field.name for field in attrs.fields(TaskSpec)}
+    spec_fields = {field.name for field in attrs.fields(TaskSpec)}
     elsewhere = {
         "type",
         "payload",
@@ -24,7 +24,7 @@ def test_every_option_is_a_task_spec_field() -> None:
         "promise",
         "kept_for",
     }  # These are set by the call, by app.promise, or by a waiting task.
-    assert (known - elsewhere) | {"undo"} == o.SUBMISSION_OPTIONS  # `undo` is a separate task.
+    assert (spec_fields - elsewhere) | {"undo"} == o.SUBMISSION_OPTIONS  # `undo` is a separate task.
     assert o.DECLARATION_OPTIONS - o.EXECUTION_OPTIONS < o.SUBMISSION_OPTIONS
     assert get_type_hints(o.Options).keys() == o.SUBMISSION_OPTIONS
     described = f"{o.Options.__doc__}{TaskSpec.__doc__}"
@@ -58,10 +58,10 @@ def test_later_options_override_earlier_ones() -> None:
 def test_static_spec_fields() -> None:
     tags = iter(["a", "b"])
     retry = Retry(3)
-    given = {"tags": tags, "timeout": None, "unique": "k", "retry": retry, "headers": {"a": "b"}}
-    found = o.static_spec_fields(given)
-    assert found == {"tags": ("a", "b"), "retry": retry, "headers": {"a": "b"}}
-    TaskSpec("t", b"", **found)
+    options = {"tags": tags, "timeout": None, "unique": "k", "retry": retry, "headers": {"a": "b"}}
+    fields = o.static_spec_fields(options)
+    assert fields == {"tags": ("a", "b"), "retry": retry, "headers": {"a": "b"}}
+    TaskSpec("t", b"", **fields)
     with pytest.raises(InvalidRequest, match="tags"):
         o.static_spec_fields({"tags": "abc"})
     moment = datetime.datetime.now(datetime.UTC)

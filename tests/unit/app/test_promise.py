@@ -45,35 +45,35 @@ def broker() -> Iterator[MemoryBroker]:
 
 
 def test_promise_is_completed_once() -> None:
-    asked = allowed.task("May I?").submit()
-    info = asked.status()
+    promise_handle = allowed.task("May I?").submit()
+    info = promise_handle.status()
     assert (info.state, info.queue, info.payload) == ("waiting", "support", b'{"question":"May I?"}')
     assert info.headers == {"tq-answer": '{"type":"boolean"}'}
-    assert asked.complete(True)
-    assert not asked.complete(True), "it had this answer already"
+    assert promise_handle.complete(True)
+    assert not promise_handle.complete(True), "it had this answer already"
     with pytest.raises(Conflict):
-        asked.complete(False)
-    assert asked.result() is True
-    assert allowed.task("May I?").submit() != asked
+        promise_handle.complete(False)
+    assert promise_handle.result() is True
+    assert allowed.task("May I?").submit() != promise_handle
 
 
 def test_keyed_promise_can_be_completed_before_or_after_the_wait() -> None:
     assert delivered.complete("order-1", ANA)
     assert delivered.task(key="order-1").submit().result() == ANA
-    asked = delivered.task("By whom?", key="order-2").submit()
-    assert asked == delivered.handle(key="order-2")
+    promise_handle = delivered.task("By whom?", key="order-2").submit()
+    assert promise_handle == delivered.handle(key="order-2")
     assert delivered.complete("order-2", ANA)
-    assert asked.result() == delivered.handle(key="order-2").result() == ANA
+    assert promise_handle.result() == delivered.handle(key="order-2").result() == ANA
     assert delivered.handle(key="order-1") != delivered.handle(key="order-2")
-    assert app.handle(asked.id).result() == ANA
+    assert app.handle(promise_handle.id).result() == ANA
 
 
 def test_early_value_of_the_wrong_type_is_reported(broker: MemoryBroker) -> None:
-    asked = delivered.handle(key="order-3")
+    promise_handle = delivered.handle(key="order-3")
     spec = delivered.question("order-3").spec()
     broker.client.complete(spec, b'{"name": "ana"}', content_type="application/json")
-    with pytest.raises(InvalidRequest, match=f"delivered {asked.id}: the result: Delivery has no field name"):
-        asked.result()
+    with pytest.raises(InvalidRequest, match=f"delivered {promise_handle.id}: the result: Delivery has no field name"):
+        promise_handle.result()
 
 
 @app.task
@@ -112,17 +112,17 @@ def test_explain_suggests_how_to_complete_the_promise(broker: MemoryBroker) -> N
 
 
 def test_failed_promise_raises_task_failed() -> None:
-    asked = allowed.task().submit()
-    asked.fail("nobody is here")
+    promise_handle = allowed.task().submit()
+    promise_handle.fail("nobody is here")
     with pytest.raises(TaskFailed, match=r"marked as failed\nnobody is here$"):
-        asked.result()
+        promise_handle.result()
 
 
 def test_pickled_promise_keeps_its_type() -> None:
-    asked = pickle.loads(pickle.dumps(delivered.task(key="order-3").submit()))
+    promise_handle = pickle.loads(pickle.dumps(delivered.task(key="order-3").submit()))
     assert pickle.loads(pickle.dumps(delivered)) is delivered
-    asked.complete(ANA)
-    assert asked.result() == ANA
+    promise_handle.complete(ANA)
+    assert promise_handle.result() == ANA
 
 
 def test_value_of_the_wrong_type_is_rejected() -> None:
@@ -136,12 +136,12 @@ def test_ordinary_task_cannot_be_completed() -> None:
 
 
 def test_promise_expires(broker: MemoryBroker) -> None:
-    asked = allowed.task().submit()
+    promise_handle = allowed.task().submit()
     broker.advance(3601)
-    assert asked.status().state == "expired"
-    assert asked.explain().why.startswith("expired: this promise")
+    assert promise_handle.status().state == "expired"
+    assert promise_handle.explain().why.startswith("expired: this promise")
     with pytest.raises(TaskExpired, match="promise was not completed"):
-        asked.result()
+        promise_handle.result()
 
 
 def test_retry_reopens_the_promise(broker: MemoryBroker) -> None:

@@ -16,14 +16,14 @@ from tq.testing import inline, memory_broker
 
 
 def test_parts_beyond_the_buffer_limit_are_dropped(app: App, worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, goes_on, is_over = threading.Event(), threading.Event(), threading.Event()
-    told: list[bytes] = []
+    started, may_continue, is_over = threading.Event(), threading.Event(), threading.Event()
+    published: list[bytes] = []
 
     def tell(words: Iterable[tuple[str, str, bytes]]) -> int:
-        begun.set()
-        assert goes_on.wait(30)
-        told.extend(data for _queue, _id, data in words)
-        if told[-1] == streams.END:
+        started.set()
+        assert may_continue.wait(30)
+        published.extend(data for _queue, _id, data in words)
+        if published[-1] == streams.END:
             is_over.set()
         raise BrokerUnavailable("nobody is there")
 
@@ -33,15 +33,15 @@ def test_parts_beyond_the_buffer_limit_are_dropped(app: App, worker: Worker, mon
     @app.task
     def speak() -> None:
         current().stream(0)
-        assert begun.wait(30)
+        assert started.wait(30)
         for number in range(1, 100):
             current().stream(number)
-        goes_on.set()
+        may_continue.set()
 
     speak.submit()
     worker.run()
     assert is_over.wait(30)
-    assert [part.split(b"\n")[1] for part in told[:-1]] == [b"0", b"1", b"2", b"3", b"4"]
+    assert [part.split(b"\n")[1] for part in published[:-1]] == [b"0", b"1", b"2", b"3", b"4"]
 
 
 def test_invalid_part_is_rejected(app: App, worker: Worker) -> None:

@@ -145,16 +145,16 @@ def test_unique_key_can_be_computed_from_arguments(app: App) -> None:
 def test_key_function_receives_the_arguments_that_it_names(app: App, key: Any, made: list[Any]) -> None:
     """They may be passed by position or keyword, or left to their defaults."""
     task = app.task(order_key=key)(send)
-    for args, kwargs, wanted in (
+    for args, kwargs, expected in (
         (("a",), {}, made[0]),
         (("a", "b"), {}, made[1]),
         ((), {"to": "a", "body": "c"}, made[2]),
     ):
-        if wanted is TypeError:
+        if expected is TypeError:
             with pytest.raises(TypeError):
                 task.spec(*args, **kwargs)
         else:
-            assert task.spec(*args, **kwargs).order_key == wanted
+            assert task.spec(*args, **kwargs).order_key == expected
 
 
 def test_arguments_are_validated_at_submission(app: App) -> None:

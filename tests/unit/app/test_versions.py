@@ -41,36 +41,36 @@ def new() -> App:
 def test_task_waits_for_a_worker_with_a_matching_signature(
     submits: Callable[[], App], runs: Callable[[], App], payload: dict[str, Any], result: str
 ) -> None:
-    mine = submits()
+    own_app = submits()
     with memory_broker() as broker:
-        broker.use(mine)
+        broker.use(own_app)
         broker.worker(runs())
-        handle = mine.tasks["send"].submit(**payload)
+        handle = own_app.tasks["send"].submit(**payload)
         broker.advance(60)
         info = handle.status()
         assert (info.state, info.attempt, info.crashes) == ("scheduled", 0, 0)
-        broker.worker(mine)
+        broker.worker(own_app)
         assert handle.result(timeout=120) == result
         assert handle.status().attempt == 1
 
 
 def test_task_fails_if_no_matching_worker_appears() -> None:
-    mine = new()
+    own_app = new()
     with memory_broker() as broker:
-        broker.use(mine)
+        broker.use(own_app)
         broker.worker(old())
-        handle = mine.tasks["send"].submit("a", "hi")
+        handle = own_app.tasks["send"].submit("a", "hi")
         with pytest.raises(TaskFailed, match="has no argument 'text'"):
             handle.result(timeout=600)
         assert 300 <= (broker.now.timestamp() - (handle.status().created_at or 0)) < 450
 
 
 def test_unreadable_payload_fails_immediately() -> None:
-    mine = new()
+    own_app = new()
     with memory_broker() as broker:
-        broker.run(mine)
+        broker.run(own_app)
         with pytest.raises(TaskFailed, match="is not valid JSON"):
-            mine.handle(broker.client.submit("send", b"{", content_type="application/json").id).result(timeout=1)
+            own_app.handle(broker.client.submit("send", b"{", content_type="application/json").id).result(timeout=1)
 
 
 def test_task_waits_for_a_worker_with_matching_class_fields() -> None:

@@ -127,24 +127,24 @@ class FakeBroker:
                 return True
             if isinstance(event, ConnectionClosed):
                 return False
-            said: Any
+            response: Any
             if isinstance(event, m.Hello):
                 self.auths.append(event.auth)
                 if self.hello_error is not None:
-                    said = m.ErrorReply(event.rid, to_wire(self.hello_error))
+                    response = m.ErrorReply(event.rid, to_wire(self.hello_error))
                 else:
-                    said = m.HelloReply(
+                    response = m.HelloReply(
                         event.rid, 1, self.features, {}, 1_000, self.cluster_id, "n1", None, "tq/fake", 0
                     )
             elif isinstance(event, m.GiveUp):
                 self.given_up.append(event)
-                said = m.GiveUpReply(event.rid)
+                response = m.GiveUpReply(event.rid)
             else:
                 self.requests.append(event)
-                said = self._respond(event)
-            if said is CLOSE:
+                response = self._respond(event)
+            if response is CLOSE:
                 return False
-            for message in said if isinstance(said, list) else [] if said is None else [said]:
+            for message in response if isinstance(response, list) else [] if response is None else [response]:
                 with self._lock:
                     sock.sendall(connection.send(message))
 

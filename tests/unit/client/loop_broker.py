@@ -72,22 +72,22 @@ class LoopBroker:
                     await self._reply(stream, connection, event)
 
     async def _reply(self, stream: trio.SocketStream, connection: BrokerConnection, request: Any) -> None:
-        said: Any
+        response: Any
         if isinstance(request, m.Hello):
-            said = m.HelloReply(request.rid, 1, [], {}, 1_000, b"C" * 16, "n1", None, "tq/fake", 0)
+            response = m.HelloReply(request.rid, 1, [], {}, 1_000, b"C" * 16, "n1", None, "tq/fake", 0)
         elif isinstance(request, m.Ping):
-            said = m.PingReply(request.rid, 1) if self._pongs else None
+            response = m.PingReply(request.rid, 1) if self._pongs else None
         elif isinstance(request, m.GiveUp):
             self.given_up.append(request)
-            said = m.GiveUpReply(request.rid)
+            response = m.GiveUpReply(request.rid)
         else:
             self.requests.append(request)
             if self.delay_s:
                 await trio.sleep(self.delay_s)
-            said = self._respond(request)
-        if said is not None:
+            response = self._respond(request)
+        if response is not None:
             try:
-                await stream.send_all(connection.send(said))
+                await stream.send_all(connection.send(response))
             except trio.BrokenResourceError:
                 return
 

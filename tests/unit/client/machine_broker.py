@@ -75,24 +75,24 @@ class MachineBroker:
             case m.RetryTasks() | m.PurgeTasks():
                 return self._retry_or_purge(request)
             case m.BeginJob():
-                verb, filter_ = JOB_OPERATIONS.index(request.verb), queries.filter_to_command(request.filter)
+                action, filter_ = JOB_OPERATIONS.index(request.verb), queries.filter_to_command(request.filter)
                 fields = (request.limit, request.delay_ms, request.as_of_ms, request.by)
-                job = apply(c.JobBegin(request.operation, verb, filter_, *fields))
+                job = apply(c.JobBegin(request.operation, action, filter_, *fields))
                 return m.BeginJobReply(rid, self.machine.index, job)
             case m.StopJob():
                 return m.StopJobReply(rid, self.machine.index, apply(c.JobStop(request.id, request.by)))
             case m.Jobs():
                 for operation in queries.list_unfinished_jobs(txn):
                     apply(c.JobStep(operation, self.job_slice))
-                found = (
+                job_rows = (
                     bulk_jobs.list_page(txn, 100, request.cursor)[0]
                     if request.id is None
                     else [bulk_jobs.find(txn, request.id)]
                 )
-                return m.JobsReply(rid, self.machine.index, found, None)
+                return m.JobsReply(rid, self.machine.index, job_rows, None)
             case m.DryRun():
-                wanted, now_ms = Filter.from_map(request.filter), queries.log_time_ms(txn)
-                pages = dry_run(txn, JOB_OPERATIONS.index(request.verb), wanted, now_ms)
+                task_filter, now_ms = Filter.from_map(request.filter), queries.log_time_ms(txn)
+                pages = dry_run(txn, JOB_OPERATIONS.index(request.verb), task_filter, now_ms)
                 first = [task_view(txn, task, 0) for page in pages for task in page][: request.limit]
                 return m.DryRunReply(rid, self.machine.index, len(first), True, first, now_ms)
             case m.Checkpoint():
@@ -108,8 +108,8 @@ class MachineBroker:
                 )
                 return m.ListReply(rid, self.machine.index, tasks, cursor)
             case m.ExplainTask():
-                why, facts = queries.explain(txn, request.id, self.machine.time_ms, set())
-                return m.ExplainReply(rid, self.machine.index, why, facts)
+                explanation, facts = queries.explain(txn, request.id, self.machine.time_ms, set())
+                return m.ExplainReply(rid, self.machine.index, explanation, facts)
             case m.SetQueue():
                 changes = [[name, value] for name, value in request.changes.items()]
                 settings = apply(c.QueueSet(request.operation, request.queue, request.by, changes))

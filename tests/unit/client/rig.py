@@ -72,13 +72,13 @@ class CoreRig:
     def read(self) -> list[Any]:
         """Return the messages that the client has written since the last call."""
         data = self.core.take_output()
-        found: list[Any] = []
+        messages: list[Any] = []
         if data:
             self.peer.receive_data(data)
         while (event := self.peer.next_event()) is not NEED_DATA:
             assert not isinstance(event, ConnectionClosed)
-            found.append(event)
-        return found
+            messages.append(event)
+        return messages
 
     def reply(self, *messages: m.Message) -> None:
         self.core.on_data(b"".join(self.peer.send(message) for message in messages))
@@ -96,10 +96,10 @@ class CoreRig:
 class ScriptedRunner:
     """Runs an operation, passing each of its requests to ``reply`` for a scripted response."""
 
-    def __init__(self, verb: Any, reply: Any, clock: VirtualClock) -> None:
+    def __init__(self, operation: Any, reply: Any, clock: VirtualClock) -> None:
         self.requests: list[Any] = []
         self.pauses: list[int] = []
-        self._operation = verb
+        self._operation = operation
         self._reply = reply
         self._clock = clock
         self._number = 0

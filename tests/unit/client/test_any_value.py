@@ -155,18 +155,18 @@ OF_CLIENT += [("register_worker", name) for name in ("types", "queues", "name", 
 OF_SESSION = list(arguments(Session, SessionOperations))
 
 
-def needed(verbs: type, verb: str) -> dict[str, Any]:
-    if verb == "events":
+def needed(verbs: type, method: str) -> dict[str, Any]:
+    if method == "events":
         return {}
-    if verb == "register_worker":
+    if method == "register_worker":
         return {"types": ["echo"]}
     wanted = [
         one.name
-        for one in inspect.signature(getattr(verbs, verb)).parameters.values()
+        for one in inspect.signature(getattr(verbs, method)).parameters.values()
         if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD and one.name != "self"
     ]
     for name in wanted:
-        assert name in NEEDED, f"{name} of {verb}: add a value that is right to NEEDED"
+        assert name in NEEDED, f"{name} of {method}: add a value that is right to NEEDED"
     return {name: NEEDED[name] for name in wanted}
 
 
@@ -217,21 +217,21 @@ def check_error(error: TqError, where: str) -> None:
 
 def cases(arguments: list[tuple[str, str]], verbs: type, every: int) -> Iterator[tuple[str, dict[str, Any], str]]:
     """Combine each argument with each value, or with every n-th value."""
-    for at, (verb, argument) in enumerate(arguments):
+    for at, (method, argument) in enumerate(arguments):
         for number, value in enumerate(ANY):
             if (at + number) % every == 0:
-                yield verb, {**needed(verbs, verb), argument: value}, f"{verb}({argument}=ANY[{number}])"
+                yield method, {**needed(verbs, method), argument: value}, f"{method}({argument}=ANY[{number}])"
 
 
 def in_threads(broker: FakeBroker) -> None:
     with Client(broker.address, timeout=10) as client:
         session = client.register_worker(["echo"])
         for of, arguments, verbs in ((client, OF_CLIENT, Operations), (session, OF_SESSION, SessionOperations)):
-            for verb, values, where in cases(arguments, verbs, 2):
+            for method, values, where in cases(arguments, verbs, 2):
                 try:
-                    found = getattr(of, verb)(**values)
-                    if verb == "events":
-                        found.close()
+                    result = getattr(of, method)(**values)
+                    if method == "events":
+                        result.close()
                 except TqError as error:
                     check_error(error, where)
         assert client.submit("echo").outcome == "created"
@@ -241,11 +241,11 @@ async def in_tasks(broker: FakeBroker) -> None:
     async with AsyncClient(broker.address, timeout=10) as client:
         session = await client.register_worker(["echo"])
         for of, arguments, verbs in ((client, OF_CLIENT, Operations), (session, OF_SESSION, SessionOperations)):
-            for verb, values, where in cases(arguments, verbs, 7):
+            for method, values, where in cases(arguments, verbs, 7):
                 try:
-                    found = await getattr(of, verb)(**values)
-                    if verb == "events":
-                        await found.close()
+                    result = await getattr(of, method)(**values)
+                    if method == "events":
+                        await result.close()
                 except TqError as error:
                     check_error(error, where)
         assert (await client.submit("echo")).outcome == "created"

@@ -53,10 +53,10 @@ def run(request: pytest.FixtureRequest) -> Run:
     return run_in_time
 
 
-async def until(look: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     """Yield to the event loop until the broker's threads make the condition true."""
     with anyio.fail_after(20):
-        while not look():
+        while not condition():
             await anyio.lowlevel.checkpoint()
 
 
@@ -66,8 +66,8 @@ async def until(look: Callable[[], bool]) -> None:
 @pytest.mark.parametrize(("blocking", "awaited"), [(Client, AsyncClient), (Session, AsyncSession)])
 def test_both_clients_have_the_same_methods_and_arguments(blocking: type, awaited: type) -> None:
     def public(cls: type) -> dict[str, Any]:
-        found = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
-        return {name: inspect.signature(value).parameters for name, value in found.items() if callable(value)}
+        members = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
+        return {name: inspect.signature(value).parameters for name, value in members.items() if callable(value)}
 
     ours, theirs = public(blocking), public(awaited)
     assert list(ours) == list(theirs)
@@ -252,11 +252,11 @@ def test_cancelled_batch_is_not_resent(run: Run) -> None:
 
 def test_cancelling_a_large_request_keeps_the_connection_valid(run: Run) -> None:
     """Half of it is written and the broker is not reading, so the rest must be sent before anything else."""
-    goes_on = threading.Event()
+    may_continue = threading.Event()
 
     def answer(request: Any) -> Any:
         if isinstance(request, m.GetTask):
-            goes_on.wait(20)
+            may_continue.wait(20)
             return m.GetReply(request.rid, 1, TASK)
         return reply_created(request)
 
@@ -267,7 +267,7 @@ def test_cancelling_a_large_request_keeps_the_connection_valid(run: Run) -> None
             with anyio.move_on_after(0.05) as scope:
                 await client.submit("echo", bytes(9 << 20))
             assert scope.cancelled_caught
-            goes_on.set()
+            may_continue.set()
             assert (await client.submit("echo", b"next")).outcome == "created"
         assert [len(request.specs[0]) > 1_000 for request in broker.requests[1:]] == [True, False]
 
@@ -297,23 +297,23 @@ def test_cancelled_subscription_is_closed(run: Run) -> None:
 
 def test_close_fails_calls_in_progress(run: Run) -> None:
     async def main() -> None:
-        said: list[str] = []
+        messages: list[str] = []
 
-        async def call(verb: Callable[[], Awaitable[Any]]) -> None:
+        async def call(method: Callable[[], Awaitable[Any]]) -> None:
             with pytest.raises(BrokerUnavailable) as caught:
-                await verb()
-            said.append(str(caught.value))
+                await method()
+            messages.append(str(caught.value))
 
         async with AsyncClient(broker.address) as client, anyio.create_task_group() as group:
             events = await client.events()
-            for verb in (lambda: client.get(ID), lambda: client.wait(ID), events.__anext__):
-                group.start_soon(call, verb)
+            for method in (lambda: client.get(ID), lambda: client.wait(ID), events.__anext__):
+                group.start_soon(call, method)
             await until(lambda: len(broker.requests) == 3)
             await client.close()
             await client.close()
         await call(lambda: client.get(ID))
-        assert [text.partition(".")[0] for text in said] == ["this client is closed"] * 4
-        assert ["unknown" in text for text in said].count(True) == 2
+        assert [text.partition(".")[0] for text in messages] == ["this client is closed"] * 4
+        assert ["unknown" in text for text in messages].count(True) == 2
 
     with FakeBroker(lambda r: m.SubscribeReply(r.rid, 9, True) if isinstance(r, m.Subscribe) else None) as broker:
         run(main)
@@ -321,17 +321,17 @@ def test_close_fails_calls_in_progress(run: Run) -> None:
 
 def test_exiting_the_block_fails_calls_of_other_coroutines(run: Run) -> None:
     async def main() -> None:
-        said: list[str] = []
+        messages: list[str] = []
 
         async def call(client: AsyncClient) -> None:
             with pytest.raises(BrokerUnavailable, match="closed"):
                 await client.get(ID)
-            said.append("ended")
+            messages.append("ended")
 
         async with anyio.create_task_group() as group, AsyncClient(broker.address) as client:
             group.start_soon(call, client)
             await until(lambda: bool(broker.requests))
-        assert said == ["ended"]
+        assert messages == ["ended"]
 
     with FakeBroker(lambda _request: None) as broker:
         run(main)
@@ -532,13 +532,15 @@ def test_failed_deregistration_does_not_hide_the_blocks_error(run: Run) -> None:
 
 def test_cancellations_are_pushed(run: Run) -> None:
     async def main() -> None:
-        told: list[Any] = []
-        heard = anyio.Event()
+        cancellations: list[Any] = []
+        notified = anyio.Event()
         async with AsyncClient(broker.address) as client:
-            await client.register_worker(["echo"], on_cancel=lambda cancels: (told.extend(cancels), heard.set()))
+            await client.register_worker(
+                ["echo"], on_cancel=lambda cancels: (cancellations.extend(cancels), notified.set())
+            )
             broker.push(m.CancelRunning(broker.requests[0].session, [[ID, 7, 250]]))
-            await heard.wait()
-        assert (told[0].fence, told[0].grace) == (7, 0.25)
+            await notified.wait()
+        assert (cancellations[0].fence, cancellations[0].grace) == (7, 0.25)
 
     with FakeBroker(Worker()) as broker:
         run(main)

@@ -30,13 +30,13 @@ def test_blocking_wait_on_an_event_loop_warns(backend: Any) -> None:
         client.events().close()  # Connect first, because the next calls have short timeouts.
 
         async def endpoint() -> None:
-            with pytest.warns(RuntimeWarning, match=r"`await client.wait\(\)`") as told, pytest.raises(WaitTimeout):
+            with pytest.warns(RuntimeWarning, match=r"`await client.wait\(\)`") as warned, pytest.raises(WaitTimeout):
                 client.wait(ID, 0.01)
-            assert told[0].filename == __file__
+            assert warned[0].filename == __file__
             with client.events(timeout=0.01) as events:
-                with pytest.warns(RuntimeWarning, match=r"`client\.events\(\)`") as told:
+                with pytest.warns(RuntimeWarning, match=r"`client\.events\(\)`") as warned:
                     assert not list(events)
-                assert told[0].filename == __file__
+                assert warned[0].filename == __file__
             with pytest.raises(WaitTimeout):
                 client.wait(ID, 0)
             assert not list(client.events(timeout=0))

@@ -118,10 +118,10 @@ def test_preview_of_other_payloads() -> None:
 def test_resubmission_is_detached_from_its_workflow() -> None:
     data = payload((1, 2), group_id="g", parent_id="p", retries=2, chord=CELERY.signature("total"))
     assert json.loads(celery_tasks.extract_arguments(data) or b"") == {"args": [1, 2], "kwargs": {}}
-    anew = celery_tasks.build_resubmission(data, b'{"args": [5], "kwargs": {"y": 6}}')
-    task = celery_tasks.parse_task(anew, "another")
+    resubmission = celery_tasks.build_resubmission(data, b'{"args": [5], "kwargs": {"y": 6}}')
+    task = celery_tasks.parse_task(resubmission, "another")
     assert task == celery_tasks.CeleryTask("another", "5, y=6")
-    assert decode_message(anew, "another")["headers"]["id"] == "another"
+    assert decode_message(resubmission, "another")["headers"]["id"] == "another"
     for wrong in (b"", b"[]", b'{"args": []}', b'{"args": {}, "kwargs": []}', b'{"args": 1, "kwargs": {}}'):
         with pytest.raises(ValueError):
             celery_tasks.build_resubmission(data, wrong)
@@ -156,11 +156,11 @@ def test_result_comes_from_celerys_backend() -> None:
 
 
 def test_list_includes_arguments_if_the_broker_supports_it() -> None:
-    asked = []
+    requests = []
 
     def answer(request: Any) -> m.Message:
-        asked.append(request.payload_bytes)
-        if request.payload_bytes and len(asked) > 1:
+        requests.append(request.payload_bytes)
+        if request.payload_bytes and len(requests) > 1:
             return m.ErrorReply(request.rid, to_wire(Unsupported("LIST_TASKS has 8 fields: this broker knows 7")))
         start = {"payload_start": payload((20, 22))} if request.payload_bytes else {}
         return m.ListReply(request.rid, 1, [{**TASK, **start}], None)
@@ -169,4 +169,4 @@ def test_list_includes_arguments_if_the_broker_supports_it() -> None:
         assert [task.arguments for task in client.list(arguments=True).tasks] == ["20, 22"]
         assert [task.arguments for task in client.list(arguments=True).tasks] == [None]
         assert [task.arguments for task in client.list().tasks] == [None]
-    assert asked == [4096, 4096, 0, 0]
+    assert requests == [4096, 4096, 0, 0]

@@ -31,9 +31,9 @@ def let_pass(ms: int) -> None:
 
 def passed_ms(clock: SteadyClock, ms: int) -> int:
     """Wait in real time, and return the elapsed time according to ``clock``."""
-    begun_ms = clock.monotonic_ms()
+    started_ms = clock.monotonic_ms()
     let_pass(ms)
-    return max(clock.monotonic_ms() for _ in range(50)) - begun_ms
+    return max(clock.monotonic_ms() for _ in range(50)) - started_ms
 
 
 def test_clock_advances_while_the_source_is_frozen() -> None:
@@ -50,10 +50,10 @@ def test_clock_advances_while_the_source_is_frozen() -> None:
 def test_clock_ignores_jumps_of_the_source(by_ms: int) -> None:
     moved = Moved()
     clock = SteadyClock(moved)
-    begun_ms = clock.monotonic_ms()
+    started_ms = clock.monotonic_ms()
     for _ in range(3):
         moved.ahead_ms += by_ms
-        assert abs(clock.monotonic_ms() - begun_ms) < 5_000
+        assert abs(clock.monotonic_ms() - started_ms) < 5_000
     assert passed_ms(clock, 200) >= 130
 
 

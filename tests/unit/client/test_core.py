@@ -193,10 +193,10 @@ def test_broker_is_notified_of_abandoned_long_polls(make, claim) -> None:
     (request,) = rig.read()
     rig.core.give_up(call)
     rig.core.give_up(call)
-    (told,) = rig.read()
-    assert (type(told), told.request, told.claim) == (m.GiveUp, request.rid, claim)
+    (notification,) = rig.read()
+    assert (type(notification), notification.request, notification.claim) == (m.GiveUp, request.rid, claim)
     rig.reply_error(request.rid, BrokerUnavailable("given up"))
-    rig.reply_error(told.rid, Unsupported("an older broker"))
+    rig.reply_error(notification.rid, Unsupported("an older broker"))
     assert rig.core.finished == []
     assert not rig.core.has_pending_work
 
@@ -209,8 +209,8 @@ def test_broker_is_notified_of_abandoned_grants() -> None:
     rig.reply(m.ClaimReply(with_grant.rid, 1, [[b"spec", 1, 0, 9, 1, None, None]]), m.ClaimReply(without.rid, 1, []))
     for call in claims:
         rig.core.abandon(call)
-    (told,) = rig.read()
-    assert (told.request, told.claim) == (with_grant.rid, [b"s" * 16, 5])
+    (notification,) = rig.read()
+    assert (notification.request, notification.claim) == (with_grant.rid, [b"s" * 16, 5])
 
 
 def test_broker_is_not_notified_of_quick_or_unsent_calls() -> None:
@@ -324,12 +324,12 @@ def test_partitioned_broker_costs_about_a_second() -> None:
     submit(rig)
     rig.connect()
     rig.read()
-    begun_ms = rig.clock.monotonic_ms()
+    started_ms = rig.clock.monotonic_ms()
     while isinstance(step := rig.step(), Wait):
         assert step.until_ms is not None
         rig.clock.advance_ms(step.until_ms - rig.clock.monotonic_ms())
     assert step.address == ("b", 2)
-    assert rig.clock.monotonic_ms() - begun_ms <= 1_200
+    assert rig.clock.monotonic_ms() - started_ms <= 1_200
 
 
 def hello_is_refused(rig: CoreRig, error: TqError) -> None:
@@ -378,14 +378,14 @@ def test_expired_key_does_not_fail_a_call_in_flight() -> None:
 def test_rejected_key_ends_subscriptions() -> None:
     """No caller waits for the resubscription, so the event reader must get the error."""
     rig = CoreRig()
-    said: list[Any] = []
-    rig.core.subscribe(Subscription(None, None, said.append), None, "a waiter")
+    errors: list[Any] = []
+    rig.core.subscribe(Subscription(None, None, errors.append), None, "a waiter")
     rig.connect()
     (request,) = rig.read()
     rig.reply(m.SubscribeReply(request.rid, 5, True))
     rig.reply_error(None, Unauthenticated("the key was revoked"))
     hello_is_refused(rig, Unauthenticated("the key was revoked"))
-    assert [type(error) for error in said] == [Unauthenticated]
+    assert [type(error) for error in errors] == [Unauthenticated]
 
 
 def test_rate_limited_call_waits_if_its_deadline_allows() -> None:
@@ -408,28 +408,28 @@ def test_unreachable_discovered_address_is_skipped_after_a_second() -> None:
     call = submit(rig)
     rig.connect()
 
-    def asked() -> int:
-        while not (found := rig.read()):
+    def ping() -> int:
+        while not (requests := rig.read()):
             rig.clock.advance_ms(rig.wait_ms() or 0)
             rig.step()
-        return found[0].rid  # type: ignore[no-any-return]
+        return requests[0].rid  # type: ignore[no-any-return]
 
-    rig.reply_error(asked(), NotLeader("not I", leader="inside:9"))
+    rig.reply_error(ping(), NotLeader("not I", leader="inside:9"))
     step = rig.step()
     assert isinstance(step, Connect)
     assert (step.address, step.within_ms) == (("inside", 9), DISCOVERED_TIMEOUT_MS)
     rig.core.on_connect_failed("no route")
     rig.connect()
-    rig.reply_error(asked(), NotLeader("not I", leader="inside:9"))
-    rig.reply(m.SubmitReply(asked(), 1, [0]))
+    rig.reply_error(ping(), NotLeader("not I", leader="inside:9"))
+    rig.reply(m.SubmitReply(ping(), 1, [0]))
     assert call.done
     assert rig.tried == ["a:1", "inside:9", "a:1"]
 
 
 def test_connected_client_waits_for_a_bad_certificate_to_be_fixed() -> None:
     rig = CoreRig()
-    said: list[Any] = []
-    rig.core.subscribe(Subscription(None, None, said.append), None, "a waiter")
+    errors: list[Any] = []
+    rig.core.subscribe(Subscription(None, None, errors.append), None, "a waiter")
     rig.connect()
     (request,) = rig.read()
     rig.reply(m.SubscribeReply(request.rid, 5, True))
@@ -441,7 +441,7 @@ def test_connected_client_waits_for_a_bad_certificate_to_be_fixed() -> None:
             rig.clock.advance_ms((step.until_ms or 0) - rig.clock.monotonic_ms())
         rig.core.on_rejected(ConfigError("the certificate of a:1 has expired"))
     assert not call.done
-    assert not said
+    assert not errors
     assert str(rig.core.timeout_error(call)).endswith("(a:1: the certificate of a:1 has expired)"), (
         "and no guess beside it"
     )
@@ -537,8 +537,8 @@ def test_leaderless_broker_is_left_for_another_address() -> None:
     rig = CoreRig("a:1,b:2")
     call = submit(rig)
     rig.connect()
-    begun_ms = rig.clock.monotonic_ms()
-    (request,) = refuse_until(rig, begun_ms + c.LEADERLESS_SWITCH_MS)
+    started_ms = rig.clock.monotonic_ms()
+    (request,) = refuse_until(rig, started_ms + c.LEADERLESS_SWITCH_MS)
     assert rig.tried == ["a:1"]
     rig.reply_error(request.rid, NotLeader("no leader is known"))
     rig.connect()
@@ -741,26 +741,26 @@ def row(index: int, ordinal: int) -> list[object]:
 
 
 def subscribed(rig: CoreRig) -> tuple[Subscription, list[object], m.Subscribe]:
-    got: list[object] = []
-    subscription = Subscription(None, None, got.append)
+    delivered: list[object] = []
+    subscription = Subscription(None, None, delivered.append)
     rig.core.subscribe(subscription, None)
     rig.connect()
     (request,) = rig.read()
     rig.reply(m.SubscribeReply(request.rid, 4, True))
-    return subscription, got, request
+    return subscription, delivered, request
 
 
 def test_events_are_delivered_once() -> None:
     rig = CoreRig()
-    _subscription, got, request = subscribed(rig)
+    _subscription, delivered, request = subscribed(rig)
     rig.reply(m.Event(request.rid, [row(5, 0), row(5, 1)]), m.Event(request.rid, [row(5, 1), row(6, 0)]))
-    assert got == [[row(5, 0), row(5, 1)], [row(6, 0)]]
+    assert delivered == [[row(5, 0), row(5, 1)], [row(6, 0)]]
 
 
 def test_subscription_drops_its_filter_for_an_old_broker() -> None:
     rig = CoreRig()
-    got: list[object] = []
-    call = rig.core.subscribe(Subscription(None, None, got.append, only=EventFilter("mail")), None)
+    delivered: list[object] = []
+    call = rig.core.subscribe(Subscription(None, None, delivered.append, only=EventFilter("mail")), None)
     rig.connect()
     (request,) = rig.read()
     assert request.only == ["mail", None, []]
@@ -768,19 +768,19 @@ def test_subscription_drops_its_filter_for_an_old_broker() -> None:
     (again,) = rig.read()
     assert (again.rid, again.only) == (request.rid, None)
     rig.reply(m.SubscribeReply(again.rid, 4, True), m.Event(again.rid, [row(5, 0)]))
-    assert (call.done, call.error, got) == (True, None, [[row(5, 0)]])
+    assert (call.done, call.error, delivered) == (True, None, [[row(5, 0)]])
 
 
 def test_subscription_resumes_after_its_last_event() -> None:
     rig = CoreRig()
-    subscription, got, request = subscribed(rig)
+    subscription, delivered, request = subscribed(rig)
     rig.reply(m.Event(request.rid, [row(5, 2)]))
     rig.core.on_connection_lost("reset")
     rig.connect()
     (again,) = rig.read()
     assert again.after == [5, 2]
     rig.reply(m.SubscribeReply(again.rid, 9, False), m.Event(again.rid, [row(9, 0)]))
-    assert got[-1] == [row(9, 0)]
+    assert delivered[-1] == [row(9, 0)]
     assert not subscription.complete
 
 
@@ -821,23 +821,23 @@ def test_slow_subscriber_resumes_after_being_dropped() -> None:
 
 def test_closed_subscription_receives_nothing() -> None:
     rig = CoreRig()
-    subscription, got, request = subscribed(rig)
+    subscription, delivered, request = subscribed(rig)
     rig.core.unsubscribe(subscription)
     assert [type(message) for message in rig.read()] == [m.Unsubscribe]
     rig.reply(m.Event(request.rid, [row(5, 0)]))
-    assert got == []
+    assert delivered == []
     rig.core.on_connection_lost("reset")
     assert rig.step() == Wait(None)
 
 
 def test_cancel_running_reaches_its_session() -> None:
     rig = CoreRig()
-    told: list[object] = []
-    rig.core.on_cancel[b"s" * 16] = told.append
+    notification: list[object] = []
+    rig.core.on_cancel[b"s" * 16] = notification.append
     rig.ping()
     rig.connect()
     rig.reply(m.CancelRunning(b"s" * 16, [[b"i" * 16, 7, 100]]), m.CancelRunning(b"t" * 16, [[b"i" * 16, 8, 100]]))
-    assert told == [[[b"i" * 16, 7, 100]]]
+    assert notification == [[[b"i" * 16, 7, 100]]]
 
 
 # ---- Shutdown ----------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ class OutOfStock(Exception):
 
 
 @pytest.mark.parametrize(
-    ("given", "wanted"),
+    ("keywords", "expected"),
     [
         ({}, {}),
         ({"state": None, "queue": None, "older_than": None, "error": None}, {}),
@@ -43,12 +43,12 @@ class OutOfStock(Exception):
         ({"older_than": 60, "ended_until": 990}, {"ended_before_ms": 940_000}),
     ],
 )
-def test_keywords_are_encoded(given: Any, wanted: dict[str, Any]) -> None:
-    assert encode_filters(VirtualClock(wall_ms=1_000_000), given) == wanted
+def test_keywords_are_encoded(keywords: Any, expected: dict[str, Any]) -> None:
+    assert encode_filters(VirtualClock(wall_ms=1_000_000), keywords) == expected
 
 
 @pytest.mark.parametrize(
-    ("given", "field"),
+    ("keywords", "field"),
     [
         ({"colour": "red"}, "filter"),
         ({"created_since": datetime.datetime(2026, 1, 2)}, "created_since"),
@@ -56,7 +56,7 @@ def test_keywords_are_encoded(given: Any, wanted: dict[str, Any]) -> None:
         ({"older_than": float("nan")}, "older_than"),
     ],
 )
-def test_invalid_filter_is_rejected_by_name(given: Any, field: str) -> None:
+def test_invalid_filter_is_rejected_by_name(keywords: Any, field: str) -> None:
     with pytest.raises(InvalidRequest) as error:
-        encode_filters(VirtualClock(wall_ms=1_000_000), given)
+        encode_filters(VirtualClock(wall_ms=1_000_000), keywords)
     assert error.value.detail["field"] == field

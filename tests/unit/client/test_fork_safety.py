@@ -23,12 +23,12 @@ class Told:
         self.times += 1
 
 
-def in_child(look: object) -> int:
+def in_child(action: object) -> int:
     child = os.fork()
     if child == 0:
         code = 99
         try:
-            code = look()  # type: ignore[operator]
+            code = action()  # type: ignore[operator]
         finally:
             os._exit(code)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

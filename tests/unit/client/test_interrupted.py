@@ -31,7 +31,7 @@ SEED = 20
 
 
 @pytest.fixture(autouse=True, params=["alone", "by the thread"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+def call_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Select whether calls use the fast path or always go through the I/O thread."""
     monkeypatch.setattr(sync_driver, "LOAN_COOLDOWN_MS", 0)
     monkeypatch.setattr(sync_driver, "LOAN_IDLE_MS", 300)
@@ -82,12 +82,12 @@ def check(client: Client, where: str) -> None:
 
 @pytest.mark.parametrize("name", CALLS)
 @in_own_thread
-def test_interrupted_call_leaves_no_state(name: str, way: str) -> None:
+def test_interrupted_call_leaves_no_state(name: str, call_path: str) -> None:
     call = CALLS[name]
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         call(client)
         for position in sample_positions(lambda: call(client), SEED):
-            while way == "alone" and name not in ("events", "no_answer") and client._driver._loan is None:
+            while call_path == "alone" and name not in ("events", "no_answer") and client._driver._loan is None:
                 client.submit("echo")
             where = f"interrupted at instruction {position} of {name}"
             try:
@@ -254,7 +254,7 @@ def test_timeouts_work_with_a_frozen_or_jumping_clock(
     moved: Callable[[int], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some programs freeze time in their tests."""
-    real_ns, begun = time.monotonic_ns, time.perf_counter()
+    real_ns, started = time.monotonic_ns, time.perf_counter()
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.submit("echo")
         monkeypatch.setattr(time, "monotonic_ns", lambda: moved(real_ns()))
@@ -267,7 +267,7 @@ def test_timeouts_work_with_a_frozen_or_jumping_clock(
         check(client, "after a time-out")
     with Client("127.0.0.1:1", timeout=0.3) as client, pytest.raises(BrokerUnavailable):
         client.submit("echo")
-    assert time.perf_counter() - begun < 20
+    assert time.perf_counter() - started < 20
 
 
 # ---- Forks -------------------------------------------------------------------------------------------

@@ -72,9 +72,9 @@ class Header(ClientMiddleware):
 class Notes(ClientMiddleware):
     """Middleware that logs its hook calls to a list, which several instances can share."""
 
-    def __init__(self, name: str, heard: list[Any]) -> None:
+    def __init__(self, name: str, log: list[Any]) -> None:
         self._name = name
-        self._heard = heard
+        self._heard = log
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
         self._heard.append((self._name, "before", spec.type))
@@ -116,10 +116,10 @@ def test_before_submit_modifies_specs(both: Any) -> None:
 
 
 def test_first_middleware_is_outermost(both: Any) -> None:
-    heard: list[Any] = []
+    log: list[Any] = []
     with both() as (_broker, client):
-        client.call([Notes("a", heard), Notes("b", heard)], "submit", "echo")
-    assert heard == [
+        client.call([Notes("a", log), Notes("b", log)], "submit", "echo")
+    assert log == [
         ("a", "before", "echo"), ("b", "before", "echo"), ("b", "after", "echo", "created"), ("a", "after", "echo", "created"),
     ]  # fmt: skip
 
@@ -130,14 +130,14 @@ def test_after_submit_sees_every_outcome(both: Any) -> None:
     def answer(request: Any) -> Any:
         return m.SubmitReply(request.rid, 1, [refused] + [0] * (len(request.specs) - 1))
 
-    heard: list[Any] = []
+    log: list[Any] = []
     with both(answer) as (_broker, client):
         with pytest.raises(Conflict):
-            client.call([Notes("a", heard)], "submit", "one")
-        client.call([Notes("a", heard)], "submit_many", [TaskSpec("two"), TaskSpec("three")])
+            client.call([Notes("a", log)], "submit", "one")
+        client.call([Notes("a", log)], "submit_many", [TaskSpec("two"), TaskSpec("three")])
         with pytest.raises(BatchRefused):
-            client.call([Notes("a", heard)], "submit_many", [TaskSpec("four")], atomic=True)
-    after = [note[2:] for note in heard if note[1] == "after"]
+            client.call([Notes("a", log)], "submit_many", [TaskSpec("four")], atomic=True)
+    after = [note[2:] for note in log if note[1] == "after"]
     assert after == [("one", "conflict"), ("two", "conflict"), ("three", "created"), ("four", "conflict")]
 
 
@@ -170,21 +170,21 @@ def test_around_sees_each_request_and_its_error(both: Any) -> None:
 
 
 def test_first_around_hook_is_outermost(both: Any) -> None:
-    heard: list[str] = []
+    log: list[str] = []
 
     class Named(ClientMiddleware):
         def __init__(self, name: str) -> None:
             self._name = name
 
         def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
-            heard.append(f"{self._name} begins")
+            log.append(f"{self._name} begins")
             result = yield from steps
-            heard.append(f"{self._name} ends")
+            log.append(f"{self._name} ends")
             return result
 
     with both() as (_broker, client):
         client.call([Named("a"), Named("b")], "submit", "echo")
-    assert heard == ["a begins", "b begins", "b ends", "a ends"]
+    assert log == ["a begins", "b begins", "b ends", "a ends"]
 
 
 def test_aborted_operation_gives_up_its_calls(both: Any) -> None:
@@ -235,25 +235,25 @@ def test_around_can_return_a_cached_result(both: Any) -> None:
 
 
 def test_cancelled_call_closes_its_around_hooks() -> None:
-    heard: list[str] = []
+    log: list[str] = []
 
     class Ends(ClientMiddleware):
         def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             try:
                 return (yield from steps)
             finally:
-                heard.append("ended")
+                log.append("ended")
 
     async def main() -> None:
         async with AsyncClient(broker.address, middleware=[Ends()]) as client:
             with anyio.move_on_after(0.05) as scope:
                 await client.get(ID)
             assert scope.cancelled_caught
-            assert heard == ["ended"]
+            assert log == ["ended"]
 
     with FakeBroker(lambda _request: None) as broker:
         for backend in ("trio", "asyncio"):
-            heard.clear()
+            log.clear()
             anyio.run(main, backend=backend)
 
 

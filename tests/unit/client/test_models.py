@@ -53,8 +53,8 @@ def test_promise_preview_shows_its_key() -> None:
 
 
 def test_progress_is_decoded() -> None:
-    said = {"done": 1.5, "total": None, "note": "n", "at_ms": 2500}
-    info = decode.task_info({**TASK, "state": "running", "progress": said, "progress_known": True}, 1)
+    report = {"done": 1.5, "total": None, "note": "n", "at_ms": 2500}
+    info = decode.task_info({**TASK, "state": "running", "progress": report, "progress_known": True}, 1)
     assert info.progress == models.Progress(1.5, None, "n", 2.5)
     unknown = decode.task_info({**TASK, "state": "running", "progress": None, "progress_known": False}, 1)
     assert (unknown.progress, unknown.progress_known) == (None, False)

@@ -105,8 +105,8 @@ def test_each_field_is_encoded(fields: dict[str, Any], expected: dict[str, Any])
 
 
 def test_cases_cover_every_field() -> None:
-    said = {name for fields, _ in FIELD_CASES for name in fields}
-    assert said | {"type", "id"} == {field.name for field in attrs.fields(TaskSpec)}
+    covered = {name for fields, _ in FIELD_CASES for name in fields}
+    assert covered | {"type", "id"} == {field.name for field in attrs.fields(TaskSpec)}
 
 
 @pytest.mark.parametrize(
@@ -165,18 +165,18 @@ def test_json_fast_path_matches_the_general_encoding(size: int) -> None:
 def test_template_gives_equal_specs_and_bytes(fields: dict[str, Any], payload: bytes) -> None:
     fields = {"type": "t", **fields}
     plain = TaskSpec(**fields, payload=payload)
-    mould = SpecTemplate(TaskSpec(**fields))
-    made = mould.spec(payload)
-    assert made == plain
-    assert repr(made) == repr(plain)
+    template = SpecTemplate(TaskSpec(**fields))
+    from_template = template.spec(payload)
+    assert from_template == plain
+    assert repr(from_template) == repr(plain)
     other = bytes(range(16))
-    assert (encode(made, ID), encode(made, other)) == (encode(plain, ID), encode(plain, other))
-    assert encode(mould.spec(b"other"), ID) == encode(attrs.evolve(plain, payload=b"other"), ID)
+    assert (encode(from_template, ID), encode(from_template, other)) == (encode(plain, ID), encode(plain, other))
+    assert encode(template.spec(b"other"), ID) == encode(attrs.evolve(plain, payload=b"other"), ID)
 
 
 def test_spec_from_a_template_can_be_evolved() -> None:
-    made = SpecTemplate(TaskSpec("t", content_type=wire.JSON)).spec(b"p")
-    changed = attrs.evolve(made, queue="other")
+    from_template = SpecTemplate(TaskSpec("t", content_type=wire.JSON)).spec(b"p")
+    changed = attrs.evolve(from_template, queue="other")
     assert parse(encode(changed, ID)).queue == "other"
     assert changed == TaskSpec("t", b"p", queue="other", content_type=wire.JSON)
 

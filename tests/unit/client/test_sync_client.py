@@ -176,10 +176,10 @@ def test_client_reconnects_between_calls() -> None:
 
 def test_timeout_applies_to_a_silent_broker() -> None:
     with FakeBroker(lambda _request: None) as broker, Client(broker.address, timeout=0.2) as client:
-        begun = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(BrokerUnavailable, match="unknown") as caught:
             client.submit("echo")
-        assert 0.15 < time.monotonic() - begun < 5
+        assert 0.15 < time.monotonic() - started < 5
         assert caught.value.detail["sent"]
 
 
@@ -444,8 +444,8 @@ def test_reads_require_the_last_seen_index() -> None:
         client.get(ID)
         client.get(ID, min_index=99)
         client.get(ID, linearizable=True)
-        asked = [(r.min_index, r.linearizable) for r in broker.requests[1:]]
-        assert asked == [(10, False), (99, False), (44, True)]
+        read_options = [(r.min_index, r.linearizable) for r in broker.requests[1:]]
+        assert read_options == [(10, False), (99, False), (44, True)]
 
 
 def test_wait_polls_until_the_task_finishes() -> None:
@@ -462,10 +462,10 @@ def test_wait_polls_until_the_task_finishes() -> None:
 
 def test_wait_times_out() -> None:
     with FakeBroker(lambda _request: None) as broker, Client(broker.address) as client:
-        begun = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(WaitTimeout, match="not cancelled"):
             client.wait(ID, 0.2)
-        assert time.monotonic() - begun < 5
+        assert time.monotonic() - started < 5
         assert broker.requests[0].wait_ms <= 200
 
 
@@ -506,10 +506,12 @@ def test_old_broker_is_polled_with_one_operation_id() -> None:
         return m.RetryReply(request.rid, 1, None, [request.operation, 0, count, count, count == 700])
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        told: list[int] = []
-        job = client.retry_where(state="dead", queue="mail", older_than=60, progress=lambda job: told.append(job.done))
+        reported: list[int] = []
+        job = client.retry_where(
+            state="dead", queue="mail", older_than=60, progress=lambda job: reported.append(job.done)
+        )
         assert (job.done, job.verb, job.finished) == (700, "retry", True)
-        assert told == [0, 500, 700]
+        assert reported == [0, 500, 700]
         assert len({request.operation for request in broker.requests}) == 1
         filter_ = broker.requests[1].filter
         assert (filter_["state"], filter_["queue"]) == ("dead", "mail")
@@ -635,8 +637,8 @@ class Worker:
             case m.RegisterWorker():
                 return m.RegisterReply(request.rid, 1, 30_000, 15_000, 30_000)
             case m.ClaimTask():
-                said = self.claims.pop(0)
-                return said if said is CLOSE or said is None else m.ClaimReply(request.rid, 2, said)
+                results = self.claims.pop(0)
+                return results if results is CLOSE or results is None else m.ClaimReply(request.rid, 2, results)
             case m.TaskResult():
                 return m.ResultReply(request.rid, 3, [self.reports.pop(0) for _ in request.items])
             case m.Heartbeat():
@@ -684,9 +686,9 @@ def test_stale_outcome_is_raised_alone_and_returned_in_batches() -> None:
         worker.reports = [[2, 4], 0, [2, None], 1]
         with pytest.raises(StaleFence, match="now completed"):
             session.release((ID, 7))
-        said = session.complete_many([((ID, 7), b""), ((ID, 8), b""), ((ID, 9), b"")])
-        assert (said[0], said[2]) == ("applied", "already")
-        assert isinstance(said[1], StaleFence)
+        results = session.complete_many([((ID, 7), b""), ((ID, 8), b""), ((ID, 9), b"")])
+        assert (results[0], results[2]) == ("applied", "already")
+        assert isinstance(results[1], StaleFence)
 
 
 def test_lost_claim_is_repeated_with_its_sequence_number() -> None:
@@ -721,13 +723,13 @@ def test_lost_session_raises() -> None:
 
 def test_cancellations_are_pushed_between_calls() -> None:
     worker = Worker()
-    told: list[Any] = []
-    heard = threading.Event()
+    reported: list[Any] = []
+    notified = threading.Event()
     with FakeBroker(worker) as broker, Client(broker.address) as client:
-        client.register_worker(["echo"], on_cancel=lambda cancels: (told.extend(cancels), heard.set()))
+        client.register_worker(["echo"], on_cancel=lambda cancels: (reported.extend(cancels), notified.set()))
         broker.push(m.CancelRunning(broker.requests[0].session, [[ID, 7, 250]]))
-        assert heard.wait(10)
-        assert (told[0].fence, told[0].grace) == (7, 0.25)
+        assert notified.wait(10)
+        assert (reported[0].fence, reported[0].grace) == (7, 0.25)
 
 
 def test_failing_callback_does_not_break_the_client(capsys: pytest.CaptureFixture[str]) -> None:
@@ -747,13 +749,13 @@ def test_unopened_session_receives_no_cancellations() -> None:
     def answer(request: Any) -> Any:
         return reply_created(request) if isinstance(request, m.SubmitTask) else error(request, Backpressure("full"))
 
-    told: list[Any] = []
+    reported: list[Any] = []
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         with pytest.raises(Backpressure):
-            client.register_worker(["echo"], on_cancel=told.append)
+            client.register_worker(["echo"], on_cancel=reported.append)
         broker.push(m.CancelRunning(broker.requests[0].session, [[ID, 7, 250]]))
         client.submit("echo")
-        assert told == []
+        assert reported == []
 
 
 def test_failed_deregistration_does_not_hide_the_blocks_error() -> None:

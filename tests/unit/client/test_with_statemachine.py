@@ -113,8 +113,8 @@ def test_ids_and_keys_deduplicate(client: Client) -> None:
         client.submit("echo", b"b", id=key)
     first = client.submit("echo", unique=Unique("u", during="pending"))
     assert client.submit("echo", b"other", unique="u").id == first.id
-    kept = client.submit("echo", idempotency_key="k")
-    assert client.submit("echo", idempotency_key="k").id == kept.id
+    keyed = client.submit("echo", idempotency_key="k")
+    assert client.submit("echo", idempotency_key="k").id == keyed.id
 
 
 def test_batch_reports_each_outcome(client: Client) -> None:
@@ -201,7 +201,7 @@ def test_list_supports_every_filter(client: Client, session: Session) -> None:
     task = client.submit("echo", queue="default")
     (grant,) = session.claim()
     session.fail(grant, ValueError("no"), permanent=True)
-    for given in (
+    for filters in (
         {"state": "failed"},
         {"state": ["dead", "expired"]},
         {"id_prefix": task.id[:13]},
@@ -211,9 +211,9 @@ def test_list_supports_every_filter(client: Client, session: Session) -> None:
         {"created_since": 0, "created_until": 1 << 33},
         {"ended_since": 0.5, "ended_until": 1 << 33},
     ):
-        assert [found.id for found in client.list(type="echo", **given).tasks] == [task.id], given
-    for given in ({"state": "live"}, {"error": KeyError}, {"worker": "nobody"}, {"ended_until": 1}):
-        assert client.list(type="echo", **given).tasks == [], given
+        assert [actual.id for actual in client.list(type="echo", **filters).tasks] == [task.id], filters
+    for filters in ({"state": "live"}, {"error": KeyError}, {"worker": "nobody"}, {"ended_until": 1}):
+        assert client.list(type="echo", **filters).tasks == [], filters
     with pytest.raises(InvalidRequest, match="state"):
         client.list(state="gone")
     assert client.retry_where(error="ValueError", worker=session.name).done == 1
@@ -241,11 +241,11 @@ def test_checkpoint_reaches_the_next_attempt(client: Client, session: Session) -
 
 def test_explain(client: Client) -> None:
     task = client.submit("echo", delay=60)
-    found = client.explain(task.id)
-    assert "scheduled" in found.why
-    assert found.facts["id"] == task.id
-    assert found.facts["history"] == []
-    assert found.facts["due_in"] <= 60
+    actual = client.explain(task.id)
+    assert "scheduled" in actual.why
+    assert actual.facts["id"] == task.id
+    assert actual.facts["history"] == []
+    assert actual.facts["due_in"] <= 60
 
 
 def test_dependencies(client: Client, session: Session) -> None:
@@ -254,9 +254,9 @@ def test_dependencies(client: Client, session: Session) -> None:
     rescue = client.submit("echo", depends_on=[After(first.id, on="failure")])
     assert (then.state, rescue.state) == ("waiting", "waiting")
     assert client.get(then.id).depends_on == ((first.id, "success"),)
-    found = client.explain(then.id)
-    assert "to succeed" in found.why
-    assert found.facts["waits_for"] == [[first.id, "success", "pending"]]
+    actual = client.explain(then.id)
+    assert "to succeed" in actual.why
+    assert actual.facts["waits_for"] == [[first.id, "success", "pending"]]
     (grant,) = session.claim(5)
     session.complete(grant, b"done")
     assert (client.get(then.id).state, client.get(rescue.id).reason) == ("scheduled", "unneeded")

@@ -614,12 +614,12 @@ async def submits_many_with_an_id(id: str, *, atomic: bool) -> list[str]:
 
 @pytest.mark.parametrize("atomic", [True, False])
 def test_id_of_another_task_conflicts_in_a_batch(broker: MemoryBroker, *, atomic: bool) -> None:
-    taken, known = (str(uuid.UUID(int=number)) for number in (7, 8))
+    taken, existing_id = (str(uuid.UUID(int=number)) for number in (7, 8))
     add.options(id=taken).submit(3, 4)
-    add.options(id=known, headers={"trace": "1"}).submit(1, 2)
+    add.options(id=existing_id, headers={"trace": "1"}).submit(1, 2)
     with pytest.raises(TaskFailed, match="already belongs to a task"):
         submits_many_with_an_id.submit(taken, atomic=atomic).result(timeout=100)
-    assert submits_many_with_an_id.submit(known, atomic=atomic).result(timeout=100) == ["duplicate"]
+    assert submits_many_with_an_id.submit(existing_id, atomic=atomic).result(timeout=100) == ["duplicate"]
 
 
 def test_member_of_another_group_conflicts(broker: MemoryBroker) -> None:
@@ -726,8 +726,8 @@ def test_replay_does_not_resubmit_batches_or_workflows(broker: MemoryBroker, tas
 @app.task
 async def submits_a_large_group() -> int:
     await tell("before")
-    each = add.options(queue="small", headers={"attempt": str(current().attempt)})
-    handle = await group(each.task(number, 0) for number in range(10)).asubmit()
+    small_add = add.options(queue="small", headers={"attempt": str(current().attempt)})
+    handle = await group(small_add.task(number, 0) for number in range(10)).asubmit()
     return (await handle.aprogress()).total
 
 

@@ -62,9 +62,9 @@ def key_of(broker: MemoryBroker, id: str, name: str) -> str:
 
 
 def names() -> list[str]:
-    found = [one[0] for one in done]
+    step_names = [one[0] for one in done]
     done.clear()
-    return found
+    return step_names
 
 
 def test_earlier_steps_keep_their_results(broker: MemoryBroker) -> None:

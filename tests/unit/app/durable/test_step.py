@@ -382,20 +382,20 @@ async def a_set() -> Any:
 
 
 def test_first_run_also_returns_the_deserialized_result() -> None:
-    kept: list[Any] = []
+    seen_lists: list[Any] = []
 
     @step(key="list")
     async def numbers() -> list[int]:
-        kept.append([1])
-        return kept[0]
+        seen_lists.append([1])
+        return seen_lists[0]
 
     async def sell() -> None:
-        mine = await numbers()
-        mine.append(2)
+        own_numbers = await numbers()
+        own_numbers.append(2)
         assert await step(pair)() == (1, Receipt("o", 1))
 
     DurableTaskRig(sell).result()
-    assert kept == [[1]]
+    assert seen_lists == [[1]]
 
 
 async def a_lock() -> threading.Thread:
@@ -456,9 +456,9 @@ def test_error_with_invalid_unicode_keeps_its_class() -> None:
         try:
             await opens()
         except FileNotFoundError as error:
-            found = str(error.strerror)
+            reason = str(error.strerror)
         await breaks_first("mail")
-        return found
+        return reason
 
     runs = DurableTaskRig(sell)
     failed(runs)

@@ -205,8 +205,8 @@ def test_rejected_compensation_is_reported(broker: MemoryBroker) -> None:
     handle = sell_two.submit()
     broker.advance(10)
     assert [order for order, *_ in undone()] == ["b"]
-    why, facts = broker.client.explain(handle.id).why, broker.client.explain(handle.id).facts
-    assert f"{refund.name!r} was rejected and will not run: this idempotency key" in why
+    explanation, facts = broker.client.explain(handle.id).why, broker.client.explain(handle.id).facts
+    assert f"{refund.name!r} was rejected and will not run: this idempotency key" in explanation
     steps = {step.undo: step.name for step in broker.client.steps(handle.id).steps}
     assert [steps[id] for id, *_ in facts["refused_undos"]] == ["charge"]
 

@@ -34,7 +34,7 @@ def test_plain_json_is_accepted(value: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "place", "why"),
+    ("value", "location", "expected_text"),
     [
         ({1, 2}, "", "type set cannot be serialized as JSON. Add a `set` type hint"),
         ([0, 1, 2, {"x": {1}}], "[3].x", "type set cannot be serialized"),
@@ -55,11 +55,11 @@ def test_plain_json_is_accepted(value: Any) -> None:
         ([len], "[0]", "type builtin_function_or_method"),
     ],
 )
-def test_problem_is_reported_with_its_location(value: Any, place: str, why: str) -> None:
+def test_problem_is_reported_with_its_location(value: Any, location: str, expected_text: str) -> None:
     fault = find_problem(value)
     assert fault is not None
-    assert fault.location == place
-    assert why in fault.reason
+    assert fault.location == location
+    assert expected_text in fault.reason
 
 
 def test_self_containing_value_is_rejected() -> None:

@@ -51,7 +51,7 @@ def test_equivalent_values_have_no_difference(sent: Any, back: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sent", "back", "place", "why"),
+    ("sent", "back", "location", "expected_text"),
     [
         (1, 2, "", "1 would be deserialized as 2"),
         (
@@ -73,8 +73,8 @@ def test_equivalent_values_have_no_difference(sent: Any, back: Any) -> None:
         (Point(1), {"x": 1, "y": 0}, "", "a Point would be deserialized as a dict"),
     ],
 )
-def test_difference_is_reported_with_its_location(sent: Any, back: Any, place: str, why: str) -> None:
+def test_difference_is_reported_with_its_location(sent: Any, back: Any, location: str, expected_text: str) -> None:
     fault = find_difference(sent, back)
     assert fault is not None
-    assert fault.location == place
-    assert why in fault.reason
+    assert fault.location == location
+    assert expected_text in fault.reason

@@ -112,13 +112,15 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
 
 
 @pytest.mark.parametrize(
-    ("hint", "value", "place", "why"), REFUSED, ids=[f"{hint!s:.50}-{why:.50}" for hint, _, _, why in REFUSED]
+    ("hint", "value", "location", "expected_text"),
+    REFUSED,
+    ids=[f"{hint!s:.50}-{expected_text:.50}" for hint, _, _, expected_text in REFUSED],
 )
-def test_invalid_value_is_rejected_when_serializing(hint: Any, value: Any, place: str, why: str) -> None:
+def test_invalid_value_is_rejected_when_serializing(hint: Any, value: Any, location: str, expected_text: str) -> None:
     with pytest.raises(ConversionError) as caught:
         travel(hint, value)
-    assert caught.value.problem.location == place
-    assert why in caught.value.problem.reason
+    assert caught.value.problem.location == location
+    assert expected_text in caught.value.problem.reason
     assert caught.value.problem.reason.strip()
 
 
@@ -147,13 +149,13 @@ ARRIVED: list[tuple[Any, Any, str, str]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("hint", "plain", "place", "why"), ARRIVED, ids=lambda part: str(part)[:50])
-def test_invalid_data_is_rejected_when_deserializing(hint: Any, plain: Any, place: str, why: str) -> None:
+@pytest.mark.parametrize(("hint", "plain", "location", "expected_text"), ARRIVED, ids=lambda part: str(part)[:50])
+def test_invalid_data_is_rejected_when_deserializing(hint: Any, plain: Any, location: str, expected_text: str) -> None:
     """Such data can come from another language, another version of the code, or a shell."""
     with pytest.raises(ConversionError) as caught:
         build_converter(hint).from_json(plain)
-    assert caught.value.problem.location == place
-    assert why in caught.value.problem.reason
+    assert caught.value.problem.location == location
+    assert expected_text in caught.value.problem.reason
     assert caught.value.problem.reason.strip()
 
 

@@ -315,13 +315,13 @@ def test_datetime_during_a_dst_change_round_trips(day: dt.date, fold: int) -> No
     ):  # fmt: skip
         worker = echo_of(hint)
         plain = worker.encode_call((value,), {})[1]
-        found = worker.codec.decode(plain, "", worker.hints)["value"]
+        decoded = worker.codec.decode(plain, "", worker.hints)["value"]
         back = (
-            found.first
-            if isinstance(found, Page)
-            else next(iter(found))
-            if isinstance(found, (list, dict, set))
-            else found
+            decoded.first
+            if isinstance(decoded, Page)
+            else next(iter(decoded))
+            if isinstance(decoded, (list, dict, set))
+            else decoded
         )
         assert same(back, moment)
         assert back.utcoffset() == moment.utcoffset()
@@ -398,8 +398,8 @@ VALUES: list[tuple[Any, Any, str]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("hint", "value", "why"), VALUES, ids=lambda part: type(part).__name__)
-def test_unserializable_value_is_rejected(hint: Any, value: Any, why: str) -> None:
+@pytest.mark.parametrize(("hint", "value", "expected_text"), VALUES, ids=lambda part: type(part).__name__)
+def test_unserializable_value_is_rejected(hint: Any, value: Any, expected_text: str) -> None:
     """An argument is rejected by name, and a result fails the task permanently."""
 
     def takes(beside, value):  # type: ignore[no-untyped-def]
@@ -409,10 +409,10 @@ def test_unserializable_value_is_rejected(hint: Any, value: Any, why: str) -> No
         return value
 
     takes.__annotations__ = {"value": hint, "beside": int}
-    with pytest.raises(InvalidRequest, match=rf"^argument 'value'.*{why}"):
+    with pytest.raises(InvalidRequest, match=rf"^argument 'value'.*{expected_text}"):
         Definition("task", takes, JsonCodec()).encode_call((1, value), {})
     returns.__annotations__ = {"return": hint}
-    with pytest.raises(BadResult, match=rf"invalid result.*{why}"):
+    with pytest.raises(BadResult, match=rf"invalid result.*{expected_text}"):
         make_handler(Definition("task", returns, JsonCodec()))(b"", CONTEXT)
 
 

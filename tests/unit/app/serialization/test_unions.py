@@ -97,7 +97,7 @@ def test_recursive_union_does_not_take_exponential_time(leaf: Any) -> None:
         assert carrier.to_json(value) == plain
         assert carrier.from_json(plain) == plain
         return
-    for way, thing in ((carrier.to_json, value), (carrier.from_json, plain)):
+    for convert, argument in ((carrier.to_json, value), (carrier.from_json, plain)):
         with pytest.raises(ConversionError) as caught:
-            way(thing)
+            convert(argument)
         assert len(str(caught.value)) < 2_000

@@ -184,9 +184,9 @@ def test_failed_member_follows_the_failure_policy(broker: MemoryBroker) -> None:
         group(calls).submit().results()
     assert group(calls, failed="skip").then(total).submit().result() == 6
     assert group(calls, failed="keep").then(kinds).submit().result() == ["int", "RemoteError", "int"]
-    left, kept = group(calls, failed="skip").submit(), group(calls, failed="keep").submit()
+    left, keeping = group(calls, failed="skip").submit(), group(calls, failed="keep").submit()
     assert left.results() == [4, 2]
-    assert isinstance(kept.results()[1], RemoteError)
+    assert isinstance(keeping.results()[1], RemoteError)
 
 
 def test_failed_members_can_be_retried(broker: MemoryBroker) -> None:
@@ -236,11 +236,11 @@ def told(answers: list[Any]) -> list[str]:
 def test_member_that_never_ran_is_kept_as_an_error(broker: MemoryBroker) -> None:
     late = half.options(delay=60)
     calls = [half.task(2), half.task(3), late.options(deadline=1).task(4), late.options(expires_in=1).task(6)]
-    wanted = ["1", "ValueError", "DeadlinePassed", "TaskExpired"]
+    expected = ["1", "ValueError", "DeadlinePassed", "TaskExpired"]
     flow = group(calls, failed="keep")
     handed = flow.then(told).submit().result(timeout=90)
-    assert handed in (wanted, [*wanted[:2], "TaskFailed", wanted[3]]), "a broker may not say what ended it"
-    assert told(flow.submit().results(timeout=90)) == wanted
+    assert handed in (expected, [*expected[:2], "TaskFailed", expected[3]]), "a broker may not say what ended it"
+    assert told(flow.submit().results(timeout=90)) == expected
 
 
 def test_nested_group_results_are_streamed(broker: MemoryBroker) -> None:
@@ -272,14 +272,14 @@ def report(lines: list[Any]) -> list[str]:
 def test_deduplicated_calls_each_have_a_result(broker: MemoryBroker) -> None:
     cities = ["Oslo", "Rome", "Oslo", "Kyiv", "Rome"]
     calls = group(weather.task(city) for city in cities)
-    wanted = [weather(city) for city in cities]
-    assert calls.submit().results() == wanted
-    assert calls.then(report).submit().result() == wanted
-    assert group([calls, group([])]).submit().results() == [wanted, []]
+    expected = [weather(city) for city in cities]
+    assert calls.submit().results() == expected
+    assert calls.then(report).submit().result() == expected
+    assert group([calls, group([])]).submit().results() == [expected, []]
     many = group(weather.task(cities[n % 5]) for n in range(1_010))
-    assert many.submit().results() == wanted * 202
-    kept = group([weather.task(city) for city in ("Oslo", "", "Rome", "")], failed="keep")
-    assert kept.then(report).submit().result() == ["sun over Oslo", "nowhere", "sun over Rome", "nowhere"]
+    assert many.submit().results() == expected * 202
+    keeping = group([weather.task(city) for city in ("Oslo", "", "Rome", "")], failed="keep")
+    assert keeping.then(report).submit().result() == ["sun over Oslo", "nowhere", "sun over Rome", "nowhere"]
 
 
 def test_handle_from_an_id_accepts_a_failure_policy(broker: MemoryBroker) -> None:
@@ -294,13 +294,13 @@ def test_handle_from_an_id_accepts_a_failure_policy(broker: MemoryBroker) -> Non
 
 def test_purged_result_raises_not_found(broker: MemoryBroker) -> None:
     calls = [half.task(2), half.task(4), half.task(6)]
-    handle, kept = group(calls).submit(), group(calls, failed="keep").submit()
-    assert handle.results() == kept.results()
-    for one in (handle, kept):
+    handle, keeping = group(calls).submit(), group(calls, failed="keep").submit()
+    assert handle.results() == keeping.results()
+    for one in (handle, keeping):
         broker.client.purge(broker.client.group_members(one.id).tasks[1].id)
     with pytest.raises(NotFound, match="was purged"):
         handle.results()
-    first, second, third = kept.results()
+    first, second, third = keeping.results()
     assert (first, type(second), third) == (1, RemoteError, 3)
 
 

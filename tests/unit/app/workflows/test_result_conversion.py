@@ -130,11 +130,11 @@ CASES: list[tuple[Any, Any, Any]] = [
 ]
 
 
-def taking(hint: Any, got: list[Any], name: str) -> Any:
+def taking(hint: Any, received_values: list[Any], name: str) -> Any:
     """Return a task whose parameter has this type hint."""
 
     def takes(values: Any) -> None:
-        got.append(values)
+        received_values.append(values)
 
     takes.__annotations__["values"] = hint
     return app.task(name=name, retry=once)(takes)
@@ -146,19 +146,19 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-@pytest.mark.parametrize(("number", "hint", "call", "wanted"), [(n, *case) for n, case in enumerate(CASES)])
+@pytest.mark.parametrize(("number", "hint", "call", "expected"), [(n, *case) for n, case in enumerate(CASES)])
 def test_group_results_get_the_declared_type(
-    broker: MemoryBroker, number: int, hint: Any, call: Any, wanted: Any
+    broker: MemoryBroker, number: int, hint: Any, call: Any, expected: Any
 ) -> None:
-    got: list[Any] = []
-    step = taking(hint, got, f"takes-{number}")
+    received_values: list[Any] = []
+    step = taking(hint, received_values, f"takes-{number}")
     broker.worker(app)
     calls = group(call.task(text) for text in WORDS.split())
     calls.then(step).submit().result()
     by_client = calls.submit()
     broker.client.wait(broker.client.submit(step.name, b"{}", depends_on=[After(by_client.id, result_to="values")]).id)
-    assert got == [wanted, wanted]
-    assert [type(one) for one in got] == [type(wanted)] * 2
+    assert received_values == [expected, expected]
+    assert [type(one) for one in received_values] == [type(expected)] * 2
 
 
 SINGLE: list[tuple[Any, Any, Any]] = [
@@ -174,44 +174,46 @@ SINGLE: list[tuple[Any, Any, Any]] = [
 ]
 
 
-@pytest.mark.parametrize(("number", "hint", "call", "wanted"), [(n, *case) for n, case in enumerate(SINGLE)])
+@pytest.mark.parametrize(("number", "hint", "call", "expected"), [(n, *case) for n, case in enumerate(SINGLE)])
 def test_task_result_gets_the_declared_type(
-    broker: MemoryBroker, number: int, hint: Any, call: Any, wanted: Any
+    broker: MemoryBroker, number: int, hint: Any, call: Any, expected: Any
 ) -> None:
-    got: list[Any] = []
-    step = taking(hint, got, f"takes-one-{number}")
+    received_values: list[Any] = []
+    step = taking(hint, received_values, f"takes-one-{number}")
     broker.worker(app)
     call.task(WORDS).then(step).submit().result()
-    assert got == [wanted]
-    assert type(got[0]) is type(wanted)
+    assert received_values == [expected]
+    assert type(received_values[0]) is type(expected)
 
 
 def test_nested_group_results_get_the_declared_type(broker: MemoryBroker) -> None:
-    got: list[Any] = []
+    received_values: list[Any] = []
     rows = group(group(word.task(text) for text in line.split()) for line in ("a a", "", "b"))
-    wanted: list[tuple[Any, Any]] = [
+    expected: list[tuple[Any, Any]] = [
         (list[set[str]], [{"a"}, set(), {"b"}]),
         (set[tuple[str, ...]], {("a", "a"), (), ("b",)}),
         (tuple[list[str], list[str], set[str]], (["a", "a"], [], {"b"})),
         (Json, [["a", "a"], [], ["b"]]),
         (list[list[str] | None], [["a", "a"], [], ["b"]]),
     ]
-    steps = [taking(hint, got, f"takes-rows-{number}") for number, (hint, _) in enumerate(wanted)]
+    steps = [taking(hint, received_values, f"takes-rows-{number}") for number, (hint, _) in enumerate(expected)]
     broker.worker(app)
     for step in steps:
         rows.then(step).submit().result()
-    assert got == [value for _, value in wanted]
+    assert received_values == [value for _, value in expected]
 
 
 def test_errors_are_kept_among_values(broker: MemoryBroker) -> None:
-    got: list[Any] = []
+    received_values: list[Any] = []
     hints = (list[str | RemoteError], set[str | RemoteError], tuple[str, RemoteError], list, list[str])
-    steps = [taking(hint, got, f"takes-errors-{number}") for number, hint in enumerate(hints)]
+    steps = [taking(hint, received_values, f"takes-errors-{number}") for number, hint in enumerate(hints)]
     broker.worker(app)
     calls = group([word.task("a"), word.task("")], failed="keep")
     for step in steps:
         calls.then(step).submit().result()
-    assert [sorted([getattr(one, "message", one) for one in values]) for values in got] == [["a", "empty"]] * len(hints)
+    assert [sorted([getattr(one, "message", one) for one in values]) for values in received_values] == [
+        ["a", "empty"]
+    ] * len(hints)
 
 
 @app.task(retry=once)
@@ -252,17 +254,17 @@ def test_delegated_group_result_gets_the_declared_type(broker: MemoryBroker) -> 
 
 def test_single_member_group_from_the_low_level_client(broker: MemoryBroker) -> None:
     """Its only result looks like the result of a task."""
-    got: list[Any] = []
-    step = taking(set[str], got, "takes-of-one")
+    received_values: list[Any] = []
+    step = taking(set[str], received_values, "takes-of-one")
     broker.worker(app)
     alone = group([word.task("a")]).submit()
     broker.client.wait(broker.client.submit(step.name, b"{}", depends_on=[After(alone.id, result_to="values")]).id)
-    assert got == [{"a"}]
+    assert received_values == [{"a"}]
 
 
 def test_task_error_is_passed_if_the_type_allows_it(broker: MemoryBroker) -> None:
-    got: list[Any] = []
-    steps = [taking(hint, got, f"takes-error-{hint}") for hint in (str | RemoteError, str)]
+    received_values: list[Any] = []
+    steps = [taking(hint, received_values, f"takes-error-{hint}") for hint in (str | RemoteError, str)]
     broker.worker(app)
     failed = word.submit("")
     fits, refused = (
@@ -270,7 +272,7 @@ def test_task_error_is_passed_if_the_type_allows_it(broker: MemoryBroker) -> Non
         for step in steps
     )
     fits.result()
-    assert [one.message for one in got] == ["empty"]
+    assert [one.message for one in received_values] == ["empty"]
     with pytest.raises(
         TaskFailed, match=r"argument 'values' needs the result of task .*, which is dead: ValueError: empty"
     ):
@@ -317,21 +319,21 @@ def test_iterable_parameter_alongside_another_input(broker: MemoryBroker) -> Non
     ids=str,
 )
 def test_incompatible_types_are_rejected_when_chaining(calls: Any, hint: Any) -> None:
-    mine = App()
+    own_app = App()
 
     def takes(values: Any) -> None: ...
 
     takes.__annotations__["values"] = hint
-    step = mine.task(takes)
+    step = own_app.task(takes)
     flow = group(call.task("a") for call in calls) if isinstance(calls, list) else calls.task("a")
     with pytest.raises(InvalidRequest, match=r"returns .*, but argument 'values' of .* is "):
         flow.then(step)
 
 
 def test_wrong_result_count_is_reported() -> None:
-    mine = App()
+    own_app = App()
 
-    @mine.task
+    @own_app.task
     def pair(both: tuple[str, str]) -> None: ...
 
     with pytest.raises(

@@ -39,9 +39,9 @@ class Lent:
 
 @pytest.fixture
 def here() -> Iterator[Lent]:
-    made = Lent()
-    yield made
-    for sock in (made.near, made.far, made.ended, made.ends):
+    lent_connection = Lent()
+    yield lent_connection
+    for sock in (lent_connection.near, lent_connection.far, lent_connection.ended, lent_connection.ends):
         sock.close()
 
 
@@ -89,10 +89,10 @@ def test_reply_is_not_read_after_the_loan_ends(here: Lent) -> None:
 @pytest.mark.parametrize("what", ["more", "less", "another", "nonsense", "the end"])
 def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, what: str) -> None:
     call, trip = begin(here)
-    whole = encode(m.QueuesReply(call.number + 1, 5, []))
+    frame = encode(m.QueuesReply(call.number + 1, 5, []))
     data = {
-        "more": whole + whole[:3], "less": whole[:-1], "another": encode(m.QueuesReply(call.number, 5, [])),
-        "nonsense": whole[:-1] + b"\xff", "the end": b"",
+        "more": frame + frame[:3], "less": frame[:-1], "another": encode(m.QueuesReply(call.number, 5, [])),
+        "nonsense": frame[:-1] + b"\xff", "the end": b"",
     }[what]  # fmt: skip
     here.far.sendall(data)
     if not data:

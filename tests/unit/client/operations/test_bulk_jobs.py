@@ -40,10 +40,10 @@ def test_cancel_where_cancels_all_matching_tasks(client: Client) -> None:
     other = client.submit("echo").id
     session = client.register_worker(["echo"], ["mail"])
     session.claim()
-    told: list[int] = []
-    job = client.cancel_where(queue="mail", grace=60, progress=lambda job: told.append(job.done))
+    progress: list[int] = []
+    job = client.cancel_where(queue="mail", grace=60, progress=lambda job: progress.append(job.done))
     assert (job.verb, job.done, job.asked, job.failed, job.finished) == ("cancel", 5, 1, 0, True)
-    assert told[-1] == 5
+    assert progress[-1] == 5
     assert [client.get(id).state for id in (ids[0], ids[1], other)] == ["running", "cancelled", "pending"]
     assert client.cancel_where(queue="nobody").done == 0
 

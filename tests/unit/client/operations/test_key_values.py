@@ -13,17 +13,17 @@ from tq.protocol import messages as m
 
 
 def test_ranks_are_dropped_for_an_older_cluster() -> None:
-    asked: list[m.ChangeNotes] = []
+    requests: list[m.ChangeNotes] = []
 
     def answer(request: Any) -> m.Message:
-        asked.append(request)
+        requests.append(request)
         if request.ranks is not None:
             return m.ErrorReply(request.rid, to_wire(Unsupported("CHANGE_NOTES has 3 fields: this broker knows 2")))
         return m.ChangeNotesReply(request.rid, 1, [0, 1])
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         assert client.change_notes([("set", "a", b"x", 60, 3), ("remove", "b", None, 0)]) == [0, 1]
-        assert [request.ranks for request in asked] == [[3, None], None]
-        assert asked[0].items == asked[1].items == [[0, "a", b"x", 60_000], [1, "b", None, 0]]
+        assert [request.ranks for request in requests] == [[3, None], None]
+        assert requests[0].items == requests[1].items == [[0, "a", b"x", 60_000], [1, "b", None, 0]]
         with pytest.raises(InvalidRequest, match="rank"):
             client.change_notes([("remove", "b", None, 0, 3)])  # type: ignore[list-item]

@@ -27,12 +27,12 @@ def client() -> Iterator[Client]:
         yield broker.client
 
 
-def request_of(verb: str, *args: Any, **kwargs: Any) -> Any:
+def request_of(method: str, *args: Any, **kwargs: Any) -> Any:
     """Return the single request that a client method sends."""
     rig = CoreRig()
     verbs = Operations(rig.core, rig.clock, rig.random, 1_000)
     talk = ScriptedRunner(
-        getattr(verbs, verb)(*args, **kwargs), lambda request: m.SetQueueReply(request.rid, 1, {}), rig.clock
+        getattr(verbs, method)(*args, **kwargs), lambda request: m.SetQueueReply(request.rid, 1, {}), rig.clock
     )
     assert talk.run() == QueueSettings()
     (request,) = talk.requests
@@ -91,15 +91,15 @@ def test_author_defaults_to_the_current_user(client: Client, monkeypatch: pytest
 
 def test_settings_round_trip(client: Client) -> None:
     retry = Retry(max_attempts=3, backoff_base=0.5)
-    given = client.set_queue(
+    stored = client.set_queue(
         "mail", max_length=2, timeout=1.5, expires_in=60, result_ttl=0, retry=retry, finished_keep=3_600
     )
-    assert given == QueueSettings(
+    assert stored == QueueSettings(
         max_length=2, timeout=1.5, expires_in=60, result_ttl=0, retry=retry, finished_keep=3_600
     )
     client.submit("echo", queue="mail", delay=60)
     (queue,) = client.queues()
-    assert queue.settings == given
+    assert queue.settings == stored
     assert (queue.length, queue.scheduled, queue.pending_total) == (1, 1, 0)
     assert client.set_queue("mail", max_length=None).max_length is None
     assert client.set_queue("mail").timeout == 1.5
@@ -127,23 +127,23 @@ def test_full_queue_raises_or_is_reported_per_item(client: Client) -> None:
 
 def test_explicit_retry_policy_overrides_the_queue_default(client: Client) -> None:
     client.set_queue("mail", retry=Retry(max_attempts=1), timeout=9)
-    said = client.submit("echo", queue="mail", retry=Retry())
-    unsaid = client.submit("echo", queue="mail", tags=["t"])
-    assert (client.get(said.id).attempts_max, client.get(unsaid.id).attempts_max) == (5, 1)
-    assert client.get(said.id).timeout == client.get(unsaid.id).timeout == 9
+    explicit = client.submit("echo", queue="mail", retry=Retry())
+    implicit = client.submit("echo", queue="mail", tags=["t"])
+    assert (client.get(explicit.id).attempts_max, client.get(implicit.id).attempts_max) == (5, 1)
+    assert client.get(explicit.id).timeout == client.get(implicit.id).timeout == 9
 
 
 def test_limits_can_be_set_and_reset(client: Client) -> None:
-    wanted: dict[str, Any] = {
+    expected: dict[str, Any] = {
         "concurrency": 8,
         "rate": "100/s",
         "key_concurrency": 1,
         "key_rate": "5/m burst 2",
         "wait_max": 60,
     }
-    done = client.set_queue("mail", **wanted)
-    assert {name: getattr(done, name) for name in wanted} == wanted
-    assert client.set_queue("mail", **dict.fromkeys(wanted)) == QueueSettings()
+    done = client.set_queue("mail", **expected)
+    assert {name: getattr(done, name) for name in expected} == expected
+    assert client.set_queue("mail", **dict.fromkeys(expected)) == QueueSettings()
 
 
 @pytest.mark.parametrize(

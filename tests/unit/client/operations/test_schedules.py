@@ -32,19 +32,25 @@ def at(*moment: int) -> float:
 
 def test_schedule_lifecycle(broker: MemoryBroker) -> None:
     client = broker.client
-    made = client.set_cron(
+    created = client.set_cron(
         "report", "30 2 * * *", "report", b"x", tz="Europe/Berlin", overlap="allow", priority=200, by="ana"
     )
-    assert (made.name, made.type, made.queue, made.by, made.by_hand) == ("report", "report", "default", "ana", True)
-    assert made.next == (at(2024, 10, 26, 0, 30), at(2024, 10, 27, 0, 30), at(2024, 10, 28, 1, 30))
-    assert (made.task.payload, made.task.priority, made.more) == (b"x", 200, {})
+    assert (created.name, created.type, created.queue, created.by, created.by_hand) == (
+        "report",
+        "report",
+        "default",
+        "ana",
+        True,
+    )
+    assert created.next == (at(2024, 10, 26, 0, 30), at(2024, 10, 27, 0, 30), at(2024, 10, 28, 1, 30))
+    assert (created.task.payload, created.task.priority, created.more) == (b"x", 200, {})
     broker.advance(3 * 86_400)
-    found = client.get_cron("report")
-    assert [found] == client.crons()
-    assert (found.runs, found.last_at, found.last_state) == (3, at(2024, 10, 28, 1, 30), "pending")
+    schedule = client.get_cron("report")
+    assert [schedule] == client.crons()
+    assert (schedule.runs, schedule.last_at, schedule.last_state) == (3, at(2024, 10, 28, 1, 30), "pending")
     tasks = list(client.list_all())
-    assert tasks[0].id == found.last_id
-    assert {task.created_at for task in tasks} == {*made.next}
+    assert tasks[0].id == schedule.last_id
+    assert {task.created_at for task in tasks} == {*created.next}
 
     paused = client.pause_cron("report", "holidays", by="ben")
     assert paused.paused is not None
@@ -77,8 +83,8 @@ def test_invalid_schedule_errors_use_the_callers_names(broker: MemoryBroker) -> 
         ({"idempotency_key": "k"}, "idempotency_key is 'k': cannot be set"),
         ({"priority": 256}, "priority"),
     ]
-    for fields, said in wrong:
-        with pytest.raises(InvalidRequest, match=said):
+    for fields, expected_text in wrong:
+        with pytest.raises(InvalidRequest, match=expected_text):
             broker.client.set_cron("c", "@daily", "work", **fields)
     with pytest.raises(InvalidRequest, match=r"'25' .* hour"):
         broker.client.set_cron("c", "0 25 * * *", "work")
@@ -112,10 +118,10 @@ def test_schedules_are_paged(broker: MemoryBroker, monkeypatch: pytest.MonkeyPat
 def test_older_broker_returns_all_schedules_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     crons = ReadHandlers.list_crons
 
-    def of_0_2_0(self: ReadHandlers, asker: Any, message: m.Crons) -> None:
+    def of_0_2_0(self: ReadHandlers, requester: Any, message: m.Crons) -> None:
         if message.limit is not None:
             raise Unsupported("CRONS has 5 fields: this broker knows 3 of them")
-        crons(self, asker, message)
+        crons(self, requester, message)
 
     monkeypatch.setattr(ReadHandlers, "list_crons", of_0_2_0)
     with memory_broker(start=START) as broker:

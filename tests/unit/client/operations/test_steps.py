@@ -20,14 +20,14 @@ def test_start_and_result_merge_into_one_step() -> None:
         (9_000, step_record.encode_cut(D, "delivered", 4_000)),
         (9_000, step_record.encode_passed([C])),
     ]
-    found = [info for time_ms, row in rows if (info := decode_step_info(time_ms, row)) is not None]
-    assert merge_by_key(found) == [
+    entries = [info for time_ms, row in rows if (info := decode_step_info(time_ms, row)) is not None]
+    assert merge_by_key(entries) == [
         StepInfo(A.hex(), "step", "charge", 1.5, 3.5, "completed", b"1", "application/json", undo=to_text(UNDO)),
         StepInfo(B.hex(), "sleep", "sleep", 2.0, 7.0),
         StepInfo(C.hex(), "step", "send", 3.5, 4.0, "failed", error=("Away", "no mail", "Traceback")),
         StepInfo(D.hex(), "task", "delivered", 5.0, 9.0, "cut_off", tasks=(to_text(TASK),)),
     ]
-    assert merge_by_key(merge_by_key(found)) == merge_by_key(found)
+    assert merge_by_key(merge_by_key(entries)) == merge_by_key(entries)
 
 
 def test_wait_keeps_its_first_start_time() -> None:
@@ -35,8 +35,10 @@ def test_wait_keeps_its_first_start_time() -> None:
         (5_000, step_record.encode_tasks(D, "allowed", [TASK])),
         (99_000, step_record.encode_result(D, "allowed", 10, "", None)),
     ]
-    found = [info for time_ms, row in rows if (info := decode_step_info(time_ms, row)) is not None]
-    assert merge_by_key(found) == [StepInfo(D.hex(), "task", "allowed", 5.0, 99.0, "completed", tasks=(to_text(TASK),))]
+    entries = [info for time_ms, row in rows if (info := decode_step_info(time_ms, row)) is not None]
+    assert merge_by_key(entries) == [
+        StepInfo(D.hex(), "task", "allowed", 5.0, 99.0, "completed", tasks=(to_text(TASK),))
+    ]
 
 
 def test_rows_of_a_newer_version_are_skipped() -> None:
