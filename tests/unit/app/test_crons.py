@@ -255,7 +255,7 @@ def test_conflicting_options_are_reported(options: Any, expected_text: str) -> N
 def test_schedule_accepted_by_an_older_version_runs_and_reports_its_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     with memory_broker() as broker:
         with monkeypatch.context() as older:
-            older.setattr("tq.model.cron.fault_of", lambda *_: None)
+            older.setattr("tq.model.cron.describe_mistake", lambda *_: None)
             broker.client.set_cron("a", "*/90 * * * *", "clean", overlap="allow")
         broker.advance(3 * 3600)
         schedule = broker.client.get_cron("a")

@@ -10,7 +10,7 @@ import pytest
 
 from tq.app.import_paths import module_name, qualified_name
 
-SCRIPT = "from tq.app.import_paths import name_of\ndef send(): ...\nprint(name_of(send))\n"
+SCRIPT = "from tq.app.import_paths import qualified_name\ndef send(): ...\nprint(qualified_name(send))\n"
 
 
 def outer() -> None:
@@ -21,7 +21,7 @@ def test_name_includes_the_module() -> None:
     def inner() -> None: ...
 
     assert qualified_name(outer) == f"{__name__}.outer"
-    assert qualified_name(inner) == f"{__name__}.test_a_function_of_a_module.<locals>.inner"
+    assert qualified_name(inner) == f"{__name__}.test_name_includes_the_module.<locals>.inner"
     with pytest.raises(AttributeError):
         qualified_name(object())  # type: ignore[arg-type]
 

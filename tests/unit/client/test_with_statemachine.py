@@ -70,7 +70,7 @@ def test_failures_keep_their_errors(client: Client, session: Session) -> None:
     assert abs(info.due_at - time.time() - 100) < 30
     assert info.error is not None
     assert info.error[:2] == ("ValueError", "bad address")
-    assert "test_failures_with_their_errors" in info.error[2]
+    assert "test_failures_keep_their_errors" in info.error[2]
     with pytest.raises(StaleFence):
         session.complete(first)
     client.cancel(task.id)

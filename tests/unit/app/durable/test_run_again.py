@@ -94,7 +94,7 @@ def test_inherited_steps_are_compensated_once(broker: MemoryBroker) -> None:
     assert broker.client.explain(first.id).facts["run_again_by"] == again
     broker.advance(2 * 86_400)
     assert done[2:] == [("refund", "receipt of a", step_id)]
-    with pytest.raises(InvalidState, match="was undone"):
+    with pytest.raises(InvalidState, match="were compensated"):
         broker.client.run_again(again, key_of(broker, again, "pack"))
     faults.clear()
     done.clear()

@@ -109,14 +109,14 @@ def test_lost_connection_is_left_to_the_io_thread(here: Lent) -> None:
     assert here.loan.end() == UnfinishedTrip(call, 0)
 
 
-@pytest.mark.parametrize("act", ["frames", "reads"])
-def test_unrecorded_action_leaves_the_state_unknown(here: Lent, act: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("permit", ["write_permit", "read_permit"])
+def test_unrecorded_action_leaves_the_state_unknown(here: Lent, permit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The action failed, and its caller was interrupted before recording that."""
     monkeypatch.setattr(fast_path, "RECORD_WAIT_MS_MAX", 1)
     call, trip = begin(here)
-    if act == "reads":
+    if permit == "read_permit":
         here.loan.perform(trip, 0)
-    next(getattr(trip, act))
+    next(getattr(trip, permit))
     assert here.loan.end() == UnfinishedTrip(call, None)
 
 
