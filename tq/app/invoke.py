@@ -30,7 +30,12 @@ from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP
 from tq.verdicts import Fatal
-from tq.worker.attempts.inputs import Inputs, afetch_all_inputs, fetch_all_inputs
+from tq.worker.attempts.inputs import (
+    INPUT_STATE,
+    Inputs,
+    afetch_all_inputs,
+    fetch_all_inputs,
+)
 from tq.worker.attempts.outcomes import Delegation, Result
 from tq.worker.context import Context
 
@@ -267,6 +272,6 @@ def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> A
     rows = (
         inputs.rows
         if marker == _GROUP_MARKERS["keep"]
-        else [row for row in inputs.rows if row[2] in ("completed", GROUP)]
+        else [row for row in inputs.rows if row[INPUT_STATE] in ("completed", GROUP)]
     )
     return converter.convert(list(iter_member_results(inputs, [rows])), hint)

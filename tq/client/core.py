@@ -106,6 +106,7 @@ OUTCOME_UNKNOWN_ADVICE: Final = (
     ". It is unknown whether the request was applied. You can safely repeat it with the same IDs."
 )
 ORDINAL_LAST: Final = (1 << 31) - 1
+EVENT_INDEX, EVENT_ORDINAL = range(2)  # Positions in an event row.
 
 RequestFactory = Callable[[int], m.Message]
 """Builds a call's request for a request ID. It is called again each time the request is resent."""
@@ -675,9 +676,9 @@ class ClientCore:
         rows = event.events
         if subscription.position is not None:
             last_position = subscription.position
-            rows = [row for row in rows if (row[0], row[1]) > last_position]
+            rows = [row for row in rows if (row[EVENT_INDEX], row[EVENT_ORDINAL]) > last_position]
         if rows:
-            subscription.position = (rows[-1][0], rows[-1][1])
+            subscription.position = (rows[-1][EVENT_INDEX], rows[-1][EVENT_ORDINAL])
             subscription.sink(rows)
         if event.last:  # The broker dropped this subscriber for being too slow. Resume after the last event.
             self._subscriptions.pop(event.subscription, None)

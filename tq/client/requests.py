@@ -99,4 +99,5 @@ def _raise_invalid_argument(message: m.Message, error: InvalidRequest | Protocol
     if key is not None and isinstance(value, dict):
         name, value = key, value.get(key)
     constraint = str(error.detail.get("bound"))
-    raise InvalidRequest.of(name, value, f"must be {PYTHON_TYPE_NAMES.get(constraint, constraint)}") from None
+    constraint = PYTHON_TYPE_NAMES.get(constraint, constraint).replace("byte string", "bytes object")
+    raise InvalidRequest.of(name, value, f"must be {constraint}") from None

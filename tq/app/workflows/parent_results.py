@@ -21,6 +21,9 @@ from tq.app.workflows.result_conversion import MemberResult, ResultConverter, it
 from tq.errors import InvalidRequest
 from tq.model.enums import GROUP, PURGED
 from tq.worker.attempts.inputs import (
+    INPUT_ID,
+    INPUT_PARAMETER,
+    INPUT_STATE,
     GroupAssembler,
     Inputs,
     Rows,
@@ -120,7 +123,8 @@ class ParentResults:
             if name:
                 results = list(
                     iter_member_results(
-                        inputs, [_apply_failure_policy(target, [row for row in inputs.rows if row[0] == index])]
+                        inputs,
+                        [_apply_failure_policy(target, [row for row in inputs.rows if row[INPUT_PARAMETER] == index])],
                     )
                 )
                 with _errors_for_argument(name):
@@ -154,9 +158,11 @@ def _apply_failure_policy(target: str, rows: Rows) -> Rows:
     if target[:1] != SKIP_FAILED_MARKER:
         return rows
     for row in rows:
-        if row[2] == PURGED:
-            raise InvalidRequest(f"argument {target[1:]!r} needs the result of task {row[1].hex()}, which was purged")
-    return [row for row in rows if row[2] in ("completed", GROUP)]
+        if row[INPUT_STATE] == PURGED:
+            raise InvalidRequest(
+                f"argument {target[1:]!r} needs the result of task {row[INPUT_ID].hex()}, which was purged"
+            )
+    return [row for row in rows if row[INPUT_STATE] in ("completed", GROUP)]
 
 
 @contextmanager

@@ -186,7 +186,7 @@ class GroupOperations(SubmitOperations):
         if rejections:
             outcomes = GroupsSubmitted(
                 [rejections.get(position) or not_done(id) for position, id in enumerate(ids)],
-                [not_done(row[0]) for row in rows],
+                [not_done(group_id) for group_id, *_ in rows],
             )
         else:
             reply = expect_reply(
@@ -198,7 +198,9 @@ class GroupOperations(SubmitOperations):
                 ),
                 m.SubmitReply,
             )
-            group_outcomes = [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], rows, strict=True)]
+            group_outcomes = [
+                Submitted.of(item, group_id) for item, (group_id, *_) in zip(reply.groups or [], rows, strict=True)
+            ]
             outcomes = GroupsSubmitted(decode_submit_reply(reply, ids), group_outcomes)
         if chain is not None:
             for task, item in zip(tasks, outcomes.tasks, strict=True):

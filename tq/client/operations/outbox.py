@@ -253,7 +253,9 @@ def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeou
         m.SubmitReply,
     )
     outcomes = decode_submit_reply(reply, [raw[_ID_SLICE] for raw in encoded_specs])
-    return outcomes + [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], groups, strict=True)]
+    return outcomes + [
+        Submitted.of(item, group_id) for item, (group_id, *_) in zip(reply.groups or [], groups, strict=True)
+    ]
 
 
 def memory_window_ms(operations: SubmitOperations, timeout: float) -> Operation[int]:

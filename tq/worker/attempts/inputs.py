@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from tq.worker.context import Context
 
 Rows = list[list[Any]]
+INPUT_PARAMETER, INPUT_ID, INPUT_STATE = range(3)  # Positions in an input row.
 Page = tuple[Rows | None, bytes | None]
 """The rows and the next cursor of a GET_INPUTS reply. The rows are None if the attempt has ended."""
 PageCallback = Callable[[Page | TqError], None]
@@ -62,7 +63,7 @@ class Inputs:
 
     def parents(self) -> tuple[Parent, ...]:
         """Return the dependencies as ``Parent`` objects, without the rows that only open a group."""
-        return tuple([self.parse_parent(row) for row in self.rows if row[2] != GROUP])
+        return tuple([self.parse_parent(row) for row in self.rows if row[INPUT_STATE] != GROUP])
 
     def parse_parent(self, row: list[Any]) -> Parent:
         number, id, state, content_type, result, error, *_depth = row
@@ -92,7 +93,7 @@ class GroupAssembler:
             if not depth:
                 yield from self.finish()
             del self._open_groups[depth:]
-            is_group = row[2] == GROUP
+            is_group = row[INPUT_STATE] == GROUP
             item = [] if is_group else self._decode(row, depth)
             if depth:
                 self._open_groups[-1].append(item)
