@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import anyio
 import attrs
@@ -24,7 +24,7 @@ LEADER_TIMEOUT_S: Final = 1.5
 class Overview:
     """The state of the cluster. ``workers``, ``history`` and ``failures`` are None if they are unavailable."""
 
-    status: dict[str, Any]
+    status: ClusterStatus
     queues: Sequence[QueueInfo]
     workers: Sequence[WorkerInfo] | None
     history: History | None
@@ -33,7 +33,7 @@ class Overview:
 
     @problems.default
     def _find_problems(self) -> list[Problem]:
-        return list_problems(cast(ClusterStatus, self.status), self.queues, self.workers, self.failures, self.history)
+        return list_problems(self.status, self.queues, self.workers, self.failures, self.history)
 
 
 async def fetch_overview(context: RequestContext) -> Overview:

@@ -101,7 +101,7 @@ def long(self, terminate):
 
 
 class Refused(OSError):
-    """It cannot be made of what is known of it."""
+    """An exception that cannot be constructed from its message alone."""
 
     def __init__(self, status: int, body: str) -> None:
         super().__init__(status, body)

@@ -40,7 +40,7 @@ meanwhile: list[Callable[[], None]] = []
 
 @app.task
 def hold() -> int:
-    """2 if it is told to end."""
+    """Return 2 if the task is cancelled, and 1 otherwise."""
     meanwhile.pop()()
     return 1 + int(current().wait_cancelled(1))
 

@@ -42,8 +42,8 @@ def test_an_error_is_a_problem_with_its_code(error: TqError, status: int, retry_
     answer = raising(error).get("/")
     assert (answer.status_code, answer.headers.get("retry-after")) == (status, retry_after)
     assert answer.headers["content-type"] == "application/problem+json"
-    told = answer.json()
-    assert (told["code"], told["detail"], told["status"]) == (error.code, error.message, status)
+    problem = answer.json()
+    assert (problem["code"], problem["detail"], problem["status"]) == (error.code, error.message, status)
 
 
 def test_status_table_has_only_known_error_codes() -> None:

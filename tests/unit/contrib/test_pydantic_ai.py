@@ -19,7 +19,7 @@ from tq.testing import memory_broker
 
 
 class Model(TestModel):  # type: ignore[misc]
-    """Notes what it is asked."""
+    """A fake model that records its requests."""
 
     def __init__(self, done: list[str]) -> None:
         super().__init__()

@@ -24,7 +24,7 @@ from tq.worker.middleware import Middleware
 
 @pytest.fixture
 def reported() -> Iterator[list[str]]:
-    """``type of the error, attempt`` of each event; none is sent."""
+    """Collect the error type and the attempt of each event, instead of sending it."""
     found: list[str] = []
 
     def take(event: Any, _hint: Any) -> None:

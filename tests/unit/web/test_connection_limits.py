@@ -17,12 +17,12 @@ REQUEST = b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
 
 
 class Loop:
-    """Answers requests when ``run`` is called."""
+    """A fake event loop that handles requests when ``run`` is called."""
 
     def __init__(self) -> None:
         self._now_s = 0.0
         self._calls: list[tuple[asyncio.TimerHandle, Callable[..., object], tuple[object, ...]]] = []
-        self._asked: list[Coroutine[Any, Any, None]] = []
+        self._requests: list[Coroutine[Any, Any, None]] = []
         self._real = asyncio.new_event_loop()
 
     def call_later(self, delay_s: float, call: Callable[..., object], *arguments: object) -> asyncio.TimerHandle:
@@ -31,12 +31,12 @@ class Loop:
         return handle
 
     def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
-        self._asked.append(work)
+        self._requests.append(work)
         return self._real.create_future()
 
     def run(self) -> None:
-        while self._asked:
-            self._real.run_until_complete(self._asked.pop(0))
+        while self._requests:
+            self._real.run_until_complete(self._requests.pop(0))
 
     def pass_(self, seconds: float) -> None:
         self._now_s += seconds
@@ -47,13 +47,13 @@ class Loop:
                 call(*arguments)
 
     def close(self) -> None:
-        for work in self._asked:
+        for work in self._requests:
             work.close()
         self._real.close()
 
 
-class Way(asyncio.Transport):
-    """Of one connection."""
+class FakeTransport(asyncio.Transport):
+    """The transport of one connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,10 +82,10 @@ class Server:
         self._new: Any = config.http_protocol_class
         self._config, self._state = config, ServerState()
 
-    def connect(self) -> tuple[Any, Way]:
+    def connect(self) -> tuple[Any, FakeTransport]:
         visitor = self._new(config=self._config, server_state=self._state, app_state={}, _loop=self.loop)
-        visitor.connection_made(way := Way())
-        return visitor, way
+        visitor.connection_made(transport := FakeTransport())
+        return visitor, transport
 
 
 async def _answer(_scope: Any, _receive: Any, send: Any) -> None:
@@ -100,58 +100,58 @@ def server() -> Any:
     server.loop.close()
 
 
-@pytest.mark.parametrize("said", [b"", REQUEST[:-2]])
-def test_silent_connection_is_aborted(server: Server, said: bytes) -> None:
-    visitor, way = server.connect()
-    if said:
-        visitor.data_received(said)
+@pytest.mark.parametrize("sent", [b"", REQUEST[:-2]])
+def test_silent_connection_is_aborted(server: Server, sent: bytes) -> None:
+    visitor, transport = server.connect()
+    if sent:
+        visitor.data_received(sent)
     server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S - 1)
-    assert not way.is_cut
+    assert not transport.is_cut
     server.loop.pass_(1)
-    assert way.is_cut
+    assert transport.is_cut
 
 
 def test_connection_stays_open_while_awaiting_a_response(server: Server) -> None:
-    visitor, way = server.connect()
+    visitor, transport = server.connect()
     visitor.data_received(REQUEST)
     for _ in range(5):
         server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
-    assert not way.is_cut
+    assert not transport.is_cut
 
 
 def test_incomplete_later_request_times_out(server: Server) -> None:
-    visitor, way = server.connect()
+    visitor, transport = server.connect()
     visitor.data_received(REQUEST)
     server.loop.run()
     visitor.data_received(REQUEST[:-2])
     server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
-    assert not way.is_cut
+    assert not transport.is_cut
     server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
-    assert way.is_cut
+    assert transport.is_cut
 
 
 def test_oldest_new_connection_is_evicted(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HANDSHAKES_MAX", 2)
     (asks, first), (_, second), (gone, third) = (server.connect() for _ in range(3))
-    assert [way.is_cut for way in (first, second, third)] == [True, False, False]
+    assert [transport.is_cut for transport in (first, second, third)] == [True, False, False]
     gone.connection_lost(None)
     asks, fourth = server.connect()
     asks.data_received(REQUEST)
     _, fifth = server.connect()
-    assert [way.is_cut for way in (second, fourth, fifth)] == [False, False, False]
+    assert [transport.is_cut for transport in (second, fourth, fifth)] == [False, False, False]
 
 
 def test_keep_alive_outlasts_load_balancers(server: Server) -> None:
-    visitor, way = server.connect()
+    visitor, transport = server.connect()
     visitor.data_received(REQUEST)
     server.loop.run()
     for _ in range(61):
         server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
-    assert not way.is_cut
+    assert not transport.is_cut
     visitor.data_received(REQUEST)
     server.loop.run()
     server.loop.pass_(connection_limits.KEEP_ALIVE_S)
-    assert way.is_cut
+    assert transport.is_cut
 
 
 def test_oldest_idle_connection_is_evicted(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,4 +167,4 @@ def test_oldest_idle_connection_is_evicted(server: Server, monkeypatch: pytest.M
             ask(contexts[again][0])
         contexts.append(server.connect())
         ask(contexts[-1][0])
-    assert [way.is_cut for _visitor, way in contexts] == [False, True, False], "the first has asked again"
+    assert [transport.is_cut for _visitor, transport in contexts] == [False, True, False], "the first has asked again"

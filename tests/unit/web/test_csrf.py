@@ -56,9 +56,9 @@ def test_cross_site_request_is_rejected(origin: str, host: str, others: dict[str
 
 
 def test_allowed_origin_may_use_only_the_api() -> None:
-    theirs = {"host": "tasks.example", "origin": "https://dash.example", "sec-fetch-site": "cross-site"}
-    GUARD.check("POST", theirs)
-    assert not GUARD.is_same_origin(theirs), "so a login is not theirs"
+    headers = {"host": "tasks.example", "origin": "https://dash.example", "sec-fetch-site": "cross-site"}
+    GUARD.check("POST", headers)
+    assert not GUARD.is_same_origin(headers), "so a login is not theirs"
 
 
 def test_unlisted_host_name_is_rejected() -> None:

@@ -8,7 +8,7 @@ from tq.web.proxies import TrustedProxies
 
 
 @pytest.mark.parametrize(
-    ("peer", "said", "asker"),
+    ("peer", "forwarded_for", "client"),
     [
         ("127.0.0.1", "", "127.0.0.1"),
         ("127.0.0.1", "198.51.100.7", "198.51.100.7"),
@@ -23,8 +23,8 @@ from tq.web.proxies import TrustedProxies
         ("", "198.51.100.7", ""),
     ],
 )
-def test_client_address_comes_from_trusted_proxies(peer: str, said: str, asker: str) -> None:
-    assert TrustedProxies(["10.0.0.0/8"]).resolve_client_address(peer, said) == asker
+def test_client_address_comes_from_trusted_proxies(peer: str, forwarded_for: str, client: str) -> None:
+    assert TrustedProxies(["10.0.0.0/8"]).resolve_client_address(peer, forwarded_for) == client
 
 
 def test_uvicorn_variable_is_supported() -> None:

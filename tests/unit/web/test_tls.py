@@ -29,9 +29,9 @@ def shown(server: ssl.SSLContext, signer: Signer) -> str:
             end.do_handshake()
         except ssl.SSLWantReadError:
             continue
-    found = ends[0].getpeercert()
-    assert found is not None
-    ((_kind, name),) = found["subjectAltName"]
+    certificate = ends[0].getpeercert()
+    assert certificate is not None
+    ((_kind, name),) = certificate["subjectAltName"]
     return str(name)
 
 

@@ -54,9 +54,9 @@ class TransactionOutbox:
     alias: str
     locate: Callable[[], ConnectionHandle]
 
-    def write(self, kept: list[OutboxEntry]) -> Awaitable[None] | None:
+    def write(self, submissions: list[OutboxEntry]) -> Awaitable[None] | None:
         reachable = self.locate()
-        return reachable.run(partial(_insert, reachable.connection, build_rows(kept)))
+        return reachable.run(partial(_insert, reachable.connection, build_rows(submissions)))
 
     def on_commit(self, action: Callable[[], object]) -> None:
         """Call ``action`` after the commit. Django logs its errors by function name, which a ``partial`` lacks."""

@@ -86,15 +86,15 @@ class Destinations:
         if check.match is Match.SAME:
             return None
         if check.match is Match.ALIKE:
-            doubt = "brokers older than 0.4.0 do not identify their cluster without an API key"
+            reason = "brokers older than 0.4.0 do not identify their cluster without an API key"
         elif check.restored_ms is not None and created_ms < check.restored_ms + RECONFIGURE_MS:
-            doubt = "no broker responds at those addresses, and this cluster was restored from a backup"
+            reason = "no broker responds at those addresses, and this cluster was restored from a backup"
         else:
             return _explain(check.match, escape_unprintable(destination))
         if not check.is_logged:
             log.warning(
                 "rows submitted for the brokers %s are assumed to be for this relay's cluster: %s",
-                escape_unprintable(destination), doubt,
+                escape_unprintable(destination), reason,
             )  # fmt: skip
             check.is_logged = True
         return None

@@ -63,4 +63,4 @@ def redact(text: str, secrets: Iterable[str]) -> str:
         # A short password also occurs inside ordinary words, where masking it would reveal it.
         pattern = re.escape(secret) if len(secret) >= 8 else rf"(?<!\w){re.escape(secret)}(?!\w)"
         text = re.sub(pattern, MASK, text)
-    return _IN_TEXT.sub(lambda found: (found[1] or found[2]) + MASK, text)
+    return _IN_TEXT.sub(lambda match: (match[1] or match[2]) + MASK, text)

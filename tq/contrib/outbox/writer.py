@@ -46,16 +46,16 @@ class TableOutbox:
 
     insert_rows: Callable[[Rows], Awaitable[None] | None]
 
-    def write(self, kept: list[OutboxEntry]) -> Awaitable[None] | None:
-        return self.insert_rows(build_rows(kept))
+    def write(self, submissions: list[OutboxEntry]) -> Awaitable[None] | None:
+        return self.insert_rows(build_rows(submissions))
 
 
-def build_rows(kept: list[OutboxEntry]) -> Rows:
+def build_rows(submissions: list[OutboxEntry]) -> Rows:
     """Return the values of ``COLUMNS`` for each request."""
     now_ms = RealClock().wall_ms()
     return [
         (submission.id, join_type(submission.type, submission.destination), submission.queue, now_ms, submission.data)
-        for submission in kept
+        for submission in submissions
     ]
 
 

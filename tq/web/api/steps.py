@@ -13,7 +13,7 @@ from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo, merge_by_key
 from tq.errors import NotFound, Unsupported
 from tq.web.api.schemas import String
-from tq.web.api.tasks import Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors
+from tq.web.api.tasks import PART_RESULT, Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import gather
 from tq.web.request_context import RequestContext
 from tq.web.svg.charts import WIDTH
@@ -25,7 +25,6 @@ PAGES_MAX: Final = 8
 SHOWN_MAX: Final = 200
 TASKS_MAX: Final = 50
 """The most awaited tasks and compensations whose state the page looks up."""
-PART_RESULT: Final = 2
 
 
 @attrs.frozen

@@ -14,7 +14,7 @@ import anyio
 from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
-from tq.web.api.tasks import decode_cursor, encode_cursor, translate_cursor_errors
+from tq.web.api.tasks import PART_RESULT, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import fetch_or_none, gather
 from tq.web.request_context import RequestContext
 from tq.web.svg import graph, timeline
@@ -23,8 +23,6 @@ from tq.web.ui.render import strip_state
 GRAPH_MEMBERS_MAX: Final = 200
 BLOCKERS_MAX: Final = 5
 """The most unfinished or failed members that the page highlights."""
-PART_RESULT: Final = 2
-"""What has the last error."""
 COUNTED_MAX: Final = 10_000
 TYPES_MAX: Final = 50
 COUNT_TIMEOUT_S: Final = 1.0

@@ -66,9 +66,7 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
     down_nodes = [problem for problem in urgent if problem.code == "node_down"]
     if down_nodes:
         names = " and ".join(problem.about for problem in down_nodes)
-        availability = (
-            f"The cluster is still available. {describe_fault_tolerance(overview.status.get('may_lose') or 0)}"
-        )
+        availability = f"The cluster is still available. {describe_fault_tolerance(overview.status['may_lose'])}"
         return HealthSummary(
             "now", f"Node {names} is down." if len(down_nodes) == 1 else f"Nodes {names} are down.", availability
         )

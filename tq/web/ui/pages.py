@@ -265,7 +265,7 @@ class Pages:
             return Response(status_code=404)
         return Response(file[1], headers=STATIC_HEADERS, media_type=file[0])
 
-    def _record_cluster_info(self, status: Mapping[str, Any]) -> dict[str, Any]:
+    def _record_cluster_info(self, status: ClusterStatus) -> dict[str, Any]:
         """Store the cluster's name for later pages, and return the name and the responding node for the page header."""
         self._cluster_name = str(status["cluster"]["name"])
         return {"name": self._cluster_name, "node": status["cluster"]["answered_by"]}
@@ -732,16 +732,12 @@ async def _identify_visitor(context: RequestContext) -> Visitor:
         return Visitor("", tuple(names_of(ALL)))
 
 
-PART_RESULT: Final = 2
-"""What has the last error."""
-
-
 async def _add_errors(context: RequestContext, listed: Sequence[TaskInfo]) -> list[TaskInfo]:
     """Add the last error to each dead task, because task lists omit errors."""
 
     async def add_error(task: TaskInfo) -> TaskInfo:
         try:
-            return attrs.evolve(task, error=(await context.client.get(task.id, parts=PART_RESULT)).error)
+            return attrs.evolve(task, error=(await context.client.get(task.id, parts=tasks.PART_RESULT)).error)
         except NotFound:  # The task was purged after it was listed.
             return task
 
@@ -801,7 +797,7 @@ STATES_SHOWN: Final = (
 )
 
 
-def _summarize_cluster(status: Mapping[str, Any], problems: Sequence[Problem]) -> str:
+def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> str:
     """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
     for problem in problems:
         if problem.code in OUTAGES:

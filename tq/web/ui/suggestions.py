@@ -28,9 +28,8 @@ def suggest_first_submission(workers: Sequence[WorkerInfo] | None) -> str:
     types_by_worker = [sorted(worker.types) for worker in workers or () if worker.types]
     types = sorted({name for names in types_by_worker if not _is_celery_worker(names) for name in names})
     if types_by_worker and not types:
-        module, _, task = next((name for name in types_by_worker[0] if _is_user_task(name)), "MODULE.TASK").rpartition(
-            "."
-        )
+        celery_task = next(filter(_is_user_task, types_by_worker[0]), "MODULE.TASK")
+        module, _, task = celery_task.rpartition(".")
         return command("python -c {}", f"from {module} import {task}; {task}.delay()")
     if not types or SAMPLE_TASK_TYPE in types:
         return f"tq submit --type {SAMPLE_TASK_TYPE} --payload hello --wait"

@@ -91,7 +91,7 @@ def test_submission_outside_the_transaction_goes_to_a_broker(broker: MemoryBroke
 
 
 def test_command_reports_rejected_rows(broker: MemoryBroker) -> None:
-    def said(*arguments: str) -> str:
+    def run_command(*arguments: str) -> str:
         out = io.StringIO()
         call_command("tq_outbox", *arguments, stdout=out)
         return out.getvalue()
@@ -99,16 +99,16 @@ def test_command_reports_rejected_rows(broker: MemoryBroker) -> None:
     broker.client.submit("echo", b"", id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
     with transaction.atomic():
         charge.options(id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90").submit(1)
-    assert said("--status").startswith("1 waiting to be sent (oldest: 0s), 0 rejected")
+    assert run_command("--status").startswith("1 waiting to be sent (oldest: 0s), 0 rejected")
     call_command("tq_outbox", "--once")
     row = OutboxRow.objects.get()
     assert row.error.startswith("CONFLICT: ")
-    assert f"row {row.seq}: " in said("--status")
-    assert said("--retry", str(row.seq)) == "rows queued for sending: 1\n"
+    assert f"row {row.seq}: " in run_command("--status")
+    assert run_command("--retry", str(row.seq)) == "rows queued for sending: 1\n"
     call_command("tq_outbox", "--once")
-    assert said("--drop", "all") == "rows deleted: 1\n"
+    assert run_command("--drop", "all") == "rows deleted: 1\n"
     with pytest.raises(CommandError, match="row 99"):
-        said("--drop", "99")
+        run_command("--drop", "99")
 
 
 @pytest.mark.parametrize(

@@ -218,7 +218,7 @@ def test_rejected_row_stays_with_its_error(url: str, connection: sqlite3.Connect
 def test_row_is_not_resent_after_the_deduplication_window(
     url: str, connection: sqlite3.Connection, broker: MemoryBroker
 ) -> None:
-    """Of two that were sent two days ago brokers know one."""
+    """Two rows were sent two days ago, and the brokers know only one of them."""
     with outbox(connection):
         known, unknown, new = (double.submit(number) for number in range(3))
     connection.commit()

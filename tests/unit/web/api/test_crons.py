@@ -14,7 +14,7 @@ NAMES = [f"cron-{n:04}" for n in range(250)]
 
 
 class Client:
-    """Says what it was asked for."""
+    """A fake client that records its requests."""
 
     def __init__(self) -> None:
         self.most = 0

@@ -59,13 +59,13 @@ def test_oversized_body_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("coding", "sent", "says"),
+    ("coding", "sent", "pattern"),
     [
         ("gzip", DATA, "decompress.*gzip"),
         ("gzip", gzip.compress(DATA)[:-1], "truncated"),
         ("br", DATA, "'br'.*gzip or deflate"),
     ],
 )
-def test_invalid_encoding_is_rejected(coding: str, sent: bytes, says: str) -> None:
-    with pytest.raises(InvalidRequest, match=says):
+def test_invalid_encoding_is_rejected(coding: str, sent: bytes, pattern: str) -> None:
+    with pytest.raises(InvalidRequest, match=pattern):
         read(coding, [sent])

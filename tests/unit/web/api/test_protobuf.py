@@ -21,7 +21,7 @@ BY_HTTP_ALONE = {
     "create_key", "drain_worker", "follow_task", "get_cluster", "get_history", "get_stats", "list_audit", "list_failures", "list_keys",
     "list_problems", "list_workers", "revoke_key", "rotate_key", "transfer_leadership",
 }  # fmt: skip
-"""What people do, not programs."""
+"""Administrative operations, which gRPC does not offer."""
 
 
 def test_protoset_matches_the_proto_file() -> None:

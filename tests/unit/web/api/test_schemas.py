@@ -25,7 +25,7 @@ from tq.web.api.tasks import TASK, UUID
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "found"),
+    ("kind", "value", "expected"),
     [
         (Name(), "mail/eu ü", "mail/eu ü"),
         (Integer(0, 9), 5.0, 5),
@@ -38,8 +38,8 @@ from tq.web.api.tasks import TASK, UUID
         (UUID, "0192F3C48B1E7C3A9D512F6E8A4B7C90", "0192F3C48B1E7C3A9D512F6E8A4B7C90"),
     ],
 )
-def test_valid_json_value_is_accepted(kind: Validator, value: Any, found: Any) -> None:
-    assert kind.validate("x", value) == found
+def test_valid_json_value_is_accepted(kind: Validator, value: Any, expected: Any) -> None:
+    assert kind.validate("x", value) == expected
 
 
 @pytest.mark.parametrize(
@@ -58,14 +58,14 @@ def test_invalid_json_value_is_rejected(kind: Validator, value: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "texts", "found"),
+    ("kind", "texts", "expected"),
     [
         (Integer(), ["12"], 12), (Number(), ["1.5e1"], 15.0), (Boolean(), ["true"], True), (Array(Name()), ["a", "b"], ["a", "b"]),
         (Nullable(Integer()), [""], None), (StringMap(2), ["a=b=c"], {"a": "b=c"}),
     ],
 )  # fmt: skip
-def test_valid_query_value_is_accepted(kind: Validator, texts: list[str], found: Any) -> None:
-    assert kind.parse("x", texts) == found
+def test_valid_query_value_is_accepted(kind: Validator, texts: list[str], expected: Any) -> None:
+    assert kind.parse("x", texts) == expected
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import attrs
 from tq.client.specs import TaskSpec
 from tq.web.api.tasks import TASK
 
-SAID_OTHERWISE = {"payload_base64", "debounce"}
-"""Beside a field of Python that takes several kinds of value."""
+ALTERNATIVE_FIELDS = {"payload_base64", "debounce"}
+"""The extra API fields for ``TaskSpec`` fields that accept several types."""
 
 
 def test_all_task_options_are_available_over_http() -> None:
     """``test_protobuf.py`` checks that gRPC has the same fields."""
-    assert set(TASK.validators) - SAID_OTHERWISE == {field.name for field in attrs.fields(TaskSpec)}
+    assert set(TASK.validators) - ALTERNATIVE_FIELDS == {field.name for field in attrs.fields(TaskSpec)}

@@ -16,28 +16,28 @@ def task(id: str, *parents: str) -> TaskInfo:
 
 
 def test_task_is_right_of_its_dependencies() -> None:
-    found = graph.build_graph([task("c", "b", "a"), task("a"), task("b", "a"), task("x", "elsewhere")])
-    x = {node.task.id: node.box.x for node in found.nodes}
+    layout = graph.build_graph([task("c", "b", "a"), task("a"), task("b", "a"), task("x", "elsewhere")])
+    x = {node.task.id: node.box.x for node in layout.nodes}
     assert x["a"] < x["b"] < x["c"]
-    assert len(found.edges) == 3
+    assert len(layout.edges) == 3
 
 
 def test_independent_tasks_form_an_ordered_grid() -> None:
-    found = graph.build_graph([task(str(at)) for at in range(20)])
-    assert [node.task.id for node in sorted(found.nodes, key=lambda node: (node.box.y, node.box.x))] == [
+    layout = graph.build_graph([task(str(at)) for at in range(20)])
+    assert [node.task.id for node in sorted(layout.nodes, key=lambda node: (node.box.y, node.box.x))] == [
         str(at) for at in range(20)
     ]
-    assert found.width > found.height
+    assert layout.width > layout.height
 
 
 def test_tall_layer_is_framed_and_shares_its_edges() -> None:
     middle = [str(at) for at in range(100)]
-    found = graph.build_graph([task("first"), *[task(id, "first") for id in middle], task("last", *middle)])
-    (frame,) = found.frames
-    inner = [node.box for node in found.nodes if node.task.id in middle]
+    layout = graph.build_graph([task("first"), *[task(id, "first") for id in middle], task("last", *middle)])
+    (frame,) = layout.frames
+    inner = [node.box for node in layout.nodes if node.task.id in middle]
     assert all(frame.x < box.x and box.x + box.width < frame.x + frame.width for box in inner)
     assert all(frame.y < box.y and box.y + box.height < frame.y + frame.height for box in inner)
-    assert len(found.edges) == 2
+    assert len(layout.edges) == 2
 
 
 @pytest.mark.parametrize("seed", range(10))

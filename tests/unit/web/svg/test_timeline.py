@@ -14,17 +14,17 @@ def task(id: str, state: str, *parents: str, **times: Any) -> TaskInfo:
     return TaskInfo(id, id, "q", state, 4, depends_on=tuple((parent, "success") for parent in parents), **more)
 
 
-def told(*members: TaskInfo, now: float = 200.0) -> dict[str, list[str]]:
-    found = timeline.build_group_timeline(members, now)
-    assert found is not None
-    return {row.name: [str(span).replace("\xa0", " ") for span in row.spans] for row, _bars in found.rows}
+def describe_spans(*members: TaskInfo, now: float = 200.0) -> dict[str, list[str]]:
+    result = timeline.build_group_timeline(members, now)
+    assert result is not None
+    return {row.name: [str(span).replace("\xa0", " ") for span in row.spans] for row, _bars in result.rows}
 
 
 def test_spans_show_dependencies_queueing_and_running() -> None:
     first = task("fetch", "completed", started_at=101.0, ended_at=110.0)
     second = task("resize", "running", "fetch", started_at=112.0)
     last = task("mail", "waiting", "fetch", "resize")
-    assert told(last, second, first) == {
+    assert describe_spans(last, second, first) == {
         "mail": ["waited 1 min for resize, fetch"],
         "fetch": ["queued for 1 s", "ran for 9 s"],
         "resize": ["waited 10 s for fetch", "queued for 2 s", "ran for 1 min"],
@@ -32,21 +32,23 @@ def test_spans_show_dependencies_queueing_and_running() -> None:
 
 
 def test_unstarted_task_has_only_a_queued_span() -> None:
-    assert told(task("a", "cancelled", ended_at=107.0)) == {"a": ["queued for 7 s"]}
-    assert told(task("a", "pending", started_at=101.0), now=105.0) == {"a": ["queued for 5 s"]}, "it is tried again"
+    assert describe_spans(task("a", "cancelled", ended_at=107.0)) == {"a": ["queued for 7 s"]}
+    assert describe_spans(task("a", "pending", started_at=101.0), now=105.0) == {"a": ["queued for 5 s"]}, (
+        "it is tried again"
+    )
 
 
 def test_clock_skew_does_not_reverse_a_span() -> None:
-    assert told(task("a", "running", started_at=101.0), now=90.0) == {"a": ["ran for 0 s"]}
+    assert describe_spans(task("a", "running", started_at=101.0), now=90.0) == {"a": ["ran for 0 s"]}
 
 
 def test_bars_stay_within_the_axis() -> None:
     rows = [Row(str(n), "completed", [Span("ran", n, n + n / 7)], "/") for n in range(timeline.ROWS_MAX + 9)]
-    found = timeline.build_timeline(rows)
-    assert found is not None
-    assert (len(found.rows), found.total_rows) == (timeline.ROWS_MAX, len(rows))
-    assert found.rows[-1][0] is rows[-1]
-    assert found.rows[0][0] is rows[9], "the shortest are left out"
-    bars = [bar for _row, bars in found.rows for bar in bars]
+    result = timeline.build_timeline(rows)
+    assert result is not None
+    assert (len(result.rows), result.total_rows) == (timeline.ROWS_MAX, len(rows))
+    assert result.rows[-1][0] is rows[-1]
+    assert result.rows[0][0] is rows[9], "the shortest are left out"
+    bars = [bar for _row, bars in result.rows for bar in bars]
     assert all(bar.x >= 0 and bar.width >= timeline.BAR_WIDTH_MIN and bar.x + bar.width <= 1_000.001 for bar in bars)
     assert timeline.build_timeline([]) is None

@@ -58,10 +58,10 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
 )
 def test_summary_describes_the_worst_problem(change: dict[str, Any], mood: str, text: str, more: str) -> None:
     overview = attrs.evolve(OVERVIEW, **change)
-    said = summarize_health(overview, compute_metrics(overview))
-    assert said.severity == mood
-    assert re.search(text, said.headline), said
-    assert re.search(more, said.details), said
+    summary = summarize_health(overview, compute_metrics(overview))
+    assert summary.severity == mood
+    assert re.search(text, summary.headline), summary
+    assert re.search(more, summary.details), summary
 
 
 def test_top_problems_include_each_code() -> None:
@@ -74,14 +74,19 @@ def test_top_problems_include_each_code() -> None:
 def test_metrics_and_backlog_trend() -> None:
     waiting = (70,) * HOUR
     history = attrs.evolve(HISTORY, waiting=waiting, failed=(100,) * HOUR)
-    found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
-    assert (found.pending, found.oldest_queue, found.completed_per_s, found.failed_percent) == (7, "mail", 10.0, 50.0)
-    assert found.trend == "clears in about 33\xa0s"  # 63 fewer in 300 s, and 7 are left
-    found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
-    assert found.trend == "growing"
+    metrics = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
+    assert (metrics.pending, metrics.oldest_queue, metrics.completed_per_s, metrics.failed_percent) == (
+        7,
+        "mail",
+        10.0,
+        50.0,
+    )
+    assert metrics.trend == "clears in about 33\xa0s"  # 63 fewer in 300 s, and 7 are left
+    metrics = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
+    assert metrics.trend == "growing"
     stuck = (*(70,) * (HOUR - 20), *(7,) * 20)
-    found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
-    assert found.trend == "steady", "it is not emptied any more"
+    metrics = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
+    assert metrics.trend == "steady", "it is not emptied any more"
 
 
 def test_chart_has_gaps_without_data() -> None:

@@ -54,7 +54,7 @@ def test_object_has_a_field_for_each_property() -> None:
 
 
 @pytest.mark.parametrize(
-    ("schema", "typed", "why"),
+    ("schema", "typed", "pattern"),
     [
         ({"type": "boolean"}, "", "required"),
         ({"type": "integer"}, "7.5", "integer"),
@@ -65,8 +65,8 @@ def test_object_has_a_field_for_each_property() -> None:
         ({}, "{", "JSON"),
     ],
 )
-def test_invalid_input_is_rejected(schema: Any, typed: str, why: str) -> None:
-    with pytest.raises(InvalidRequest, match=why):
+def test_invalid_input_is_rejected(schema: Any, typed: str, pattern: str) -> None:
+    with pytest.raises(InvalidRequest, match=pattern):
         parse_form(build_fields(schema), {"answer": [typed]})
 
 

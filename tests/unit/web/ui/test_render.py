@@ -26,7 +26,7 @@ ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
 
 
 @pytest.mark.parametrize(
-    ("number", "said"),
+    ("number", "expected"),
     [
         (None, ""),
         (0, ""),
@@ -35,12 +35,12 @@ ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
         (1234.5, "1,234<small>/s</small>"),
     ],
 )
-def test_low_rate_is_shown_per_minute(number: float | None, said: str) -> None:
-    assert format_throughput(number) == said
+def test_low_rate_is_shown_per_minute(number: float | None, expected: str) -> None:
+    assert format_throughput(number) == expected
 
 
 @pytest.mark.parametrize(
-    ("facts", "said"),
+    ("facts", "expected"),
     [
         ({"queue": "mail", "paused": True, "reason": "away"}, "mail, away"),
         (
@@ -49,15 +49,15 @@ def test_low_rate_is_shown_per_minute(number: float | None, said: str) -> None:
         ),
     ],
 )
-def test_audit_details_are_listed(facts: dict[str, Any], said: str) -> None:
-    assert describe_audit_details(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == said
+def test_audit_details_are_listed(facts: dict[str, Any], expected: str) -> None:
+    assert describe_audit_details(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == expected
 
 
 def test_audit_action_distinguishes_pause_and_resume() -> None:
-    said = [
+    expected = [
         describe_audit_action(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES
     ]
-    assert said == ["paused queue", "resumed queue", "configured queue"]
+    assert expected == ["paused queue", "resumed queue", "configured queue"]
 
 
 PAUSES: list[dict[str, Any]] = [{"paused": True}, {"paused": False}, {"rate": "5/s"}]

@@ -18,7 +18,7 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
 
 
 @pytest.mark.parametrize(
-    ("facts", "said", "command"),
+    ("facts", "expected", "command"),
     [
         ({"state": "pending", "paused": {"by": "ann"}, "has_worker": False}, "Resume", "tq queues resume print"),
         ({"state": "pending", "has_worker": False}, "a handler for pdf", "tq worker MODULE --queues print"),
@@ -33,10 +33,10 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
         ),
     ],
 )
-def test_blocked_or_dead_task_gets_a_suggestion(facts: dict[str, Any], said: str, command: str) -> None:
-    (found,) = suggest_actions({**TASK, **facts}, ())
-    assert said in found.text
-    assert found.command == command
+def test_blocked_or_dead_task_gets_a_suggestion(facts: dict[str, Any], expected: str, command: str) -> None:
+    (suggested,) = suggest_actions({**TASK, **facts}, ())
+    assert expected in suggested.text
+    assert suggested.command == command
 
 
 @pytest.mark.parametrize("state", ["running", "completed", "scheduled"])
@@ -45,8 +45,8 @@ def test_healthy_task_gets_no_suggestion(state: str) -> None:
 
 
 def test_misspelled_type_is_suggested_first() -> None:
-    found = suggest_actions({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
-    assert "make.pdf" in found[0].text
+    suggested = suggest_actions({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
+    assert "make.pdf" in suggested[0].text
 
 
 def test_first_submission_uses_a_type_that_a_worker_runs() -> None:
@@ -58,5 +58,5 @@ def test_first_submission_uses_a_type_that_a_worker_runs() -> None:
     celery = worker(("celery.map", "message", "shop.add"), ())
     assert suggest_first_submission([celery]) == "python -c 'from shop import add; add.delay()'"
     assert "--type own" in suggest_first_submission([celery, worker(("own",), ())])
-    mine = suggest_first_submission([worker(("shop.b",), ()), worker(("shop.a b",), ())])
-    assert mine == """tq submit --type 'shop.a b' --payload '{"ARGUMENT": "VALUE"}' --wait"""
+    command = suggest_first_submission([worker(("shop.b",), ()), worker(("shop.a b",), ())])
+    assert command == """tq submit --type 'shop.a b' --payload '{"ARGUMENT": "VALUE"}' --wait"""

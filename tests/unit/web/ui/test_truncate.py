@@ -18,7 +18,7 @@ from tq.web.ui.render import Renderer
 from tq.web.ui.truncate import ELLIPSIS, ITEM_BYTES_MAX, PAGE_BYTES_MAX, Truncator, to_display_text, to_editable_text
 
 PAGE_MAX = PAGE_BYTES_MAX + ITEM_BYTES_MAX + 100_000
-"""A form with the payload, and all else."""
+"""The page's budget, plus the payload's edit form and the markup."""
 
 
 def nested(depth: int) -> bytes:
@@ -82,8 +82,8 @@ def test_step_shows_its_compensation_state() -> None:
     """The compensation u2 was rejected, because another task has its ID."""
     steps = [StepInfo(f"u{n}", "step", "charge", 1.0, 2.0, "completed", undo=f"u{n}") for n in range(1, 6)]
     states = {"u1": "pending", "u2": "pending", "u4": "completed", "u5": "dead"}
-    known = {id: TaskInfo(id, "refund", "q", state, 150) for id, state in states.items()}
-    shown = page(StepTable(build_rows(steps, known, 3.0), 0, False))
+    tasks = {id: TaskInfo(id, "refund", "q", state, 150) for id, state in states.items()}
+    shown = page(StepTable(build_rows(steps, tasks, 3.0), 0, False))
     assert shown.count("compensation refund is pending") == 1
     assert shown.count("not compensated: this id is taken &lt;") == 1
     assert shown.count("has compensation") == 1
