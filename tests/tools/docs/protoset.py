@@ -145,9 +145,9 @@ TYPES = {
 def type_of(meant: Any) -> str:
     """Raises KeyError: it is more than one value, or a list of them."""
     if isinstance(meant, Nullable):
-        return type_of(meant.of)
+        return type_of(meant.inner)
     if isinstance(meant, Array):
-        return f"repeated {TYPES[meant.of.schema['type']]}"
+        return f"repeated {TYPES[meant.item.schema['type']]}"
     if hasattr(meant, "schema"):
         return f"optional {TYPES[meant.schema['type']]}"
     if get_origin(meant) in (tuple, list):

@@ -39,7 +39,7 @@ def test_messages_have_the_fields_of_their_operation(method: MethodDescriptor) -
     for message, meant in said(method):
         assert set(message.fields_by_name) == set(meant), f"{message.name}: run python -m tests.tools.docs.protoset"
     for message, kinds in taken(method):
-        in_bytes = {name for name, kind in kinds.items() if Base64 in (type(kind), type(getattr(kind, "of", None)))}
+        in_bytes = {name for name, kind in kinds.items() if Base64 in (type(kind), type(getattr(kind, "inner", None)))}
         assert {field.name for field in message.fields if field.type == field.TYPE_BYTES} == in_bytes
 
 
