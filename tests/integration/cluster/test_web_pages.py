@@ -1,5 +1,4 @@
-"""The page in a real browser, against a real broker: each screen, the buttons, and
-that what users have made stays text."""
+"""The web UI in a real browser against a real broker: every page, the buttons, and the escaping of user data."""
 
 from __future__ import annotations
 
@@ -62,13 +61,13 @@ def page(tab: tuple[Page, list[str]]) -> Iterator[Page]:
     wrong.clear()
     page.set_viewport_size({"width": 1280, "height": 720})
     yield page
-    page.goto("about:blank")  # it asks no more
+    page.goto("about:blank")  # Stop the automatic refresh.
     assert wrong == []
 
 
 @pytest.mark.parametrize("path", SCREENS)
 @pytest.mark.parametrize("width", [1280, 375])
-def test_each_screen_fits(page: Page, path: str, width: int) -> None:
+def test_each_page_fits_the_viewport(page: Page, path: str, width: int) -> None:
     page.set_viewport_size({"width": width, "height": 800})
     page.goto(path)
     assert page.locator("main h1").count() == 1
@@ -80,8 +79,7 @@ OUTSIDE: Any = """width => [...document.querySelectorAll("main :is(button, a, td
     .filter(part => part.getBoundingClientRect().right > width + 1).map(part => part.textContent)"""
 
 
-def test_long_names_hide_nothing(browser: Any, ground: Sandbox) -> None:
-    """Nor does anything stand where one has to scroll sideways for it."""
+def test_long_names_keep_controls_in_the_viewport(browser: Any, ground: Sandbox) -> None:
     broker = ground.broker()
     broker.start_ready()
     web = start_web_server(ground, broker)
@@ -118,7 +116,7 @@ def test_long_names_hide_nothing(browser: Any, ground: Sandbox) -> None:
     page.close()
 
 
-def test_it_is_readable_without_scripts(browser: Any, web: WebServer, queue: str) -> None:
+def test_pages_work_without_javascript(browser: Any, web: WebServer, queue: str) -> None:
     id = web.submit("t", queue, payload="plain")
     context = browser.new_context(base_url=f"http://{web.address}", java_script_enabled=False)
     page = context.new_page()
@@ -129,8 +127,8 @@ def test_it_is_readable_without_scripts(browser: Any, web: WebServer, queue: str
     context.close()
 
 
-def test_what_users_have_made_stays_text(page: Page, web: WebServer, queue: str) -> None:
-    """Names, payloads, errors and reasons, wherever they are shown."""
+def test_user_data_is_escaped(page: Page, web: WebServer, queue: str) -> None:
+    """Names, payloads, errors and reasons are escaped on every page that shows them."""
     hostile = HOSTILE[:100]
     named = quote(hostile, safe="")
     id = web.submit(HOSTILE, hostile, payload=HOSTILE, tags=[HOSTILE], headers={HOSTILE: HOSTILE})
@@ -149,7 +147,7 @@ def test_what_users_have_made_stays_text(page: Page, web: WebServer, queue: str)
         assert page.title() not in ("1", "2"), path
         return page.inner_text("main")
 
-    for path in ["/workers", *SCREENS]:  # what others have made may take its place there
+    for path in ["/workers", *SCREENS]:  # Data from other tests may push this test's data off these pages.
         look(path)
     of_type = f"type={quote(HOSTILE)}"
     for path in [f"/tasks/{id}", f"/tasks/{failed}", f"/queues/~?name={named}", f"/tasks?{of_type}", f"/bulk/retry_tasks?{of_type}", "/crons", "/keys"]:  # fmt: skip
@@ -162,8 +160,7 @@ def test_what_users_have_made_stays_text(page: Page, web: WebServer, queue: str)
 
 
 @pytest.mark.parametrize("width", [1280, 375])
-def test_a_task_s_steps_are_shown_over_time(page: Page, web: WebServer, queue: str, width: int) -> None:
-    """With what became of each, of any length."""
+def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: str, width: int) -> None:
     long, undo, child = "x" * 200, uuid4().bytes, web.submit("allowed", queue)
     id = web.submit("sell", queue)
     session = web.request("POST", "/sessions", {"types": ["sell"], "queues": [queue]}).json["id"]
@@ -213,7 +210,7 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: WebServer, queue: s
 
 
 @pytest.mark.parametrize("width", [1280, 375])
-def test_a_question_is_answered_on_its_page(page: Page, web: WebServer, queue: str, width: int) -> None:
+def test_promise_is_completed_on_its_page(page: Page, web: WebServer, queue: str, width: int) -> None:
     page.set_viewport_size({"width": width, "height": 800})
 
     def ask(question: str, schema: Any) -> str:
@@ -239,7 +236,7 @@ def test_a_question_is_answered_on_its_page(page: Page, web: WebServer, queue: s
     assert page.get_by_role("button", name="Complete promise").count() == 0
 
 
-def test_who_asks_sees_what_a_task_hands_out(page: Page, web: WebServer, shared_broker: Broker, queue: str) -> None:
+def test_partial_results_are_streamed_on_request(page: Page, web: WebServer, shared_broker: Broker, queue: str) -> None:
     id = web.submit("t", queue)
     page.goto(f"/tasks/{id}")
     with page.expect_response("**/stream"):
@@ -252,7 +249,7 @@ def test_who_asks_sees_what_a_task_hands_out(page: Page, web: WebServer, shared_
         expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
         session = client.register_worker(["t"], queues=[queue])
         session.fail(*session.claim(wait=30), "once")
-        page.locator("[data-live=history]").wait_for()  # the page has another shape now
+        page.locator("[data-live=history]").wait_for()  # The page's main element has been replaced.
         client.tell([(queue, id, words[2])])
         expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
 
@@ -273,7 +270,7 @@ def test_a_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -
     assert web.request("GET", f"/queues/{queue}").json["settings"]["max_length"] == 7
 
 
-def test_many_are_retried_after_a_look(page: Page, web: WebServer, queue: str) -> None:
+def test_bulk_retry_runs_after_a_preview(page: Page, web: WebServer, queue: str) -> None:
     ids = [web.submit("t", queue) for _ in range(3)]
     web.request("POST", "/tasks/cancel", {"queue": queue})
     page.goto(f"/tasks?queue={queue}&state=cancelled")
@@ -285,8 +282,8 @@ def test_many_are_retried_after_a_look(page: Page, web: WebServer, queue: str) -
     assert web.request("GET", f"/tasks/{ids[0]}").json["state"] == "pending"
 
 
-def test_a_job_that_takes_longer_is_followed(page: Page, web: WebServer, queue: str) -> None:
-    """To hold one up is more than a test can do: this one is over when it is looked at."""
+def test_bulk_operation_has_a_progress_page(page: Page, web: WebServer, queue: str) -> None:
+    """A test cannot delay a bulk operation, so this one has finished when its page is opened."""
     web.submit("t", queue)
     job = web.request("POST", "/tasks/cancel", {"queue": queue}).json
     page.goto(f"/jobs/{job['operation']}?of=3")
@@ -325,8 +322,8 @@ def test_a_task_runs_again_with_other_arguments(page: Page, web: WebServer) -> N
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_runs_again_is_the_same_bytes_once(page: Page, web: WebServer, payload: bytes, content_type: str) -> None:
-    """Also if somebody clicks again before there is an answer."""
+def test_rerun_submits_the_same_bytes_once(page: Page, web: WebServer, payload: bytes, content_type: str) -> None:
+    """A second click before the first response creates no duplicate."""
     task = {"payload_base64": base64.b64encode(payload).decode(), "content_type": content_type}
     id = web.submit("same", "nobody", timeout=7, headers={"a": "Ü", "tq-again": "another one"}, **task)
     page.goto(f"/tasks/{id}")
@@ -349,7 +346,7 @@ def test_what_runs_again_is_the_same_bytes_once(page: Page, web: WebServer, payl
         assert client.get(again).payload == payload, found
 
 
-def test_who_clicks_twice_still_sees_the_new_key(web: WebServer, queue: str) -> None:
+def test_double_click_still_shows_the_new_key(web: WebServer, queue: str) -> None:
     (key,) = re.findall(r'name="key" value="(tq_\w+)"', web.request("GET", "//keys").body.decode())
     for _ in range(2):
         made = web.request("POST", "//keys", body=f"name={queue}&role=viewer&key={key}".encode())
@@ -369,7 +366,7 @@ def test_a_task_is_found_by_an_argument(page: Page, web: WebServer, queue: str) 
     assert page.url.endswith(id)
 
 
-def test_a_task_of_celerys_is_shown_as_such_and_runs_again(page: Page, web: WebServer, queue: str) -> None:
+def test_celery_task_shows_its_arguments_and_runs_again(page: Page, web: WebServer, queue: str) -> None:
     with Client(web.brokers) as client:
         id = client.submit("shop.add", payload((20, 22), retries=1), queue=queue, content_type="application/json").id
     page.goto(f"/tasks/{id}")
@@ -397,7 +394,7 @@ def test_the_example_in_javascript_works_in_its_console(page: Page, web: WebServ
     assert page.evaluate(f"async () => {{ {text} }}") == "completed"
 
 
-def test_it_follows_what_happens(page: Page, web: WebServer, queue: str) -> None:
+def test_page_refreshes_and_search_finds_a_task(page: Page, web: WebServer, queue: str) -> None:
     id = web.submit("t", queue)
     page.goto(f"/tasks/{id}")
     web.request("POST", f"/tasks/{id}/cancel")
@@ -409,7 +406,7 @@ def test_it_follows_what_happens(page: Page, web: WebServer, queue: str) -> None
     page.wait_for_url(f"**/tasks/{id}")
 
 
-def test_a_row_with_the_keyboard_s_focus_keeps_it(page: Page, web: WebServer, queue: str) -> None:
+def test_focused_row_keeps_the_focus_on_refresh(page: Page, web: WebServer, queue: str) -> None:
     for name in (queue, "above it"):
         web.request("PUT", f"/queues/~?name={quote(name)}", {"max_length": 9})
     page.goto("/queues")
@@ -417,13 +414,13 @@ def test_a_row_with_the_keyboard_s_focus_keeps_it(page: Page, web: WebServer, qu
     row = page.locator(f'tr[data-key="{queue}"]')
     row.get_by_role("link").first.focus()
     for _ in range(5):
-        web.submit("nobody runs this", queue)  # so it moves to the top
+        web.submit("nobody runs this", queue)  # This moves the queue to the top.
     row.locator("[data-l=pending]", has_text="5").wait_for(timeout=20_000)
     assert page.evaluate("document.activeElement.textContent") == queue
 
 
-def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Sandbox) -> None:
-    """By clicks alone, on three nodes: why a task does not run, a retry of all that failed alike, and who leads."""
+def test_new_user_diagnoses_and_fixes_problems(browser: Any, ground: Sandbox) -> None:
+    """Using only clicks, find out why a task is blocked, retry dead tasks, and find the leader of three nodes."""
     nodes = ground.brokers(3)
     start_all(nodes)
     ground.worker(nodes[0], "tq.samples").start()
@@ -458,7 +455,7 @@ def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Sandb
     context.close()
 
 
-def test_people_sign_in_with_a_key(browser: Any, ground: Sandbox) -> None:
+def test_sign_in_with_an_api_key(browser: Any, ground: Sandbox) -> None:
     admin = ground.folder / "admin.key"
     assert tq("keys", "new", str(admin)).returncode == 0
     broker = ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
