@@ -1,1 +1,1 @@
-"""Whole clusters on this machine, for people who want to see one work."""
+"""Scripts that run a complete cluster on the local machine, for demos and experiments."""

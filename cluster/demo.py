@@ -33,9 +33,9 @@ from tq.errors import TqError
 
 ROOT = Path(__file__).resolve().parents[1]
 SETTINGS = {
-    "http": {},  # with a page
-    "leases": {"lease_ms": 3_000, "heartbeat_ms": 1_000, "session_ms": 3_000},  # shorter than usual: a killed
-    "limits": {"disk_free_min_bytes": 0},  # worker's tasks come back while one watches
+    "http": {},  # enables the web UI
+    "leases": {"lease_ms": 3_000, "heartbeat_ms": 1_000, "session_ms": 3_000},  # short, for fast recovery
+    "limits": {"disk_free_min_bytes": 0},
 }
 SECONDS_MAX = 100.0
 
@@ -48,7 +48,7 @@ Next steps:
 
 
 class DemoFailed(Exception):
-    """What was promised did not come; the message says what."""
+    """Raised when a step of the demo does not produce the expected result."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -82,7 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 class Demo:
-    """One run. handlers: the module that the workers load."""
+    """One run of the demo. ``handlers`` is the module that the workers load."""
 
     def __init__(self, ground: Sandbox, handlers: str = "cluster.demo_tasks") -> None:
         self.nodes = ground.brokers(3, SETTINGS)
@@ -96,7 +96,7 @@ class Demo:
         self.web_url = ""
 
     def run(self, files: Sequence[Path]) -> None:
-        """The last of the files does not exist yet. Raises DemoFailed, ProcessFailed, TqError."""
+        """Run the workflow. The last file must not exist yet. Raises DemoFailed, ProcessFailed or TqError."""
         start_all(self.nodes)
         for worker in self.workers:
             worker.start()
@@ -128,7 +128,7 @@ class Demo:
             work.retry()
             found = work.result(timeout=SECONDS_MAX)
 
-        expected = total([count(str(path)) for path in files])  # a plain call runs the function here
+        expected = total([count(str(path)) for path in files])  # calling a task directly runs it in this process
         self.log(f"    tq          {found}")
         self.log(f"    plain loop  {expected}")
         if found != expected:
@@ -136,9 +136,9 @@ class Demo:
         self.log("The totals match: no file was lost or counted twice.")
 
     def report_until(self, until: Callable[[], bool]) -> None:
-        """Tell what the scheduled task reports, until then."""
+        """Print the reports of the scheduled task until the condition is met."""
         while not until():
-            for cron in app.client.crons():  # none before the first worker has declared it
+            for cron in app.client.crons():  # empty until a worker has declared the schedule
                 if cron.last_id is not None and cron.last_id != self.last_report_id:
                     self.last_report_id = cron.last_id
                     self.log("    " + report.handle(cron.last_id).result(timeout=SECONDS_MAX))
@@ -150,13 +150,13 @@ class Demo:
             pause_while_alive(self.nodes[0])
 
     def kill_and_restart(self, process: Process, who: str) -> None:
-        """And start it again."""
+        """Kill a process with SIGKILL and start it again."""
         process.kill()
         self.log(f"kill -9 {process.pid}: {process.name}, {who}.")
         process.start()
 
     def wait_for_leader(self) -> Broker:
-        """Waits until there is one."""
+        """Wait until the cluster has a leader, and return it."""
         while True:
             for node in self.nodes:
                 if node.alive and node.is_leader():

@@ -1,4 +1,4 @@
-"""What the demo's workers run: ``tq worker cluster.demo_tasks``. An example of a module of tasks."""
+"""The demo's tasks, and an example of a task module. Run them with ``tq worker cluster.demo_tasks``."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class Counts:
 
 @app.task(retry=Retry(max_attempts=3, backoff_base=0.2), concurrency_key="disk", concurrency=6)
 def count(path: str) -> Counts:
-    """At most 6 of these run at once, however many workers there are."""
+    """Count the words in a file. At most 6 of these tasks run at a time across all workers."""
     text = Path(path).read_bytes()
     return Counts(1, text.count(b"\n"), len(text.split()))
 
 
 @app.task
 def total(counts: Iterable[Counts]) -> Counts:
-    """Gets the results of all that were counted."""
+    """Sum the results of all ``count`` tasks."""
     files = lines = words = 0
     for one in counts:
         files, lines, words = files + one.files, lines + one.lines, words + one.words
@@ -41,6 +41,6 @@ def total(counts: Iterable[Counts]) -> Counts:
 @app.cron("@every 1s")
 @app.task(priority=Priority.HIGH)
 def report() -> str:
-    """The cluster submits this each second, and it goes before all that wait."""
+    """Report progress. The cluster submits this task every second, ahead of all waiting tasks."""
     queue = app.client.queues()[0]
     return f"{queue.completed:,} tasks completed, {queue.running} running, {queue.pending_total:,} pending"

@@ -1,4 +1,4 @@
-"""What can happen to the nodes of ``make cluster``, on request: ``python -m cluster.faults kill leader``."""
+"""Fault injection for the nodes of ``make cluster``, for example ``python -m cluster.faults kill leader``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The ways between the nodes of a cluster on one machine, as a process: here nodes can be cut off from each other.
+"""A process that proxies the traffic between the nodes of a local cluster so that they can be partitioned.
 
-``up --links`` starts it on a file that names where each node listens. It adds where each node finds each other one, and
-from then on looks several times a second which nodes the file says are cut off. How a cut behaves:
-``cluster/tcp_proxy.py``.
+``up --links`` starts it with a state file that lists each node's listen address. The process adds the proxy address for
+each pair of nodes, and then polls the file several times a second for the nodes to partition. See
+``cluster/tcp_proxy.py`` for how a partition behaves.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ POLL_SECONDS = 0.1
 
 
 class ProxyState:
-    """The file."""
+    """The state file shared with the proxy process."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -37,14 +37,14 @@ class ProxyState:
         return self.path.exists()
 
     def request_routes(self, cluster: ClusterSpec) -> None:
-        """For ways between all nodes, none of them cut."""
+        """Request routes between all nodes, with no node partitioned."""
         self._write({"targets": {node.id: node.peer_listen for node in cluster.nodes}, "cut": []})
 
-    def publish_routes(self, ways: dict[tuple[str, str], str]) -> None:
-        self._write({**self._read(), "ways": [[*pair, address] for pair, address in ways.items()]})
+    def publish_routes(self, routes: dict[tuple[str, str], str]) -> None:
+        self._write({**self._read(), "ways": [[*pair, address] for pair, address in routes.items()]})
 
     def read_routes(self) -> dict[tuple[str, str], str] | None:
-        """(from, to) -> address; None: not yet."""
+        """Return the proxy address for each (source, target) pair, or None if the proxy has not written them yet."""
         found = self._read().get("ways")
         return None if found is None else {(source, target): address for source, target, address in found}
 
@@ -54,7 +54,7 @@ class ProxyState:
 
     @property
     def partitioned(self) -> frozenset[str]:
-        """Nodes that are cut off."""
+        """Return the partitioned nodes."""
         return frozenset(self._read()["cut"])
 
     def set_partitioned(self, id: str, is_cut: bool) -> None:
@@ -73,18 +73,18 @@ class ProxyState:
 
 
 def run(links: ProxyState) -> None:
-    """Until the process is ended."""
-    with TcpProxy() as ways:
+    """Run the proxy until the process is terminated."""
+    with TcpProxy() as proxy:
         targets = links.targets
         pairs = [(source, target) for source in targets for target in targets if source != target]
-        links.publish_routes({pair: ways.add(*pair, targets[pair[1]]) for pair in pairs})
+        links.publish_routes({pair: proxy.add(*pair, targets[pair[1]]) for pair in pairs})
         cut: frozenset[str] = frozenset()
         while True:
             wanted = links.partitioned
             if wanted != cut:
-                ways.heal_all()
+                proxy.heal_all()
                 for node in wanted:
-                    ways.isolate(node)
+                    proxy.isolate(node)
                 cut = wanted
             threading.Event().wait(POLL_SECONDS)
 

@@ -1,7 +1,7 @@
-"""Which nodes a cluster has, and what each needs to run: a configuration of its own, and the secret of all.
+"""The specification of a local cluster: its nodes, their configuration files and the shared secret.
 
-Read from a file like ``three.toml``; written below its folder, where the nodes' data and logs are, too. Writing again
-changes configurations only: data and secret stay.
+It is read from a file such as ``three.toml``. The generated files go in the cluster's directory, next to the nodes'
+data and logs. Writing them again replaces the configuration files but keeps the data and the secret.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Settings = Mapping[str, Mapping[str, Any]]
 
 @attrs.frozen
 class NodeSpec:
-    """One node; the addresses as in its ``[node]`` section."""
+    """One node, with the addresses for its ``[node]`` section."""
 
     id: str
     listen: str
@@ -39,7 +39,7 @@ class NodeSpec:
 
 @attrs.frozen
 class ClusterSpec:
-    """folder: of all that the cluster has on this machine. settings: of every node, section by section."""
+    """A local cluster. ``folder`` holds all of its files, and ``settings`` has the sections shared by all nodes."""
 
     folder: Path
     nodes: tuple[NodeSpec, ...]
@@ -47,7 +47,7 @@ class ClusterSpec:
 
     @property
     def addresses(self) -> str:
-        """Where clients find it, as ``--brokers`` takes it."""
+        """The client addresses, in the format of ``--brokers``."""
         return ",".join(node.listen for node in self.nodes)
 
     def config(self, id: str) -> Path:
@@ -60,7 +60,7 @@ class ClusterSpec:
         return self.folder / id
 
     def node(self, id: str) -> NodeSpec:
-        """Raises ConfigError."""
+        """Return the node with this id. Raises ConfigError if there is none."""
         found = next((node for node in self.nodes if node.id == id), None)
         if found is None:
             raise ConfigError(f"unknown node {id}. The nodes are {', '.join(node.id for node in self.nodes)}")
@@ -68,7 +68,7 @@ class ClusterSpec:
 
 
 def read(path: Path) -> ClusterSpec:
-    """Raises ConfigError: the file cannot be used. What a node's own configuration refuses, ``write`` tells."""
+    """Read a cluster file. Raises ConfigError if it is invalid. The node settings are validated later, by ``write``."""
     try:
         document = tomllib.loads(path.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
@@ -93,15 +93,15 @@ def read(path: Path) -> ClusterSpec:
     return ClusterSpec((path.parent / folder).resolve(), tuple(NodeSpec(**node) for node in nodes), settings)
 
 
-def write(spec: ClusterSpec, ways: Mapping[tuple[str, str], str] | None = None) -> None:
-    """Make the folder, the secret if there is none, and each node's configuration.
+def write(spec: ClusterSpec, routes: Mapping[tuple[str, str], str] | None = None) -> None:
+    """Create the cluster's directory, the secret if it is missing, and each node's configuration file.
 
     Args:
-        ways: (from, to) -> the address at which ``from`` reaches ``to``, where it
-            is not the one that ``to`` listens at.
+        routes: the address at which a source node reaches a target node, by (source, target), if it differs from the
+            target's listen address.
 
     Raises:
-        ConfigError: a node would refuse its configuration, or the folder cannot be written; says what is wrong with it.
+        ConfigError: if a node's configuration is invalid or the directory is not writable.
     """
     try:
         spec.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,16 +110,16 @@ def write(spec: ClusterSpec, ways: Mapping[tuple[str, str], str] | None = None) 
             with open(secret, "x", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
                 file.write(uuid.uuid4().hex + uuid.uuid4().hex + "\n")
         for node in spec.nodes:
-            spec.config(node.id).write_text(_render_config(spec, node, ways or {}), encoding="utf-8")
+            spec.config(node.id).write_text(_render_config(spec, node, routes or {}), encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
     for node in spec.nodes:
         load(spec.config(node.id), {})
 
 
-def _render_config(spec: ClusterSpec, node: NodeSpec, ways: Mapping[tuple[str, str], str]) -> str:
+def _render_config(spec: ClusterSpec, node: NodeSpec, routes: Mapping[tuple[str, str], str]) -> str:
     peers = [
-        {"id": other.id, "peer": ways.get((node.id, other.id), other.peer_listen), "client": other.listen}
+        {"id": other.id, "peer": routes.get((node.id, other.id), other.peer_listen), "client": other.listen}
         for other in spec.nodes
     ]
     cluster = {"secret_file": SECRET, "peers": peers} if len(spec.nodes) > 1 else {}

@@ -1,11 +1,11 @@
-"""The ways between the nodes of a cluster on one machine, through a TCP proxy of our own that can be told to fail.
+"""A TCP proxy that injects network faults between the nodes of a local cluster.
 
-A *way* leads from one node to another and carries what the first one dials; the node takes the proxy's port for its
-peer's. So each direction fails for itself. A way that is cut passes nothing on, neither bytes nor the end of a
-connection, as when packets vanish: connections stay open, new ones are taken and stall, and all goes on when the way
-is healed. A way that is broken loses its connections. A slow way hands everything on later.
+A route carries the connections that one node opens to another. The source node uses the proxy's port as its peer's
+address, so each direction can fail independently. A cut route forwards neither bytes nor connection closes, as if
+packets were dropped: connections stay open, new ones are accepted and stall, and traffic resumes when the route is
+healed. A route can also have its connections reset or its traffic delayed.
 
-The proxies run in a thread with a loop of its own; every method may be called from any thread.
+The proxy runs its own event loop in a background thread. All methods are thread-safe.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import attrs
 import trio
 
 READ_BYTES = 256 * 1024
-CHUNKS_IN_FLIGHT_MAX = 256  # then the sender feels it
+CHUNKS_IN_FLIGHT_MAX = 256  # beyond this, the sender gets backpressure
 START_SECONDS_MAX = 10.0
 
 Address = tuple[str, int]
@@ -30,7 +30,7 @@ Address = tuple[str, int]
 class Route:
     target: Address
     delay_s: float = 0.0
-    healed: trio.Event | None = None  # while it is cut: set at its end
+    healed: trio.Event | None = None  # exists while the route is cut, and is set when it heals
     scopes: set[trio.CancelScope] = attrs.field(factory=set)
 
     async def wait_until_open(self) -> None:
@@ -39,50 +39,50 @@ class Route:
 
 
 class TcpProxy:
-    """Leave its ``with`` block to end the proxies. Ways are named (from, to)."""
+    """A set of proxied routes, each identified by (source, target). Use it as a context manager."""
 
     def __init__(self) -> None:
         self._routes: dict[tuple[str, str], Route] = {}
         self._started = threading.Event()
-        self._thread = threading.Thread(target=trio.run, args=(self._run,), name="ways", daemon=True)
+        self._thread = threading.Thread(target=trio.run, args=(self._run,), name="tcp-proxy", daemon=True)
         self._thread.start()
         if not self._started.wait(START_SECONDS_MAX):
             raise RuntimeError("the proxy thread did not start")
 
     def add(self, source: str, target: str, address: str) -> str:
-        """A way to ``address``; returns the address that ``source`` shall dial."""
+        """Add a route to ``address`` and return the address that ``source`` should connect to."""
         host, _, port = address.rpartition(":")
         listener = socket.create_server((host, 0), backlog=64)
-        way = self._routes[source, target] = Route((host, int(port)))
-        self._run_in_loop(lambda: self._nursery.start_soon(self._listen, way, listener))
+        route = self._routes[source, target] = Route((host, int(port)))
+        self._run_in_loop(lambda: self._nursery.start_soon(self._listen, route, listener))
         return f"{host}:{listener.getsockname()[1]}"
 
     # ---- faults ------------------------------------------------------------------------------------
 
     def cut(self, source: str, target: str) -> None:
-        """Nothing passes any more."""
+        """Stop forwarding traffic on the routes."""
 
         def do() -> None:
-            way = self._routes[source, target]
-            if way.healed is None:
-                way.healed = trio.Event()
+            route = self._routes[source, target]
+            if route.healed is None:
+                route.healed = trio.Event()
 
         self._run_in_loop(do)
 
     def heal(self, source: str, target: str) -> None:
-        """It passes again, at once; what waits goes on."""
+        """Resume forwarding without delay, including any buffered traffic."""
 
         def do() -> None:
-            way = self._routes[source, target]
-            way.delay_s = 0.0
-            if way.healed is not None:
-                way.healed.set()
-                way.healed = None
+            route = self._routes[source, target]
+            route.delay_s = 0.0
+            if route.healed is not None:
+                route.healed.set()
+                route.healed = None
 
         self._run_in_loop(do)
 
     def slow(self, source: str, target: str, delay_s: float) -> None:
-        """What is sent from now on arrives so much later."""
+        """Delay all traffic that is sent from now on."""
 
         def do() -> None:
             self._routes[source, target].delay_s = delay_s
@@ -90,7 +90,7 @@ class TcpProxy:
         self._run_in_loop(do)
 
     def reset_connections(self, source: str, target: str) -> None:
-        """End the connections that are there."""
+        """Close the existing connections on the routes."""
 
         def do() -> None:
             for scope in self._routes[source, target].scopes:
@@ -99,11 +99,11 @@ class TcpProxy:
         self._run_in_loop(do)
 
     def routes_of(self, node: str, *, out: bool = True, into: bool = True) -> list[tuple[str, str]]:
-        """The ways that lead from a node and to it."""
+        """Return the routes from and to a node."""
         return [pair for pair in self._routes if (out and pair[0] == node) or (into and pair[1] == node)]
 
     def isolate(self, node: str, *, out: bool = True, into: bool = True) -> None:
-        """Cut a node from all others. Only ``out``: it hears them, and they do not hear it."""
+        """Partition a node from all others. If only its outbound routes are cut, it still receives traffic."""
         for source, target in self.routes_of(node, out=out, into=into):
             self.cut(source, target)
 
@@ -139,47 +139,47 @@ class TcpProxy:
             self._started.set()
             await trio.sleep_forever()
 
-    async def _listen(self, way: Route, listener: socket.socket) -> None:
+    async def _listen(self, route: Route, listener: socket.socket) -> None:
         listener.setblocking(False)
         sockets = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
         async with sockets:
             while True:
-                self._nursery.start_soon(self._forward, way, await sockets.accept())
+                self._nursery.start_soon(self._forward, route, await sockets.accept())
 
-    async def _forward(self, way: Route, near: trio.SocketStream) -> None:
-        """One connection, to the end of either side."""
+    async def _forward(self, route: Route, near: trio.SocketStream) -> None:
+        """Forward one connection until either side closes it."""
         with trio.CancelScope() as scope:
-            way.scopes.add(scope)
+            route.scopes.add(scope)
             try:
                 async with near:
-                    await way.wait_until_open()
-                    async with await trio.open_tcp_stream(*way.target) as far, trio.open_nursery() as nursery:
-                        nursery.start_soon(_pump, way, near, far, nursery.cancel_scope)
-                        nursery.start_soon(_pump, way, far, near, nursery.cancel_scope)
+                    await route.wait_until_open()
+                    async with await trio.open_tcp_stream(*route.target) as far, trio.open_nursery() as nursery:
+                        nursery.start_soon(_pump, route, near, far, nursery.cancel_scope)
+                        nursery.start_soon(_pump, route, far, near, nursery.cancel_scope)
             except* (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-                pass  # one side is gone, and so is the other one now
+                pass  # one side has closed, so the other is closed too
             finally:
-                way.scopes.discard(scope)
+                route.scopes.discard(scope)
 
 
-async def _pump(way: Route, source: trio.SocketStream, sink: trio.SocketStream, over: trio.CancelScope) -> None:
-    """One direction; its end ends both."""
+async def _pump(route: Route, source: trio.SocketStream, sink: trio.SocketStream, over: trio.CancelScope) -> None:
+    """Forward one direction of a connection. When it ends, both directions are closed."""
     put, take = trio.open_memory_channel[tuple[float, bytes | bytearray]](CHUNKS_IN_FLIGHT_MAX)
 
     async def read() -> None:
         async with put:
             try:
                 while data := await source.receive_some(READ_BYTES):
-                    await put.send((trio.current_time() + way.delay_s, data))
+                    await put.send((trio.current_time() + route.delay_s, data))
             except trio.BrokenResourceError:
-                return  # a reset is an end, too, and comes to the other side no sooner
+                return  # a reset is forwarded like a close, with the same delay
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read)
         async for due, data in take:
             if due > trio.current_time():
                 await trio.sleep_until(due)
-            await way.wait_until_open()
+            await route.wait_until_open()
             await sink.send_all(data)
-        await way.wait_until_open()
+        await route.wait_until_open()
     over.cancel()

@@ -1,11 +1,11 @@
-"""``make cluster``: the nodes of ``three.toml`` as processes of this machine. ``python -m cluster.up --help``.
+"""The script behind ``make cluster``: runs the nodes of ``three.toml`` locally. See ``python -m cluster.up --help``.
 
-Theory. Each node is a process of its own session that writes to a log file and is found again by its pid file. So who
-started it does not matter: the foreground only follows the logs, a killed node can be started again from another
-terminal (``cluster/faults.py``) and shows up in the foreground again, and ``--down`` ends what any of them left. A pid
-file counts only while its process runs with that node's configuration: pids come again.
+Each node runs in its own session, writes to a log file and is tracked by a pid file, so it does not matter which
+process started it. The foreground process only follows the logs. A killed node can be restarted from another terminal
+(``cluster/faults.py``), and ``--down`` stops all nodes. Because pids are reused, a pid file is valid only if that
+process is running with the node's configuration file.
 
-Rejected: nodes as children with pipes (they block, or die, with whoever reads them).
+The nodes are not child processes with pipes, because they would then block or die with the reader.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from tq import Client
 from tq.bench.processes import TQ_COMMAND, defer_signals
 from tq.errors import ConfigError, TqError
 
-STOP_SECONDS_MAX = 15.0  # a broker takes 10 at most
+STOP_SECONDS_MAX = 15.0  # a broker shuts down within 10 s
 ELECTION_SECONDS_MAX = 30.0
-FOLLOWERS_SECONDS_MAX = 10.0  # for the other nodes, when one leads
+FOLLOWERS_SECONDS_MAX = 10.0  # how long to wait for the followers once there is a leader
 POLL_SECONDS = 0.1
 TAIL_LINES = 15
 STATUS_TIMEOUT_SECONDS = 5.0
 
 
 class ClusterError(Exception):
-    """The cluster is not as it was asked for; the message says what to do."""
+    """Raised when the cluster cannot be brought into the requested state."""
 
 
 class DetachedProcess:
-    """A process that outlives whoever started it. ``mark`` is an argument of its own, by which it is known again."""
+    """A process that outlives its parent. It is recognized by a unique command-line argument."""
 
     def __init__(self, name: str, argv: Sequence[str], mark: str, folder: Path) -> None:
         self.name = name
@@ -60,9 +60,9 @@ class DetachedProcess:
 
     @property
     def pid(self) -> int | None:
-        """While it runs."""
+        """The process id, or None if the process is not running."""
         if self._child is not None:
-            self._child.poll()  # else it would stay a zombie of ours
+            self._child.poll()  # reap the child so that it does not remain a zombie
         try:
             pid = int(self._pid_file.read_text())
             process = psutil.Process(pid)
@@ -73,7 +73,7 @@ class DetachedProcess:
         return None
 
     def start(self) -> int:
-        """Its log goes on behind what stands there. Raises UpFailed: it runs already."""
+        """Start the process and append its output to the log. Raises ClusterError if it is already running."""
         running = self.pid
         if running is not None:
             raise ClusterError(f"{self.name} is already running (pid {running})")
@@ -85,7 +85,7 @@ class DetachedProcess:
         return self._child.pid
 
     def signal(self, number: int) -> bool:
-        """Whether there was anybody to get it."""
+        """Send a signal and return whether the process was running."""
         pid = self.pid
         if pid is None:
             return False
@@ -96,7 +96,7 @@ class DetachedProcess:
         return True
 
     def wait_for_exit(self, seconds: float) -> bool:
-        """Wait for its end, so long at most."""
+        """Wait for the process to exit, up to a timeout."""
         end = time.perf_counter() + seconds
         while self.pid is not None:
             if time.perf_counter() > end:
@@ -120,7 +120,7 @@ class Node(DetachedProcess):
         self.spec = cluster.node(id)
 
     def role(self) -> str | None:
-        """ "leader", "follower", "candidate"; None while it does not serve."""
+        """Return "leader", "follower" or "candidate", or None if the node is not serving."""
         connection = http.client.HTTPConnection(self.spec.metrics_listen, timeout=1)
         try:
             connection.request("GET", "/health/ready")
@@ -134,8 +134,7 @@ class Node(DetachedProcess):
 
 
 class Cluster:
-    """All of it. ``carrier``: through it the nodes reach each other if they are to
-    be cut off (``cluster/proxy_process.py``)."""
+    """All nodes of a local cluster, and the optional proxy used to partition them (``cluster/proxy_process.py``)."""
 
     def __init__(self, cluster: ClusterSpec) -> None:
         self.spec = cluster
@@ -147,7 +146,7 @@ class Cluster:
         )
 
     def node(self, name: str) -> Node:
-        """By its id, or ``leader``. Raises ConfigError, UpFailed."""
+        """Return the node with this id, or the leader for ``leader``. Raises ConfigError or ClusterError."""
         if name != "leader":
             return next(node for node in self.nodes if node.name == self.spec.node(name).id)
         found = [node for node in self.nodes if node.pid is not None and node.role() == "leader"]
@@ -160,7 +159,7 @@ class Cluster:
         return [node for node in self.nodes if node.pid is not None]
 
     def start(self, *, with_links: bool) -> list[Node]:
-        """Those nodes that do not run. Returns them."""
+        """Start the nodes that are not running, and return them."""
         with self._start_lock():
             running = self.running
             if not running:
@@ -176,20 +175,20 @@ class Cluster:
         self.proxy.signal(signal.SIGKILL)
         for managed in (*self.nodes, self.proxy):
             managed.log.unlink(missing_ok=True)
-        ways = None
+        routes = None
         if with_links:
             self.proxy_state.request_routes(self.spec)
             self.proxy.start()
-            while (ways := self.proxy_state.read_routes()) is None:
+            while (routes := self.proxy_state.read_routes()) is None:
                 if self.proxy.pid is None:
                     raise ClusterError(f"the proxy between the nodes has exited:\n{self.proxy.tail()}")
                 pause()
         else:
             self.proxy_state.delete()
-        spec.write(self.spec, ways)
+        spec.write(self.spec, routes)
 
     def wait_for_leader(self, started: Sequence[Node]) -> Node:
-        """Until one leads. Raises UpFailed: that took too long, or one of those that were started has ended."""
+        """Wait for a leader. Raises ClusterError on a timeout or if one of the started nodes exits."""
         begun = time.perf_counter()
         leader = None
         while True:
@@ -208,7 +207,7 @@ class Cluster:
             pause()
 
     def stop(self) -> list[str]:
-        """SIGTERM to all, and SIGKILL to those that do not end. Returns the names of those that ran."""
+        """Stop all processes with SIGTERM, then SIGKILL if needed. Returns the names of those that were running."""
         running = [managed for managed in (*self.nodes, self.proxy) if managed.pid is not None]
         try:
             for managed in running:
@@ -224,7 +223,7 @@ class Cluster:
 
     @contextmanager
     def _start_lock(self) -> Iterator[None]:
-        """Nobody else starts nodes of this cluster meanwhile."""
+        """Hold a lock that prevents other processes from starting this cluster's nodes."""
         self.spec.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with open(self.spec.folder / "up.lock", "w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -320,12 +319,12 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
 
 
 def follow_logs(nodes: Sequence[Node], until: threading.Event) -> None:
-    """Print what the nodes write to their logs, each line under its node's name."""
+    """Print the nodes' log output, with each line prefixed by its node's name."""
     files: dict[str, BinaryIO] = {}
     rests = {node.name: b"" for node in nodes}
     is_last = False
     while not is_last:
-        is_last = until.wait(POLL_SECONDS)  # once more after the end
+        is_last = until.wait(POLL_SECONDS)  # read once more after the stop event
         for node in nodes:
             if node.name not in files and node.log.exists():
                 files[node.name] = node.log.open("rb")
@@ -338,7 +337,7 @@ def follow_logs(nodes: Sequence[Node], until: threading.Event) -> None:
 
 
 def _watch(cluster: Cluster) -> None:
-    """Until no node runs; say when one ends or is back."""
+    """Report nodes that exit or restart, until no node is running."""
     alive = {node.name for node in cluster.running}
     while alive:
         pause()
@@ -361,7 +360,7 @@ def _print_addresses(cluster: Cluster, leader: Node) -> None:
 
 
 def find_web_url(brokers: str) -> str:
-    """Of one of the nodes; empty: none has one, or nobody answers."""
+    """Return the web UI URL of one node, or an empty string if no reachable node has one."""
     try:
         with Client(brokers, timeout=STATUS_TIMEOUT_SECONDS) as client:
             nodes = client.cluster_status()["nodes"]

@@ -1,14 +1,14 @@
-"""The messages: one frozen class each, with its number on the wire.
+"""The client protocol's messages. Each is a frozen class with a type number.
 
-A request has a number below 0x40 and begins with a request id ``rid`` (0 .. 2**32 - 1) that the sender picks;
-its reply has that number | 0x80 and begins with the same ``rid``. ``ErrorReply`` may answer any request.
-Messages from the broker that answer nothing have numbers 0x40 .. 0x7E and no rid.
+A request has a type number below 0x40 and starts with a request id ``rid`` (0 .. 2**32 - 1) chosen by the sender. Its
+reply has the type ``number | 0x80`` and starts with the same ``rid``. Any request can get an ``ErrorReply``. Messages
+that the broker pushes use the numbers 0x40 .. 0x7E and have no ``rid``.
 
-The body is a CBOR array of the fields in the order below. Fields with a default may be left off from the right.
-Times are in ms. ``Id`` is 16 bytes. ``index`` in a reply is the applied index it was answered at.
+The body is a CBOR array of the fields in declaration order. Trailing fields with a default may be omitted. Times are in
+milliseconds, and an ``Id`` is 16 bytes. A reply's ``index`` is the applied index at which the broker answered.
 
-The annotation of a field is also its check: ``tq.protocol.codec`` reads them once, at import. So a class here is
-all that there is to say of a message.
+``tq.protocol.codec`` derives the validation of each field from its annotation at import time, so each class fully
+defines its message. Class names and field names are part of the public protocol.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tq.protocol.outcomes import LOG_BYTES_MAX
 
 PROTOCOL_VERSION = 1
 EVENT_KINDS_MAX = 64
-"""That a subscription names."""
+"""The maximum number of event kinds that a subscription can filter by."""
 
 Rid = Annotated[int, f.rid]
 Id = Annotated[bytes, f.id16]
@@ -83,7 +83,7 @@ PlainMaps = Annotated[list[dict[str, Any]], f.array(f.plain_map, limits.NAMES_MA
 
 @attrs.frozen
 class Message:
-    """LATER: how many of the last fields came after the first release."""
+    """The base class of all messages. ``LATER`` is the number of trailing fields added after the first release."""
 
     TYPE: ClassVar[int]
     LATER: ClassVar[int] = 0
@@ -94,7 +94,9 @@ class Message:
 
 @attrs.frozen
 class Hello(Message):
-    """First frame of a connection. features: names the client knows; auth: None, or ["key", the key]."""
+    """The first frame of a connection. ``features`` lists what the client supports, and ``auth`` is None or ["key",
+    key].
+    """
 
     TYPE = 0x01
     rid: Rid
@@ -106,13 +108,15 @@ class Hello(Message):
 
 
 FORWARDED_FOR: Final = " for "
-"""In ``client`` of who asks for others: their address stands behind it. Only the
-page of a node is believed, by that node."""
+"""In ``Hello.client``, precedes the address of the client that a proxy acts for. A node trusts only its own web UI."""
 
 
 @attrs.frozen
 class HelloReply(Message):
-    """limits: names of tq.limits in lower case -> number. leader: its client address, if known."""
+    """The handshake reply.
+
+    ``limits`` maps the lowercase names in ``tq.limits`` to values. ``leader`` is the leader's client address, if known.
+    """
 
     TYPE = 0x81
     rid: Rid
@@ -145,8 +149,11 @@ class PingReply(Message):
 
 @attrs.frozen
 class SubmitTask(Message):
-    """specs: byte strings, see tq/model/task_spec.py. groups: as in SubmitGroups of tq/statemachine/commands.py; then
-    it is all or none. by: [id, fence] of a running task that adds to its own group."""
+    """A request to submit tasks.
+
+    specs: encoded task specs, see tq/model/task_spec.py. groups: see ``SubmitGroups`` in tq/statemachine/commands.py. A
+    request with groups is atomic. by: [id, fence] of a running task that is adding members to its own group.
+    """
 
     TYPE = 0x02
     LATER = 2
@@ -159,7 +166,10 @@ class SubmitTask(Message):
 
 @attrs.frozen
 class SubmitReply(Message):
-    """items: SubmitItem each (tq/statemachine/results.py). index: of the entry. groups: the same of each group."""
+    """One ``SubmitItem`` (tq/statemachine/results.py) per task and per group.
+
+    ``index`` is the index of the log entry.
+    """
 
     TYPE = 0x82
     LATER = 1
@@ -171,7 +181,7 @@ class SubmitReply(Message):
 
 @attrs.frozen
 class GetTask(Message):
-    """parts: bits 1 payload, 2 result, 4 history."""
+    """A request for one task. ``parts`` is a bit mask: 1 payload, 2 result, 4 history."""
 
     TYPE = 0x09
     rid: Rid
@@ -183,7 +193,7 @@ class GetTask(Message):
 
 @attrs.frozen
 class GetReply(Message):
-    """task: a map of field name -> value, see TASK_FIELDS in tq/statemachine/views/task_view.py."""
+    """A task as a map of field names to values. See ``TASK_FIELDS`` in tq/statemachine/views/task_view.py."""
 
     TYPE = 0x89
     rid: Rid
@@ -193,7 +203,7 @@ class GetReply(Message):
 
 @attrs.frozen
 class GetStates(Message):
-    """Of many tasks and groups no more than where they are."""
+    """A request for only the states of many tasks and groups."""
 
     TYPE = 0x3D
     rid: Rid
@@ -203,7 +213,7 @@ class GetStates(Message):
 
 @attrs.frozen
 class StatesReply(Message):
-    """states: the word for each, in the order of ids; nil: there is no such one."""
+    """The state names in the order of ``ids``, with None for an unknown id."""
 
     TYPE = 0xBD
     rid: Rid
@@ -213,8 +223,12 @@ class StatesReply(Message):
 
 @attrs.frozen
 class ListTasks(Message):
-    """filter: map of tq/statemachine/views/filters.py. cursor: from the last reply.
-    oldest_first: by id, or by the end of ended ones. payload_bytes: so many of each payload, its first ones."""
+    """A request for a page of tasks.
+
+    filter: see tq/statemachine/views/filters.py. cursor: the cursor from the previous reply. oldest_first: sort in
+    ascending order by id, or by end time for finished tasks. payload_bytes: how many leading bytes of each payload to
+    include.
+    """
 
     TYPE = 0x0A
     LATER = 1
@@ -230,7 +244,7 @@ class ListTasks(Message):
 
 @attrs.frozen
 class ListReply(Message):
-    """cursor None: that was all. A page may be empty and still have a cursor."""
+    """A page of tasks. ``cursor`` is None on the last page. An empty page may still have a cursor."""
 
     TYPE = 0x8A
     rid: Rid
@@ -241,7 +255,7 @@ class ListReply(Message):
 
 @attrs.frozen
 class WaitTask(Message):
-    """Answered when the task ends, or at wait_ms with the state it then has."""
+    """A request that is answered when the task finishes, or with its current state after ``wait_ms``."""
 
     TYPE = 0x0B
     rid: Rid
@@ -262,8 +276,11 @@ class WaitReply(Message):
 
 @attrs.frozen
 class Settle(Message):
-    """Answer a promise. promise: its id; or its spec, which makes it if it is not there. answer: [outcome, body], of
-    TASK_RESULT's complete, or of a fail the error."""
+    """A request to resolve or reject a promise.
+
+    promise: the promise's id, or its spec to create the promise if it does not exist. answer: [outcome, body]. The body
+    is as in a completing ``TaskResult``, or the error for a failure.
+    """
 
     TYPE = 0x25
     rid: Rid
@@ -273,7 +290,7 @@ class Settle(Message):
 
 @attrs.frozen
 class SettleReply(Message):
-    """outcome: 0 applied, 1 already."""
+    """The reply to ``Settle``. ``outcome`` is 0 if the request was applied and 1 if it had been applied already."""
 
     TYPE = 0xA5
     rid: Rid
@@ -284,8 +301,10 @@ class SettleReply(Message):
 
 @attrs.frozen
 class RunAgain(Message):
-    """An ended task once more, as a new one. id: of that. rows: numbers of what it takes over of the memory of the old
-    one, rising."""
+    """A request to run a finished task again as a new task.
+
+    ``id`` is the id of the new task. ``rows`` lists the step log rows to copy from the old task, in ascending order.
+    """
 
     TYPE = 0x26
     rid: Rid
@@ -296,7 +315,7 @@ class RunAgain(Message):
 
 @attrs.frozen
 class RunAgainReply(Message):
-    """state: of the new task."""
+    """The state of the new task."""
 
     TYPE = 0xA6
     rid: Rid
@@ -322,8 +341,10 @@ class CancelReply(Message):
 
 @attrs.frozen
 class RetryTasks(Message):
-    """By ids, or by filter (a job; operation is its id). operation: 16 bytes. alone: not
-    with what was skipped because of them."""
+    """A request to retry tasks by id, or by filter in a bulk job whose id is ``operation``.
+
+    With ``alone``, the tasks that were skipped because of these tasks are not retried.
+    """
 
     TYPE = 0x0D
     LATER = 1
@@ -348,9 +369,11 @@ class PurgeTasks(Message):
 
 @attrs.frozen
 class BulkReply(Message):
-    """What RetryReply and PurgeReply have in common: items by id, or the job's status.
+    """The base of ``RetryReply`` and ``PurgeReply``. It has ``items`` for a request by id and ``job`` for one by
+    filter.
 
-    job: JobStatus; a client asks again with the same operation until it is finished."""
+    ``job`` is a ``JobStatus``. The client repeats the request with the same ``operation`` until the job has finished.
+    """
 
     rid: Rid
     index: Index
@@ -370,9 +393,11 @@ class PurgeReply(BulkReply):
 
 @attrs.frozen
 class BeginJob(Message):
-    """Retry, purge or cancel all tasks of a filter, in the background. operation: 16 bytes, the id of the
-    job; the same again begins nothing. delay_ms: of a cancel, the grace. as_of_ms: what came later is
-    left alone. by: who asks, for people."""
+    """A request to retry, purge or cancel all tasks that match a filter in the background.
+
+    operation: the job id, which makes the request idempotent. delay_ms: for a cancel job, the grace period. as_of_ms:
+    tasks that are newer than this time are not affected. by: the requester's name, for display.
+    """
 
     TYPE = 0x31
     rid: Rid
@@ -387,8 +412,7 @@ class BeginJob(Message):
 
 @attrs.frozen
 class JobReply(Message):
-    """What BeginJobReply and StopJobReply have in common. job: a map, see ``Job.status`` in
-    tq/statemachine/tasks/bulk_jobs.py."""
+    """The base of ``BeginJobReply`` and ``StopJobReply``. See ``Job.status`` in tq/statemachine/tasks/bulk_jobs.py."""
 
     rid: Rid
     index: Index
@@ -402,7 +426,7 @@ class BeginJobReply(JobReply):
 
 @attrs.frozen
 class StopJob(Message):
-    """What it has done stays."""
+    """A request to stop a bulk job. Changes that it has already made are not undone."""
 
     TYPE = 0x33
     rid: Rid
@@ -417,7 +441,7 @@ class StopJobReply(JobReply):
 
 @attrs.frozen
 class Jobs(Message):
-    """Those under way, then those that are over, the latest first; or the one with this id."""
+    """A request for the job with this id, or for all running jobs followed by finished jobs, newest first."""
 
     TYPE = 0x32
     rid: Rid
@@ -439,7 +463,7 @@ class JobsReply(Message):
 
 @attrs.frozen
 class DryRun(Message):
-    """What BeginJob would do. undos: count them, too."""
+    """A request to preview a ``BeginJob``. With ``undos``, compensations are counted too."""
 
     TYPE = 0x37
     LATER = 1
@@ -452,8 +476,11 @@ class DryRun(Message):
 
 @attrs.frozen
 class DryRunReply(Message):
-    """is_whole: there are no more than ``count``. tasks: the first of them. as_of_ms: for BeginJob. undos: tasks
-    that a cancel would submit, if that was asked."""
+    """A preview of a bulk job.
+
+    is_whole: whether ``count`` covers all matching tasks. tasks: the first matching tasks. as_of_ms: the value to pass
+    to ``BeginJob``. undos: the number of compensations that cancelling would submit, if requested.
+    """
 
     TYPE = 0xB7
     LATER = 1
@@ -476,7 +503,7 @@ class ExplainTask(Message):
 
 @attrs.frozen
 class ExplainReply(Message):
-    """why: one sentence. facts: map."""
+    """An explanation of a task's state: one sentence in ``why`` and a map of details in ``facts``."""
 
     TYPE = 0x8F
     rid: Rid
@@ -487,7 +514,10 @@ class ExplainReply(Message):
 
 @attrs.frozen
 class GroupMembers(Message):
-    """The members of a group, in the order of submission. parts, cursor: as of GetTask and ListTasks."""
+    """A request for a group's members in submission order.
+
+    See ``GetTask`` for ``parts``, ``ListTasks`` for ``cursor``.
+    """
 
     TYPE = 0x28
     rid: Rid
@@ -500,7 +530,7 @@ class GroupMembers(Message):
 
 @attrs.frozen
 class GroupMembersReply(Message):
-    """members: maps as in GetReply, with ``step`` besides."""
+    """A page of members. Each is a map as in ``GetReply``, with the additional key ``step``."""
 
     TYPE = 0xA8
     rid: Rid
@@ -549,8 +579,11 @@ class DeregisterReply(Message):
 
 @attrs.frozen
 class ClaimTask(Message):
-    """Parked up to wait_ms when nothing is ready. queues empty: those of the session. slots: how many of max_n can
-    begin at once, the others are held ahead; null: all of them."""
+    """A request to claim tasks. It waits for up to ``wait_ms`` if no task is ready.
+
+    queues: if empty, the session's queues. slots: how many of the ``max_n`` tasks can start immediately, or None for
+    all. The rest are prefetched.
+    """
 
     TYPE = 0x03
     LATER = 1
@@ -573,7 +606,7 @@ class ClaimReply(Message):
 
 @attrs.frozen
 class GetInputs(Message):
-    """More of the results that a granted task takes. cursor: of the grant, or of the last reply."""
+    """A request for more inputs of a granted task. ``cursor`` comes from the grant or the previous reply."""
 
     TYPE = 0x2C
     rid: Rid
@@ -585,7 +618,10 @@ class GetInputs(Message):
 
 @attrs.frozen
 class InputsReply(Message):
-    """rows: as in the grant; None: the attempt is over. cursor None: that was all."""
+    """A page of inputs as in the grant.
+
+    ``rows`` is None if the attempt has ended; ``cursor`` is None on the last page.
+    """
 
     TYPE = 0xAC
     rid: Rid
@@ -596,7 +632,7 @@ class InputsReply(Message):
 
 @attrs.frozen
 class TaskResult(Message):
-    """items: [id, fence, Outcome, body] each (tq/statemachine/commands.py)."""
+    """A report of attempt outcomes. Each item is [id, fence, Outcome, body], see tq/statemachine/commands.py."""
 
     TYPE = 0x04
     rid: Rid
@@ -606,7 +642,7 @@ class TaskResult(Message):
 
 @attrs.frozen
 class ResultReply(Message):
-    """items: ReportItem each."""
+    """One ``ReportItem`` per reported outcome."""
 
     TYPE = 0x84
     rid: Rid
@@ -616,7 +652,11 @@ class ResultReply(Message):
 
 @attrs.frozen
 class Heartbeat(Message):
-    """tasks: [id, fence] of each lease to renew. stats: cpu_percent, rss_bytes, running, slots ... (numbers)."""
+    """A worker's heartbeat.
+
+    tasks: [id, fence] for each lease to renew. stats: numeric statistics such as cpu_percent, rss_bytes, running and
+    slots.
+    """
 
     TYPE = 0x05
     rid: Rid
@@ -627,8 +667,11 @@ class Heartbeat(Message):
 
 @attrs.frozen
 class HeartbeatReply(Message):
-    """cancel: [id, fence, grace_ms] to be told to their handlers; lost: [id, fence]
-    no longer held; drain: stop claiming."""
+    """The broker's instructions for a worker.
+
+    cancel: [id, fence, grace_ms] for each attempt to cancel. lost: [id, fence] for each lease that the worker no longer
+    holds. drain: whether the worker should stop claiming tasks.
+    """
 
     TYPE = 0x85
     rid: Rid
@@ -661,8 +704,11 @@ class ProgressReply(Message):
 
 @attrs.frozen
 class Checkpoint(Message):
-    """items: [id, fence, number, data | None] each: what the next attempt shall get. number: rises within an attempt,
-    so that one which comes late does not take the place of a later one. data None: nothing any more."""
+    """A request to save checkpoints for later attempts. Each item is [id, fence, number, data].
+
+    ``number`` increases within an attempt, so a delayed checkpoint cannot overwrite a newer one. If ``data`` is None,
+    the checkpoint is cleared.
+    """
 
     TYPE = 0x1B
     rid: Rid
@@ -672,7 +718,7 @@ class Checkpoint(Message):
 
 @attrs.frozen
 class CheckpointReply(Message):
-    """items: as of ResultReply; already: this one or a later one is kept."""
+    """Items as in ``ResultReply``. The outcome "already" means that this checkpoint or a newer one is stored."""
 
     TYPE = 0x9B
     rid: Rid
@@ -682,9 +728,11 @@ class CheckpointReply(Message):
 
 @attrs.frozen
 class Remember(Message):
-    """items: [id, fence, number, row, undo | None, further] each: what later attempts shall know. number: of the row,
-    over all attempts. undo: a task that the end of this one submits, unless it completes. further: attempts and crashes
-    are counted anew."""
+    """A request to append step log rows. Each item is [id, fence, number, row, undo, further].
+
+    number: the row number, counted across all attempts. undo: a compensation to submit if the task ends without
+    completing, or None. further: whether to reset the attempt and crash counts.
+    """
 
     TYPE = 0x23
     rid: Rid
@@ -694,7 +742,10 @@ class Remember(Message):
 
 @attrs.frozen
 class RememberReply(Message):
-    """time_ms: log time of the rows. items: as of ResultReply; already: there is such a row; full: it has too many."""
+    """The log time of the rows, and items as in ``ResultReply``.
+
+    The outcome "already" means that the row exists, and "full" that the step log has too many rows.
+    """
 
     TYPE = 0xA3
     rid: Rid
@@ -705,7 +756,10 @@ class RememberReply(Message):
 
 @attrs.frozen
 class GetSteps(Message):
-    """What a task remembers. cursor: of the grant, or of the last reply; empty: from the beginning."""
+    """A request for a task's step log.
+
+    ``cursor`` comes from the grant or the previous reply, or is empty at the start.
+    """
 
     TYPE = 0x24
     rid: Rid
@@ -716,7 +770,10 @@ class GetSteps(Message):
 
 @attrs.frozen
 class StepsReply(Message):
-    """rows: [log time, row] each; None: there is no such task. cursor None: that was all."""
+    """A page of [log time, row] pairs.
+
+    ``rows`` is None for an unknown task, and ``cursor`` is None on the last page.
+    """
 
     TYPE = 0xA4
     rid: Rid
@@ -737,8 +794,7 @@ class Queues(Message):
 
 @attrs.frozen
 class QueuesReply(Message):
-    """queues: maps with name, waiting, scheduled, pending {low, normal, high},
-    running, oldest_ready_ms, settings ..."""
+    """One map per queue, with keys such as name, waiting, scheduled, pending, running, oldest_ready_ms and settings."""
 
     TYPE = 0x90
     rid: Rid
@@ -748,8 +804,11 @@ class QueuesReply(Message):
 
 @attrs.frozen
 class SetQueue(Message):
-    """changes: map of settings to change (tq/statemachine/queues/queue_settings.py), null: back to the default. by: who
-    asks, for people. operation: 16 bytes."""
+    """A request to change a queue's settings.
+
+    changes: the new values (see tq/statemachine/queues/queue_settings.py). None resets a setting to its default. by:
+    the requester's name, for display.
+    """
 
     TYPE = 0x11
     rid: Rid
@@ -761,7 +820,7 @@ class SetQueue(Message):
 
 @attrs.frozen
 class SetQueueReply(Message):
-    """settings: all that the queue has now."""
+    """All of the queue's settings after the change."""
 
     TYPE = 0x91
     rid: Rid
@@ -785,8 +844,7 @@ class WorkersReply(Message):
 
 @attrs.frozen
 class DrainWorker(Message):
-    """An operator asks a worker to finish what it runs and end. worker: its name, or
-    the id of its session in hexadecimal."""
+    """A request that a worker finish its running tasks and exit. ``worker`` is its name or its session id in hex."""
 
     TYPE = 0x35
     rid: Rid
@@ -795,7 +853,7 @@ class DrainWorker(Message):
 
 @attrs.frozen
 class DrainWorkerReply(Message):
-    """sessions: which will be told, with their next heartbeat."""
+    """The sessions that will be told to drain on their next heartbeat."""
 
     TYPE = 0xB5
     rid: Rid
@@ -819,7 +877,7 @@ class StatsReply(Message):
 
 @attrs.frozen
 class WhoAmI(Message):
-    """What the key of this connection may do."""
+    """A request for the permissions of this connection's API key."""
 
     TYPE = 0x30
     rid: Rid
@@ -827,7 +885,10 @@ class WhoAmI(Message):
 
 @attrs.frozen
 class WhoAmIReply(Message):
-    """name: of the key; empty: it showed none, and none is needed. queues: patterns; none: all."""
+    """An API key's name, permissions and queue patterns.
+
+    ``name`` is empty if no key was presented and none is required. An empty ``queues`` allows all queues.
+    """
 
     TYPE = 0xB0
     rid: Rid
@@ -838,7 +899,7 @@ class WhoAmIReply(Message):
 
 @attrs.frozen
 class LogIn(Message):
-    """Something to show in place of the key of this connection (``tq/auth/logins.py``)."""
+    """A request for a login token that stands in for this connection's API key. See ``tq/auth/logins.py``."""
 
     TYPE = 0x3C
     rid: Rid
@@ -846,7 +907,7 @@ class LogIn(Message):
 
 @attrs.frozen
 class LogInReply(Message):
-    """login None: this connection has shown no key."""
+    """The login token, or None if the connection did not present an API key."""
 
     TYPE = 0xBC
     rid: Rid
@@ -868,7 +929,7 @@ class Failures(Message):
 
 @attrs.frozen
 class FailuresReply(Message):
-    """is_whole: all that failed is in it, not only the latest."""
+    """The failure groups. ``is_whole`` is False if they cover only the most recent failures."""
 
     TYPE = 0xB6
     rid: Rid
@@ -879,7 +940,7 @@ class FailuresReply(Message):
 
 @attrs.frozen
 class History(Message):
-    """What happened lately: the last hour in steps of 10 s, or the last day in minutes. queue: nil: all of them."""
+    """A request for recent activity: the last hour in 10 s steps or the last day in minutes, of one queue or of all."""
 
     TYPE = 0x34
     rid: Rid
@@ -909,20 +970,22 @@ class ClusterStatusReply(Message):
 
 @attrs.frozen
 class ChangeCluster(Message):
-    """change "transfer", {"from": who leads as far as is known, or nil, "to": who
-    shall lead, or nil}: another node leads.
+    """A request to change the leader or the membership. The arguments depend on ``change``.
 
-    change "replace", {"node": which, "incarnation": of its new data directory, or nil}: that counts for the node from
-    now on; nil asks whether that could be done. It is done when this is answered, and may be sent again.
-
-    change "add", {"node": which}: a new node that waits for it follows, and votes when it has kept up and the number of
-    voters stays odd. change "remove", the same: it goes, after its successor votes if there is one; that is begun when
-    this is answered.
-
-    change "plan", {"add": [ids], "remove": [ids]}: what that would lead to, and nothing is done.
-
-    A transfer is begun when this is answered, and done when CLUSTER_STATUS names another leader. It may be sent again:
-    where another node than ``from`` leads it is done."""
+    "transfer", {"from": the presumed leader or None, "to": the new leader or None}
+        Transfers leadership. The reply means that the transfer has started, and ``ClusterStatus`` shows when it has
+        finished. It is safe to repeat, because it does nothing if ``from`` is no longer the leader.
+    "replace", {"node": id, "incarnation": that of the new data directory, or None}
+        Admits a new data directory for the node. With None, it only checks that this is possible. The change is
+            complete
+        when the reply arrives, and it is safe to repeat.
+    "add", {"node": id}
+        Adds a waiting node as a learner. It becomes a voter once it has caught up and the number of voters stays odd.
+    "remove", {"node": id}
+        Removes a node, after its successor (if any) has become a voter. The reply means that the removal has started.
+    "plan", {"add": [ids], "remove": [ids]}
+        Returns the steps that these changes would take, without making them.
+    """
 
     TYPE = 0x15
     rid: Rid
@@ -932,10 +995,12 @@ class ChangeCluster(Message):
 
 @attrs.frozen
 class ChangeClusterReply(Message):
-    """{"leader": who leads now, "to": who shall lead next, or nil: nothing is left to be done}, or of a new node or
-    directory {"cluster": its id, "index": of the entry that admits it, "members": incarnations by node}, or of a
-    removal {"members": ids}, or of a plan {"members": ids, "voters": ids, "steps": [who votes after each step],
-    "replaced": ids}."""
+    """The result of a ``ChangeCluster``. The keys of ``answer`` depend on the change.
+
+    transfer: {"leader": the current leader, "to": the next leader, or None if there is nothing left to do} add,
+    replace: {"cluster": the cluster id, "index": that of the admitting entry, "members": incarnations by node} remove:
+    {"members": ids} plan: {"members": ids, "voters": ids, "steps": [the voters after each step], "replaced": ids}
+    """
 
     TYPE = 0x95
     rid: Rid
@@ -944,10 +1009,11 @@ class ChangeClusterReply(Message):
 
 @attrs.frozen
 class Subscribe(Message):
-    """Events from now on, or behind ``after`` = [index, ordinal] if the replay buffer still has it.
+    """A request to stream events. The reply is followed by ``Event`` frames that carry this ``rid``.
 
-    id: of one task only, else all. only: [queue, type, kinds], None and no kinds: all of them. The reply comes first,
-    then Event frames that name this rid."""
+    id: a task id, to receive only that task's events. after: [index, ordinal] to resume from, if the replay buffer
+    still has that position. only: a [queue, type, kinds] filter. None, or an empty ``kinds``, matches everything.
+    """
 
     TYPE = 0x16
     LATER = 1
@@ -959,7 +1025,7 @@ class Subscribe(Message):
 
 @attrs.frozen
 class SubscribeReply(Message):
-    """complete: nothing between ``after`` and now was lost."""
+    """The reply to ``Subscribe``. ``complete`` is True if no event since ``after`` was lost."""
 
     TYPE = 0x96
     rid: Rid
@@ -969,7 +1035,7 @@ class SubscribeReply(Message):
 
 @attrs.frozen
 class Unsubscribe(Message):
-    """subscription: the rid of the Subscribe."""
+    """A request to end a subscription, identified by the ``rid`` of its ``Subscribe``."""
 
     TYPE = 0x17
     rid: Rid
@@ -984,8 +1050,12 @@ class UnsubscribeReply(Message):
 
 @attrs.frozen
 class Backup(Message):
-    """A part of a copy of the state that this node has. backup: nil begins one, which is answered at once; else which.
-    offset: where the part begins. min_index: what a new one must hold. members: its first part shall name them."""
+    """A request for one part of a backup of this node's state.
+
+    backup: the backup id, or None to start a new backup, in which case the reply is immediate. offset: the byte offset
+    of the part. min_index: the lowest log index that a new backup must include. members: whether the first part should
+    list the cluster's members.
+    """
 
     TYPE = 0x18
     LATER = 1
@@ -998,9 +1068,12 @@ class Backup(Message):
 
 @attrs.frozen
 class BackupReply(Message):
-    """index: of the last entry in it. size: of all parts; nil: it is being made,
-    ask again. digest: BLAKE2b-256 of them. members: with the first part, if it was
-    begun so, the nodes of the cluster, each ``[id, address for nodes, address for clients]``."""
+    """One part of a backup.
+
+    index: the index of the last entry in the backup. size: the total size, or None if the backup is still being written
+    and the client should ask again. digest: the BLAKE2b-256 hash of the whole backup. members: [id, peer address,
+    client address] for each node. Only in the first part, and only if requested.
+    """
 
     TYPE = 0x98
     LATER = 1
@@ -1018,9 +1091,12 @@ class BackupReply(Message):
 
 @attrs.frozen
 class Keys(Message):
-    """change "list": all keys. "create" {"id", "name", "secret": [scheme, hash], "permissions", "queues",
-    "expires_in_ms", "rate"}. "revoke" {"key": id or name}. "rotate" {"key", "secret", "keep_ms": so long the old secret
-    is good}. "index": only the index; who has applied that knows all keys."""
+    """A request to list or change API keys. The arguments depend on ``change``.
+
+    "list": returns all keys. "create": {"id", "name", "secret": [scheme, hash], "permissions", "queues",
+    "expires_in_ms", "rate"} "revoke": {"key": id or name} "rotate": {"key", "secret", "keep_ms": how long the old
+    secret remains valid} "index": returns only the index. A node that has applied that index knows all keys.
+    """
 
     TYPE = 0x19
     rid: Rid
@@ -1030,7 +1106,7 @@ class Keys(Message):
 
 @attrs.frozen
 class KeysReply(Message):
-    """keys: maps; the one that was changed, or all."""
+    """The changed API key or all API keys, as maps."""
 
     TYPE = 0x99
     rid: Rid
@@ -1040,8 +1116,11 @@ class KeysReply(Message):
 
 @attrs.frozen
 class Audit(Message):
-    """What was changed, the newest first. before: number of the last row that one has. filter: map of "by",
-    "what" (or its beginning), "since_ms"."""
+    """A request for a page of the audit log, newest first.
+
+    before: the number of the last row received. filter: a map with the keys "by", "what" (which also matches as a
+    prefix) and "since_ms".
+    """
 
     TYPE = 0x1A
     rid: Rid
@@ -1051,7 +1130,10 @@ class Audit(Message):
 
 @attrs.frozen
 class AuditReply(Message):
-    """rows: maps. before: for the next page; None: that was all. A page may be empty and still have it."""
+    """A page of audit rows.
+
+    ``before`` is the next cursor, or None on the last page. An empty page may have a cursor.
+    """
 
     TYPE = 0x9A
     rid: Rid
@@ -1065,7 +1147,10 @@ class AuditReply(Message):
 
 @attrs.frozen
 class Crons(Message):
-    """All schedules; or the one of this name, or none. limit: a page of them, behind the name ``after``."""
+    """A request for all schedules or for the one called ``name``.
+
+    With ``limit``, it returns the page after ``after``.
+    """
 
     TYPE = 0x20
     LATER = 2
@@ -1078,8 +1163,10 @@ class Crons(Message):
 
 @attrs.frozen
 class CronsReply(Message):
-    """crons: maps, by name. next: of a page: ``after`` of the next one; None: that was all. A page may be short, or
-    empty, and still have it."""
+    """Schedules as maps, sorted by name.
+
+    ``next`` is the ``after`` of the next page, or None on the last page. A short or empty page may still have one.
+    """
 
     TYPE = 0xA0
     LATER = 1
@@ -1091,8 +1178,11 @@ class CronsReply(Message):
 
 @attrs.frozen
 class SetCron(Message):
-    """change "set" {"plan": map}. "remove", "resume" {}. "pause" {"reason"}. "run" {}: submit its task now; its
-    id is that of the operation. All: "by"."""
+    """A request to change a schedule. The arguments depend on ``change`` and always include "by".
+
+    "set" takes {"plan": map} and "pause" takes {"reason"}. "remove", "resume" and "run" take nothing else. "run"
+    submits the schedule's task immediately, with ``operation`` as the task id.
+    """
 
     TYPE = 0x21
     rid: Rid
@@ -1104,7 +1194,7 @@ class SetCron(Message):
 
 @attrs.frozen
 class SetCronReply(Message):
-    """cron: as it is then; nil: removed."""
+    """The schedule after the change, or None if it was removed."""
 
     TYPE = 0xA1
     rid: Rid
@@ -1114,7 +1204,7 @@ class SetCronReply(Message):
 
 @attrs.frozen
 class DeclareCrons(Message):
-    """All schedules that the app of this worker has in its code: [name, plan] each."""
+    """All schedules that the worker's app declares in code, as [name, plan] pairs."""
 
     TYPE = 0x22
     rid: Rid
@@ -1126,7 +1216,7 @@ class DeclareCrons(Message):
 
 @attrs.frozen
 class DeclareCronsReply(Message):
-    """items: an error or nil each, in order."""
+    """An error or None for each declared schedule, in order."""
 
     TYPE = 0xA2
     rid: Rid
@@ -1139,7 +1229,10 @@ class DeclareCronsReply(Message):
 
 @attrs.frozen
 class Tell(Message):
-    """To whoever listens now; nobody keeps it. words: [topic, key, data] each. A topic is named as a queue is."""
+    """A request to publish messages to the current subscribers. The messages are not stored.
+
+    ``words`` holds the messages as [topic, key, data]. Topic names follow the rules for queue names.
+    """
 
     TYPE = 0x38
     rid: Rid
@@ -1148,7 +1241,7 @@ class Tell(Message):
 
 @attrs.frozen
 class TellReply(Message):
-    """reached: how many listeners, counted for each word."""
+    """The number of subscribers reached, summed over all messages."""
 
     TYPE = 0xB8
     rid: Rid
@@ -1157,8 +1250,11 @@ class TellReply(Message):
 
 @attrs.frozen
 class Hear(Message):
-    """What was told since. ear: who listens, an id that he has made. topics: [topic, key] each, nil for all keys; none:
-    he listens no more. after: ``last`` of the reply before, 0 at first."""
+    """A request for the messages published since the previous request.
+
+    ear: the subscriber id, chosen by the client. topics: [topic, key] pairs, where a key of None matches all keys. An
+    empty list unsubscribes. after: ``last`` from the previous reply, or 0 in the first request.
+    """
 
     TYPE = 0x39
     rid: Rid
@@ -1170,7 +1266,10 @@ class Hear(Message):
 
 @attrs.frozen
 class HearReply(Message):
-    """last: number of the last word in it. There are fewer words than that number has risen: some were lost."""
+    """Published messages. ``last`` is the sequence number of the last one.
+
+    If ``last`` has advanced by more than the number of messages, some were lost.
+    """
 
     TYPE = 0xB9
     rid: Rid
@@ -1180,9 +1279,12 @@ class HearReply(Message):
 
 @attrs.frozen
 class ChangeNotes(Message):
-    """Values under keys, each for a time. items: [what, key, body, ttl_ms] each; what: 0 set (body: bytes), 1 remove, 2
-    keep for another time, 3 count a member (body: text). ranks: of each: it is not set where a higher one stands; or
-    None."""
+    """A request to change the key-value store.
+
+    items: [operation, key, body, ttl_ms] each. The operations are 0 set (the body is bytes), 1 delete, 2 renew the TTL
+        and 3 count a member (the body is text).
+    ranks: an optional rank per item. A set does not overwrite a value with a higher rank.
+    """
 
     TYPE = 0x3A
     LATER = 1
@@ -1195,8 +1297,10 @@ class ChangeNotes(Message):
 
 @attrs.frozen
 class ChangeNotesReply(Message):
-    """items: 1 if there was one before, else 0; 2: a higher rank stands there, and it was not set; of a count the place
-    of the member, 0 if the key is gone since."""
+    """One result per item: 1 if the key existed, 0 if it did not, and 2 if a higher rank prevented the set.
+
+    For a count, the result is the member's position, or 0 if the key no longer exists.
+    """
 
     TYPE = 0xBA
     rid: Rid
@@ -1206,7 +1310,7 @@ class ChangeNotesReply(Message):
 
 @attrs.frozen
 class ReadNotes(Message):
-    """after: wait until one of them was written behind this index, for ``wait_ms`` at most."""
+    """A request to read keys. With ``after``, it waits up to ``wait_ms`` for one to be written after that index."""
 
     TYPE = 0x3B
     rid: Rid
@@ -1218,7 +1322,7 @@ class ReadNotes(Message):
 
 @attrs.frozen
 class ReadNotesReply(Message):
-    """notes: value or nil of the first keys, as many as fit; one at least."""
+    """The value or None for as many leading keys as fit in the reply, and for at least one."""
 
     TYPE = 0xBB
     rid: Rid
@@ -1233,9 +1337,11 @@ class ReadNotesReply(Message):
 
 @attrs.frozen
 class GiveUp(Message):
-    """Nobody waits for the answer to ``request``, a rid of this connection, any more: what is parked is answered now.
+    """A notice that the client has abandoned ``request``, a ``rid`` on this connection. A parked request is answered
+    now.
 
-    claim: [session, seq] where that was a claim: what was granted to it and is still held goes back, uncounted."""
+    claim: [session, seq] if the request was a claim. Its granted tasks are released without counting an attempt.
+    """
 
     TYPE = 0x1D
     rid: Rid
@@ -1254,7 +1360,7 @@ class GiveUpReply(Message):
 
 @attrs.frozen
 class GoAway(Message):
-    """The broker stops: no new requests are taken, those in flight are answered."""
+    """A notice that the broker is shutting down. It accepts no new requests but answers those in flight."""
 
     TYPE = 0x40
     reason: Text
@@ -1263,7 +1369,7 @@ class GoAway(Message):
 
 @attrs.frozen
 class CancelRunning(Message):
-    """Pushed to the connection that claimed: tell the handlers. tasks: [id, fence, grace_ms]."""
+    """A cancellation pushed to the connection that claimed the tasks. Each task is [id, fence, grace_ms]."""
 
     TYPE = 0x41
     session: Id
@@ -1272,8 +1378,10 @@ class CancelRunning(Message):
 
 @attrs.frozen
 class Event(Message):
-    """events: [index, ordinal, kind, id, time_ms, queue, type, fence, extra] each.
-    last: the subscription is over (too slow)."""
+    """A batch of events, each [index, ordinal, kind, id, time_ms, queue, type, fence, extra].
+
+    ``last`` is True if the subscription has ended because the client was too slow.
+    """
 
     TYPE = 0x42
     subscription: Rid
@@ -1283,8 +1391,10 @@ class Event(Message):
 
 @attrs.frozen
 class Nodes(Message):
-    """Where clients reach the nodes of the cluster: after HELLO, and when that changes, to who names the feature.
-    several: more than one of them vote, which stays so."""
+    """The client addresses of all nodes, pushed after ``Hello`` and on every change to clients with this feature.
+
+    ``several`` is True if the cluster has more than one voter, after which it always will.
+    """
 
     TYPE = 0x43
     addresses: Annotated[list[str], f.array(f.text(256), 64)]
@@ -1293,7 +1403,10 @@ class Nodes(Message):
 
 @attrs.frozen
 class ErrorReply(Message):
-    """error: tq.errors.to_wire form. rid None: the connection as a whole; it is then closed."""
+    """An error in ``tq.errors.to_wire`` format.
+
+    If ``rid`` is None, it concerns the connection, which is then closed.
+    """
 
     TYPE = 0xFF
     rid: Annotated[int | None, f.nullable(f.rid)]

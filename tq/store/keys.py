@@ -1,7 +1,7 @@
-"""Keys of the store's tables: the only place that packs or unpacks their bytes.
+"""The key formats of the store's tables. No other module packs or unpacks keys.
 
-All numbers are big-endian, so the order of the bytes is the order of the numbers. Ids (tasks, sessions, operations)
-are 16 bytes. A key of any length that a user picked is kept as a hash of fixed length, because LMDB's keys are bounded.
+All numbers are big-endian, so byte order matches numeric order. Ids (tasks, sessions, operations)
+are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB limits the key size.
 
 | table      | key                                                              | value                              |
 |------------|------------------------------------------------------------------|------------------------------------|
@@ -15,23 +15,23 @@ are 16 bytes. A key of any length that a user picked is kept as a hash of fixed 
 | ENDED      | state u8, time u64, id                                           | empty                              |
 | RESULTS    | id                                                               | CBOR [content type, bytes]         |
 | HISTORY    | id, number u32 · id, 0xFFFFFFFF                                  | CBOR, `tq/statemachine/attempts/history.py` · checkpoint of a handler, `tq/statemachine/attempts/checkpoint.py` |
-|            | id, 0xFFFFFFFE · id, 2³¹ + number u32 · id, 3 · 2³⁰ + number u32 · id, 7 · 2²⁹ + number u32 | what a task remembers, `tq/statemachine/durable/step_log.py`: head · row · its undo · why that was refused |
-| SESSIONS   | session · session, 0x01 · session, 0x02                          | CBOR · seq u64, fence u64, n u32 · empty: it is to drain |
+|            | id, 0xFFFFFFFE · id, 2³¹ + number u32 · id, 3 · 2³⁰ + number u32 · id, 7 · 2²⁹ + number u32 | step log, `tq/statemachine/durable/step_log.py`: head · row · compensation · rejected compensation |
+| SESSIONS   | session · session, 0x01 · session, 0x02                          | CBOR · seq u64, fence u64, n u32 · empty (drain requested) |
 | KEYS       | "i", hash · "u", hash, id                                        | id · empty                         |
-|            | "p", id · "q", id · "c", id, kind u8, place, id, on u8 · "e", place | dependencies, `tq/statemachine/workflows/dependency_edges.py` |
-|            | "yn", hash · "yt", time u64, hash                                | notes, `tq/statemachine/key_values.py`       |
+|            | "p", id · "q", id · "c", id, kind u8, position, id, on u8 · "e", position | dependencies, `tq/statemachine/workflows/dependency_edges.py` |
+|            | "yn", hash · "yt", time u64, hash                                | key-value store, `tq/statemachine/key_values.py`       |
 |            | "s", "t"                                                         | schedules, `tq/statemachine/schedules/crons.py`, `statemachine/schedules/app_declared.py` |
-|            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | results that tasks take, `tq/statemachine/workflows/inputs.py` |
-|            | "j", 3, id, id                                                   | who depends on whom, `tq/statemachine/workflows/retention_refs.py` |
-|            | "j", 4, id                                                       | what a function waits for, `tq/statemachine/durable/suspension_record.py` |
+|            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | task inputs, `tq/statemachine/workflows/inputs.py` |
+|            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
+|            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
 |            | "r", queue u32                                                   | `tq/statemachine/limits/queue_limits.py`              |
-|            | "g", id · "h", id, place · "m", place                            | groups, `tq/statemachine/workflows/group.py`      |
-|            | "x", time u64, operation id                                      | ended jobs, `tq/statemachine/tasks/bulk_jobs.py`   |
-|            | "w", hash                                                       | unique for a time, `tq/statemachine/tasks/unique_ttl.py` |
-|            | "f…"                                                            | turns, `tq/statemachine/limits/fairness.py`    |
-|            | "l…", "o", limit, place                                           | limits of keys, `tq/statemachine/limits/key_limits.py` |
+|            | "g", id · "h", id, position · "m", position                            | groups, `tq/statemachine/workflows/group.py`      |
+|            | "x", time u64, operation id                                      | finished jobs, `tq/statemachine/tasks/bulk_jobs.py`   |
+|            | "w", hash                                                       | uniqueness with a TTL, `tq/statemachine/tasks/unique_ttl.py` |
+|            | "f…"                                                            | fairness, `tq/statemachine/limits/fairness.py`    |
+|            | "l…", "o", limit, position                                           | keyed limits, `tq/statemachine/limits/key_limits.py` |
 | TOMBSTONES | id                                                               | CBOR, `tq/statemachine/tasks/retention.py`    |
-| OPERATIONS | operation id                                                     | CBOR [kind, answer]                |
+| OPERATIONS | operation id                                                     | CBOR [kind, result]                |
 | JOBS       | operation id                                                     | CBOR, `tq/statemachine/tasks/bulk_jobs.py`         |
 | COUNTS     | "s", queue u32, state u8, band u8 · "r", queue u32, type u32 · "f" · "g" | u64                              |
 """  # noqa: W505 - a table

@@ -1,4 +1,4 @@
-"""Connecting, with places that the test makes: who is tried when, and who is taken."""
+"""Tests for the order in which a client tries addresses."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def listener() -> Iterator[socket.socket]:
 
 @pytest.fixture
 def deaf() -> Iterator[socket.socket]:
-    """Nobody answers there: its queue is full."""
+    """An address that never accepts, because its listen backlog is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as sock, socket.socket() as first, socket.socket() as second:
         for one in (first, second):
             one.setblocking(False)
@@ -37,7 +37,7 @@ def deaf() -> Iterator[socket.socket]:
         yield sock
 
 
-def test_the_next_one_is_tried_a_quarter_of_a_second_later(deaf: socket.socket, listener: socket.socket) -> None:
+def test_next_address_is_tried_after_250_ms(deaf: socket.socket, listener: socket.socket) -> None:
     steps = connect_steps(ConnectionOptions("here"), ADDRESS, [place(deaf), place(listener)])
     wait = next(steps)
     assert (len(wait.writing), wait.timeout_ms) == (1, ATTEMPT_DELAY_MS)
@@ -51,7 +51,7 @@ def test_the_next_one_is_tried_a_quarter_of_a_second_later(deaf: socket.socket, 
     taken.close()
 
 
-def test_one_that_refuses_costs_no_time(listener: socket.socket) -> None:
+def test_refused_address_causes_no_delay(listener: socket.socket) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # and does not listen
         sock, _auth = run_blocking(
@@ -64,8 +64,8 @@ def test_one_that_refuses_costs_no_time(listener: socket.socket) -> None:
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
-def test_families_take_turns(deaf: socket.socket) -> None:
-    """A network without the one must not cost a wait for each of its addresses."""
+def test_address_families_alternate(deaf: socket.socket) -> None:
+    """A network that lacks one address family must not cause a delay for each address of that family."""
     with socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
         steps = connect_steps(
             ConnectionOptions("here"), ADDRESS, [place(deaf), place(deaf), place(other, socket.AF_INET6)]
@@ -75,7 +75,7 @@ def test_families_take_turns(deaf: socket.socket) -> None:
         steps.close()
 
 
-def test_who_closes_meanwhile_does_not_wait(deaf: socket.socket) -> None:
+def test_close_interrupts_connect(deaf: socket.socket) -> None:
     ours, theirs = socket.socketpair()
     theirs.send(b"x")
     with ours, theirs, pytest.raises(TimeoutError, match="cancelled"):
@@ -84,7 +84,9 @@ def test_who_closes_meanwhile_does_not_wait(deaf: socket.socket) -> None:
         )
 
 
-def test_a_key_goes_to_no_other_machine_in_plain_text(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_api_key_is_not_sent_to_remote_host_without_tls(
+    listener: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Elsewhere(socket.socket):
         def getpeername(self) -> tuple[str, int]:
             return "192.0.2.7", 7
@@ -97,7 +99,7 @@ def test_a_key_goes_to_no_other_machine_in_plain_text(listener: socket.socket, m
         run_blocking(connect_steps(access, ADDRESS, [place(listener)]), 5_000).socket.close()
 
 
-def test_on_this_machine_it_may() -> None:
+def test_api_key_is_sent_to_localhost_without_tls() -> None:
     key = api_keys.new(SeededRandom(1)).text
     with FakeBroker(reply_created) as broker:
         host, port = broker.address.split(":")

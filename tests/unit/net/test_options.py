@@ -1,4 +1,4 @@
-"""What was said of how to reach the brokers: what is wrong with it is told before anything is sent."""
+"""Tests that connection options are validated before anything is sent."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def test_who_says_nothing_shows_nothing() -> None:
+def test_default_options_have_no_credentials() -> None:
     access = ConnectionOptions("a:1")
     assert (access.read_auth(), access.tls) == (None, None)
 
 
 @pytest.mark.parametrize("brokers", ["tqs://a:1,b:2", "a:1,tqs://b:2", ["tqs://a:1", "b:2"]])
-def test_one_address_with_tls_speaks_for_all(brokers: Any) -> None:
+def test_one_tls_address_enables_tls_for_all(brokers: Any) -> None:
     access = ConnectionOptions(brokers)
     assert access.tls is not None
     assert access.addresses == [("a", 1), ("b", 2)]
@@ -45,8 +45,8 @@ def test_one_address_with_tls_speaks_for_all(brokers: Any) -> None:
         ("tqs://a:1,b:2", OTHER),
     ],
 )
-def test_an_address_may_have_the_key(brokers: Any, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in Celery's configuration. It goes before the environment, which is of all programs."""
+def test_address_can_contain_api_key(brokers: Any, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in Celery's configuration. A key in the address takes precedence over the environment."""
     monkeypatch.setenv("TQ_API_KEY", OTHER)
     access = ConnectionOptions(brokers)
     assert access.addresses == [("a", 1), ("b", 2)]
@@ -57,13 +57,13 @@ def test_an_address_may_have_the_key(brokers: Any, key: str, monkeypatch: pytest
 @pytest.mark.parametrize(
     "brokers", [f"tq://:{KEY}@a:1,tq://:{OTHER}@b", f"tq://:{KEY}@a:x", f"redis://:{KEY}@a:1", f"tq://:{KEY}x@a:1"]
 )
-def test_a_wrong_address_does_not_repeat_the_key(brokers: str) -> None:
+def test_invalid_address_error_hides_api_key(brokers: str) -> None:
     with pytest.raises(InvalidRequest) as refusal:
         ConnectionOptions(brokers)
     assert KEY[-20:] not in f"{refusal.value} {refusal.value.detail}"
 
 
-def test_whoever_names_a_signer_wants_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ca_file_implies_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca_file = Signer(tmp_path).ca_file
     assert ConnectionOptions("a:1", ca_file=ca_file).tls is not None
     monkeypatch.setenv("TQ_CA_FILE", ca_file)
@@ -76,12 +76,12 @@ def test_whoever_names_a_signer_wants_tls(tmp_path: Path, monkeypatch: pytest.Mo
     ("brokers", "more"),
     [("tq://a:1,tqs://b:2", {}), ("tqs://a:1", {"tls": False}), ("tq://a:1", {"tls": True}), ("a:1", {"tls": False, "ca_file": "x"})],
 )  # fmt: skip
-def test_what_does_not_fit_together_is_refused(brokers: str, more: dict[str, Any]) -> None:
+def test_conflicting_options_are_rejected(brokers: str, more: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
         ConnectionOptions(brokers, **more)
 
 
-def test_a_file_is_read_again_for_each_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_file_is_reread_for_each_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_text(f"{KEY}\n")
@@ -95,7 +95,7 @@ def test_a_file_is_read_again_for_each_connection(tmp_path: Path, monkeypatch: p
     assert ConnectionOptions("a:1").read_auth() == ["key", KEY]
 
 
-def test_a_secret_that_somebody_chose_is_shown_as_it_is(tmp_path: Path) -> None:
+def test_custom_secret_is_sent_unchanged(tmp_path: Path) -> None:
     file = tmp_path / "ana.key"
     file.touch(0o600)
     file.write_text("ana:richtig großes Pferd\n", encoding="utf-8")
@@ -103,7 +103,7 @@ def test_a_secret_that_somebody_chose_is_shown_as_it_is(tmp_path: Path) -> None:
     assert ConnectionOptions("a:1", api_key="ana:correct horse").read_auth() == ["key", "ana:correct horse"]
 
 
-def test_what_is_wrong_is_told_at_once(tmp_path: Path) -> None:
+def test_invalid_options_fail_immediately(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="wrong or missing character") as told:
         ConnectionOptions("a:1", api_key=KEY[:-1] + "x")
     assert KEY[16:-1] not in str(told.value)
@@ -119,7 +119,7 @@ def test_what_is_wrong_is_told_at_once(tmp_path: Path) -> None:
         ConnectionOptions("a:1", ca_file=tmp_path / "gone")
 
 
-def test_a_file_that_everybody_can_read_is_taken_with_a_warning(tmp_path: Path) -> None:
+def test_world_readable_key_file_logs_warning(tmp_path: Path) -> None:
     file = tmp_path / "ci.key"
     file.write_text(KEY)
     file.chmod(0o644)
@@ -130,7 +130,7 @@ def test_a_file_that_everybody_can_read_is_taken_with_a_warning(tmp_path: Path) 
     assert ConnectionOptions("a:1", api_key=file).read_auth() == ["key", KEY]
 
 
-def test_a_key_as_somebody_has_saved_it(tmp_path: Path) -> None:
+def test_key_file_formatting_is_tolerated(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.touch(0o600)
     for data in (f"{KEY}\n".encode(), f'"{KEY}"\r\n'.encode("utf-8-sig"), f"{KEY}\r\n".encode("utf-16")):
@@ -141,7 +141,7 @@ def test_a_key_as_somebody_has_saved_it(tmp_path: Path) -> None:
     )
 
 
-def test_a_key_that_can_be_read_only_once() -> None:
+def test_key_file_can_be_a_pipe() -> None:
     """``--api-key-file <(pass show tq)`` is a pipe."""
     reader, writer = os.pipe()
     os.write(writer, f"{KEY}\n".encode())

@@ -1,5 +1,4 @@
-"""Clients and workers over TLS, on real sockets: everything as in the clear, and one
-sentence for each thing that does not fit."""
+"""Tests for clients and workers over TLS on real sockets, including the error for each misconfiguration."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ def signer(tmp_path_factory: pytest.TempPathFactory) -> Signer:
 
 
 def answer(request: Any) -> Any:
-    """Also what comes in many records."""
+    """Includes data that spans many TLS records."""
     return m.StatsReply(request.rid, 1, {"x": PAYLOAD}) if isinstance(request, m.Stats) else reply_created(request)
 
 
@@ -70,7 +69,7 @@ def on(backend: str) -> Callable[..., None]:
 
 
 def worker(brokers: str, **more: Any) -> None:
-    """Both of its connections."""
+    """Covers both of the worker's connections."""
     access, address = ConnectionOptions(brokers, **more), parse_one(brokers.removeprefix("tqs://"))
 
     async def talk() -> None:
@@ -96,14 +95,14 @@ each_way = pytest.mark.parametrize("way", WAYS, ids=["blocking", "trio", "asynci
 
 
 @each_way
-def test_requests_and_a_key_over_tls(signer: Signer, way: Callable[..., None]) -> None:
+def test_requests_and_api_key_work_over_tls(signer: Signer, way: Callable[..., None]) -> None:
     with FakeBroker(answer, tls=certified(signer)) as broker:
         way(f"tqs://{broker.address}", ca_file=signer.ca_file, api_key=KEY)
         assert broker.auths == [["key", KEY]] * (2 if way is worker else 1)
 
 
 @each_way
-def test_a_key_in_plain_text_on_this_machine(way: Callable[..., None]) -> None:
+def test_plaintext_api_key_works_on_localhost(way: Callable[..., None]) -> None:
     with FakeBroker(answer) as broker:
         way(broker.address, api_key=KEY)
         assert set(map(tuple, broker.auths)) == {("key", KEY)}
@@ -119,7 +118,7 @@ def test_a_key_in_plain_text_on_this_machine(way: Callable[..., None]) -> None:
         ("plain", "does not use TLS.*tqs://"),
     ],
 )
-def test_what_does_not_fit_is_told_at_once(
+def test_tls_mismatch_fails_immediately(
     signer: Signer, tmp_path: Path, way: Callable[..., None], case: str, told: str
 ) -> None:
     more = {"not_after": datetime(2020, 1, 1, tzinfo=UTC)} if case == "expired" else {}
@@ -131,7 +130,7 @@ def test_what_does_not_fit_is_told_at_once(
 
 
 @pytest.mark.parametrize("scheme", ["tqs", "tq"])
-def test_the_port_of_a_web_server_is_told_from_a_broker(scheme: str) -> None:
+def test_web_server_port_is_detected(scheme: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -150,8 +149,8 @@ def test_the_port_of_a_web_server_is_told_from_a_broker(scheme: str) -> None:
         server.shutdown(socket.SHUT_RDWR)
 
 
-def test_a_signer_that_is_replaced_is_known_from_the_next_connection_on(signer: Signer, tmp_path: Path) -> None:
-    """Also where somebody is just writing the file."""
+def test_replaced_ca_is_used_for_next_connection(signer: Signer, tmp_path: Path) -> None:
+    """This also holds while the file is being rewritten."""
     ca_file = tmp_path / "ca.pem"
     ca_file.write_text(Path(Signer(tmp_path).ca_file).read_text())
     access = ConnectionOptions("tqs://127.0.0.1:1", ca_file=ca_file)
@@ -166,7 +165,7 @@ def test_a_signer_that_is_replaced_is_known_from_the_next_connection_on(signer: 
                 assert is_known
 
 
-def test_heartbeats_say_the_same(signer: Signer, tmp_path: Path) -> None:
+def test_heartbeats_report_same_tls_error(signer: Signer, tmp_path: Path) -> None:
     with (
         FakeBroker(answer, tls=certified(signer)) as broker,
         pytest.raises(ConnectionLost, match="not signed by a trusted CA"),
@@ -180,7 +179,7 @@ def test_heartbeats_say_the_same(signer: Signer, tmp_path: Path) -> None:
         )
 
 
-def test_the_port_of_the_nodes_is_told_from_that_of_clients(signer: Signer) -> None:
+def test_peer_port_is_detected(signer: Signer) -> None:
     tls = certified(signer)
     tls.load_verify_locations(signer.ca_file)
     tls.verify_mode = ssl.CERT_REQUIRED  # as it is among nodes

@@ -1,4 +1,4 @@
-"""One table for both directions: each message, and its frame in hexadecimal. Every class occurs."""
+"""An example of every message class with its frame in hex, for encoding and decoding tests."""
 
 from __future__ import annotations
 

@@ -18,17 +18,17 @@ from tq.protocol.messages import Nodes
         (["a:1", "b:2"], [("a", 1), ("b", 2)]),
     ],
 )
-def test_forms(text: str, expected: list[tuple[str, int]]) -> None:
+def test_valid_addresses_are_parsed(text: str, expected: list[tuple[str, int]]) -> None:
     assert parse(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", ",", "a:b", "a:0", "a:99999", ":5", []])
-def test_refused(text: str) -> None:
+def test_invalid_addresses_are_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest, match="brokers"):
         parse(text)
 
 
-def test_a_hint_is_tried_once_and_first() -> None:
+def test_leader_hint_is_tried_first_and_once() -> None:
     addresses = AddressRotation(parse("a:1,b:2"))
     assert addresses.next_address() == ("a", 1)
     addresses.prefer("c:3", 0)
@@ -38,7 +38,7 @@ def test_a_hint_is_tried_once_and_first() -> None:
     assert addresses.next_address() == ("b", 2)
 
 
-def test_where_the_cluster_is_now_is_tried_when_all_that_were_given_have_failed() -> None:
+def test_discovered_addresses_are_tried_after_configured_ones() -> None:
     addresses = AddressRotation(parse("a:1,b:2"))
     assert addresses.next_address() == ("a", 1)
     addresses.learn(Nodes(["b:2", "c:3", "d:4"]), bytes(16))
@@ -49,7 +49,7 @@ def test_where_the_cluster_is_now_is_tried_when_all_that_were_given_have_failed(
 
 
 @pytest.mark.parametrize(("given", "learned"), [("127.0.0.1:1", 1), ("localhost:1", 1), ("unix:/run/tq", 0)])
-def test_who_was_given_addresses_of_this_machine_learns_no_others(given: str, learned: int) -> None:
+def test_loopback_client_ignores_discovered_addresses(given: str, learned: int) -> None:
     addresses = AddressRotation(parse(given))
     addresses.learn(Nodes(["broker4:7379", "127.0.0.1:2"]), bytes(16))
     assert [addresses.next_address() for _ in range(2 + learned)] == [
@@ -59,12 +59,12 @@ def test_who_was_given_addresses_of_this_machine_learns_no_others(given: str, le
     ]
 
 
-def test_shown_as_it_is_read() -> None:
+def test_address_formatting_round_trips() -> None:
     for text in ("127.0.0.1:1", "[::1]:2"):
         (address,) = parse(text)
         assert format_address(address) == text
 
 
-def test_the_wait_before_the_next_try_doubles_to_a_bound_and_half_of_it_is_chance() -> None:
+def test_backoff_doubles_up_to_limit_with_jitter() -> None:
     assert [backoff_ms(failures, 0) for failures in (1, 2, 3, 100)] == [25, 50, 100, BACKOFF_MS_MAX // 2]
     assert {backoff_ms(1, draw) for draw in range(1_000)} == set(range(25, BACKOFF_MS_MIN + 1))

@@ -1,4 +1,4 @@
-"""Each message in both directions; each thing that can be wrong with one, and what comes of it."""
+"""Tests for encoding, decoding and validating every message."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def test_each_request_has_its_reply() -> None:
 
 
 @pytest.mark.parametrize(("message", "frame"), CASES, ids=NAMES)
-def test_written(message: Message, frame: str) -> None:
+def test_encoding_matches_expected_bytes(message: Message, frame: str) -> None:
     raw = encode(message)
     assert f"{raw[:4].hex()} {raw[4:5].hex()} {raw[5:].hex()}" == frame
 
 
 @pytest.mark.parametrize(("message", "frame"), CASES, ids=NAMES)
 @pytest.mark.parametrize("how", ["whole", "byte by byte", "with a tail"])
-def test_read(message: Message, frame: str, how: str) -> None:
+def test_decoding_matches_expected_message(message: Message, frame: str, how: str) -> None:
     raw = bytes.fromhex(frame)
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     pieces = {"whole": [raw], "byte by byte": [bytes((byte,)) for byte in raw], "with a tail": [raw + raw[:6]]}[how]
@@ -60,7 +60,7 @@ def test_read(message: Message, frame: str, how: str) -> None:
 
 
 @pytest.mark.parametrize(("message", "frame"), CASES, ids=NAMES)
-def test_defaults_may_be_left_off(message: Message, frame: str) -> None:
+def test_trailing_defaults_can_be_omitted(message: Message, frame: str) -> None:
     fields = list(attrs.astuple(message, recurse=False))
     least = [field.default is attrs.NOTHING for field in attrs.fields(type(message))].count(True)
     while len(fields) > least:
@@ -79,7 +79,7 @@ LONG = "n" * 129
 
 
 def bad(message: Message, **changes: Any) -> tuple[int, bytes]:
-    """The frame of ``message`` with fields that need not be right."""
+    """Return the frame of ``message`` with fields that may be invalid."""
     fields = attrs.asdict(message, recurse=False) | changes
     return message.TYPE, cbor.dumps(list(fields.values()))
 
@@ -130,7 +130,7 @@ WRONG_KIND = [
 
 
 @pytest.mark.parametrize("frame", WRONG_KIND, ids=lambda frame: f"{frame[0]:02x}-{frame[1].hex()[:60]}")
-def test_wrong_kind_is_a_protocol_error(frame: tuple[int, bytes]) -> None:
+def test_wrong_field_type_is_a_protocol_error(frame: tuple[int, bytes]) -> None:
     with pytest.raises(ProtocolError):
         decode(*frame)
 
@@ -186,7 +186,7 @@ OUT_OF_BOUNDS: list[tuple[tuple[int, bytes], str]] = [
 
 
 @pytest.mark.parametrize(("frame", "named"), OUT_OF_BOUNDS, ids=[named for _, named in OUT_OF_BOUNDS])
-def test_out_of_bounds_is_the_fault_of_one_request(frame: tuple[int, bytes], named: str) -> None:
+def test_out_of_range_field_fails_only_its_request(frame: tuple[int, bytes], named: str) -> None:
     with pytest.raises((InvalidRequest, PayloadTooLarge)) as caught:
         decode(*frame)
     assert named in str(caught.value.detail["field"])
@@ -209,14 +209,14 @@ def test_out_of_bounds_is_the_fault_of_one_request(frame: tuple[int, bytes], nam
         (bad(GET, id="x" * 10_000_000), "..."),
     ],
 )  # fmt: skip
-def test_refusals_are_in_the_words_of_the_protocol(frame: tuple[int, bytes], says: str) -> None:
+def test_rejections_use_protocol_terms(frame: tuple[int, bytes], says: str) -> None:
     with pytest.raises((ProtocolError, InvalidRequest)) as caught:
         decode(*frame)
     assert says in caught.value.message
     assert len(caught.value.message) < 250
 
 
-def test_a_wrong_kind_names_field_and_request() -> None:
+def test_type_error_names_field_and_request() -> None:
     with pytest.raises(ProtocolError) as caught:
         decode(*bad(GET, rid=5, parts="all"))
     assert caught.value.detail == {"field": "GET_TASK.parts", "value": '"all"', "bound": "an integer", "request": 5}
@@ -232,7 +232,7 @@ def test_whole_floats_are_integers() -> None:
             decode(*bad(BEAT, tasks=[[ID, fence_]]))
 
 
-def test_replies_have_nobody_to_answer() -> None:
+def test_invalid_reply_gets_no_response() -> None:
     for frame in (
         bad(m.SubmitReply(1, 1, []), index=-1),
         bad(m.SubmitReply(1, 1, []), items=[256]),
@@ -252,7 +252,7 @@ def test_replies_have_nobody_to_answer() -> None:
             decode(*frame)
 
 
-def test_unknown_requests_are_answered() -> None:
+def test_unknown_request_gets_error_reply() -> None:
     for type_ in range(0x100):
         if type_ in MESSAGES:
             continue
@@ -273,7 +273,7 @@ def test_unknown_requests_are_answered() -> None:
                 decode(type_, body)
 
 
-def test_fields_of_a_later_version_are_refused_by_name() -> None:
+def test_fields_of_later_version_are_rejected_by_name() -> None:
     with pytest.raises(Unsupported, match="SUBMIT_TASK has 6 fields") as caught:
         decode(SUBMIT.TYPE, cbor.dumps([9, [b""], False, None, None, "new"]))
     assert caught.value.detail["rid"] == 9
@@ -286,7 +286,7 @@ def test_fields_of_a_later_version_are_refused_by_name() -> None:
 @pytest.mark.parametrize(
     "body", [b"", b"\x80", b"\xa0", b"\x00", b"\xf6", b"\x81\x01" + b"\x00", b"\x9f\x01\xff", b"\xc1\x81\x01"]
 )
-def test_bodies_that_are_not_ours(body: bytes) -> None:
+def test_malformed_bodies_are_rejected(body: bytes) -> None:
     for type_ in MESSAGES:
         with pytest.raises(ProtocolError):
             decode(type_, body)
@@ -314,7 +314,7 @@ def _valid_or_typed(type_: int, body: bytes) -> None:
 
 @settings(max_examples=EXAMPLES_MAX, deadline=None)
 @given(st.integers(0, 255) | st.sampled_from(sorted(MESSAGES)), st.binary(max_size=60))
-def test_any_bytes(type_: int, body: bytes) -> None:
+def test_decoder_handles_arbitrary_bytes(type_: int, body: bytes) -> None:
     _valid_or_typed(type_, body)
 
 
@@ -323,7 +323,7 @@ def test_any_bytes(type_: int, body: bytes) -> None:
     st.sampled_from([bytes.fromhex(frame) for _, frame in CASES]),
     st.lists(st.tuples(st.integers(0, 400), st.integers(0, 255)), min_size=1, max_size=4),
 )
-def test_damaged_frames(frame: bytes, changes: list[tuple[int, int]]) -> None:
+def test_decoder_handles_corrupt_frames(frame: bytes, changes: list[tuple[int, int]]) -> None:
     body = bytearray(frame[5:])
     for at, value in changes:
         body[at % len(body)] = value
@@ -340,7 +340,7 @@ VALUES = st.recursive(
 
 @settings(max_examples=EXAMPLES_MAX, deadline=None)
 @given(st.sampled_from([message for message, _ in CASES]), st.data())
-def test_one_field_is_anything(message: Message, data: st.DataObject) -> None:
+def test_decoder_handles_arbitrary_field_value(message: Message, data: st.DataObject) -> None:
     fields = list(attrs.astuple(message, recurse=False))
     at = data.draw(st.integers(0, len(fields) - 1))
     fields[at] = data.draw(VALUES)
@@ -351,8 +351,8 @@ def test_one_field_is_anything(message: Message, data: st.DataObject) -> None:
 @given(
     st.integers(0, 8), st.one_of(VALUES, st.sampled_from([0, -1, True, f.U63_MAX, f.U63_MAX + 1])), st.integers(6, 10)
 )
-def test_grants_are_judged_as_field_by_field(at: int, value: Any, length: int) -> None:
-    """The quick look at a grant takes nothing that the slow one refuses."""
+def test_fast_grant_check_agrees_with_full_check(at: int, value: Any, length: int) -> None:
+    """The fast path accepts no grant that the full validation rejects."""
     grant = [b"spec", 1, 0, 1 << 40, 30_000, None, None, b"kept", [[""], [], None], 0][:length]
     if at < length:
         grant[at] = value
@@ -367,8 +367,8 @@ def test_grants_are_judged_as_field_by_field(at: int, value: Any, length: int) -
 
 
 @pytest.mark.parametrize("type_", [m.CancelTask.TYPE, m.SubmitTask.TYPE, m.Keys.TYPE, 0x3E])
-def test_a_request_of_millions_of_values_is_not_read(monkeypatch: pytest.MonkeyPatch, type_: int) -> None:
-    """That would hold the broker for seconds."""
+def test_request_with_too_many_values_is_not_decoded(monkeypatch: pytest.MonkeyPatch, type_: int) -> None:
+    """Decoding it would block the broker for seconds."""
     read = []
     monkeypatch.setattr(codec, "loads_shaped", read.append)
     with pytest.raises(ProtocolError, match="more than 100,000"):
@@ -376,6 +376,6 @@ def test_a_request_of_millions_of_values_is_not_read(monkeypatch: pytest.MonkeyP
     assert read == []
 
 
-def test_a_large_request_of_few_values_is_read() -> None:
+def test_large_request_with_few_values_is_decoded() -> None:
     request = m.SubmitTask(1, [bytes(12_000)] * 1_000)
     assert codec.decode(request.TYPE, codec.encode(request)[5:]) == request

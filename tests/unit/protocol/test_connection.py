@@ -1,4 +1,4 @@
-"""Two ends joined without a socket: what each state allows, and what comes of everything else."""
+"""Tests for the connection state machine, with both sides joined in memory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def error(rid: int | None, cause: TqError) -> m.ErrorReply:
 
 
 class Pair:
-    """A client and a broker; ``ask`` and ``tell`` carry one message across and return what came out."""
+    """A client and a broker connection that are joined in memory."""
 
     def __init__(self, greeted: bool = True) -> None:
         self.client = ClientConnection()
@@ -59,7 +59,7 @@ class Pair:
         return self.client.state, self.broker.state
 
 
-def test_life_of_a_connection() -> None:
+def test_connection_lifecycle() -> None:
     pair = Pair(greeted=False)
     assert pair.states == (State.GREETING, State.GREETING)
     assert pair.ask(HELLO) == HELLO
@@ -85,7 +85,7 @@ def test_life_of_a_connection() -> None:
     assert repr(pair.broker) == "<BrokerConnection closed, 0 in flight>"
 
 
-def test_byte_by_byte_and_many_at_once() -> None:
+def test_frames_arrive_bytewise_or_batched() -> None:
     requests = [m.Ping(rid) for rid in range(1, 6)]
     data = b"".join(encode(request) for request in requests)
     for pieces in ([data], [bytes((byte,)) for byte in data]):
@@ -98,14 +98,14 @@ def test_byte_by_byte_and_many_at_once() -> None:
         assert got == requests
 
 
-def test_end_inside_a_frame() -> None:
+def test_eof_inside_frame_is_an_error() -> None:
     pair = Pair()
     pair.broker.receive_data(encode(m.Ping(1))[:-1])
     pair.broker.receive_data(b"")
     assert pair.broker.next_event() == ConnectionClosed(is_clean=False)
 
 
-def test_whole_frames_before_the_end_are_read() -> None:
+def test_complete_frames_before_eof_are_read() -> None:
     pair = Pair()
     pair.broker.receive_data(encode(m.Ping(1)))
     pair.broker.receive_data(b"")
@@ -127,7 +127,7 @@ def test_hello_comes_first_and_once() -> None:
         assert broker.state is State.BROKEN
 
 
-def test_nothing_before_hello_is_answered() -> None:
+def test_no_request_is_allowed_before_hello_reply() -> None:
     pair = Pair(greeted=False)
     pair.ask(HELLO)
     pair.broker.receive_data(encode(m.Ping(1)))
@@ -150,7 +150,7 @@ def test_no_common_version(least: int, most: int) -> None:
     assert isinstance(pair.broker.next_event(), ConnectionClosed)
 
 
-def test_hello_out_of_bounds_closes_when_it_is_answered() -> None:
+def test_invalid_hello_closes_after_error_reply() -> None:
     pair = Pair(greeted=False)
     refused = pair.ask(m.Hello(9, 1, 1, "c" * 300))
     assert isinstance(refused, RejectedRequest)
@@ -159,13 +159,13 @@ def test_hello_out_of_bounds_closes_when_it_is_answered() -> None:
     assert pair.states == (State.CLOSED, State.CLOSED)
 
 
-def test_who_it_is_is_judged_by_the_owner() -> None:
+def test_authentication_is_left_to_caller() -> None:
     pair = Pair(greeted=False)
     hello = m.Hello(9, 1, 1, "c", [], ["key", "secret"])
     assert pair.ask(hello) == hello
 
 
-def test_broker_chooses_what_was_offered() -> None:
+def test_broker_must_choose_offered_version() -> None:
     pair = Pair(greeted=False)
     pair.ask(HELLO)
     pair.client.receive_data(encode(m.HelloReply(0, 2, [], {}, 1, ID, "n1", None, "tq", 1)))
@@ -186,7 +186,7 @@ def test_frames_are_small_before_hello() -> None:
 # ---- requests in flight ----------------------------------------------------------------------------
 
 
-def test_a_request_id_is_in_flight_once() -> None:
+def test_duplicate_request_id_is_rejected() -> None:
     pair = Pair()
     data = pair.client.send(m.Ping(1))
     with pytest.raises(AssertionError):
@@ -199,14 +199,14 @@ def test_a_request_id_is_in_flight_once() -> None:
             broker.next_event()
 
 
-def test_a_request_id_is_free_again_after_the_reply() -> None:
+def test_request_id_is_reusable_after_reply() -> None:
     pair = Pair()
     for _ in range(3):
         assert pair.ask(m.Ping(1)) == m.Ping(1)
         assert pair.tell(m.PingReply(1, 1)) == m.PingReply(1, 1)
 
 
-def test_too_many_in_flight_are_refused_and_the_connection_lives() -> None:
+def test_too_many_requests_are_rejected_without_closing() -> None:
     pair = Pair()
     most = limits.REQUESTS_IN_FLIGHT_MAX
     for rid in range(most):
@@ -239,7 +239,7 @@ def test_replies_match_their_requests() -> None:
         assert isinstance(pair.client.next_event(), ConnectionClosed)
 
 
-def test_our_own_replies_must_match_too() -> None:
+def test_outgoing_replies_must_match_requests() -> None:
     for reply in (m.PingReply(2, 1), m.StatsReply(1, 1, {}), error(2, Unsupported("no"))):
         pair = Pair()
         pair.ask(m.Ping(1))
@@ -252,7 +252,7 @@ def test_our_own_replies_must_match_too() -> None:
         pair.broker.send(m.PingReply(1, 1))
 
 
-def test_a_reply_that_is_too_large_leaves_the_request_in_flight() -> None:
+def test_oversized_reply_leaves_request_in_flight() -> None:
     pair = Pair()
     pair.ask(m.GetTask(1, ID))
     with pytest.raises(TqError, match="the limit is"):
@@ -263,7 +263,7 @@ def test_a_reply_that_is_too_large_leaves_the_request_in_flight() -> None:
 # ---- rejections and fatal errors -------------------------------------------------------------------
 
 
-def test_one_bad_request_does_not_end_the_others() -> None:
+def test_bad_request_does_not_affect_others() -> None:
     pair = Pair()
     pair.ask(m.Ping(1))
     for raw, kind in (
@@ -293,7 +293,7 @@ def test_unknown_request_without_an_id_closes() -> None:
     assert pair.states == (State.CLOSED, State.CLOSED)
 
 
-def test_after_a_mistake_only_the_reason_is_said() -> None:
+def test_only_error_reply_is_sent_after_protocol_error() -> None:
     pair = Pair()
     pair.ask(m.Ping(1))
     pair.broker.receive_data(b"\xff" * 8 + encode(m.Ping(2)))
@@ -317,7 +317,7 @@ def test_a_broker_may_close_before_hello() -> None:
     assert pair.states == (State.CLOSED, State.CLOSED)
 
 
-def test_behind_goaway() -> None:
+def test_behavior_after_goaway() -> None:
     pair = Pair()
     late = pair.client.send(m.Ping(1))  # crosses GOAWAY on its way
     pair.tell(GOAWAY)
@@ -332,7 +332,7 @@ def test_behind_goaway() -> None:
     assert pair.tell(GOAWAY) == GOAWAY
 
 
-def test_each_end_speaks_its_own_part() -> None:
+def test_each_side_sends_only_its_own_messages() -> None:
     pair = Pair()
     for message in (m.PingReply(1, 1), GOAWAY, FATAL):
         with pytest.raises(AssertionError):
@@ -362,7 +362,7 @@ def test_pushes_wait_for_hello() -> None:
 
 
 @pytest.mark.parametrize("table", [BROKER_STATES, CLIENT_STATES], ids=["broker", "client"])
-def test_tables(table: dict[tuple[State, Trigger], State]) -> None:
+def test_state_tables(table: dict[tuple[State, Trigger], State]) -> None:
     ends = {State.BROKEN, State.CLOSED}
     for (state, trigger), following in table.items():
         assert state is not State.CLOSED or (trigger, following) == (Trigger.END, State.CLOSED)
@@ -380,8 +380,8 @@ def test_tables(table: dict[tuple[State, Trigger], State]) -> None:
 
 
 @pytest.mark.parametrize("by_byte", [False, True])
-def test_a_length_that_counts_itself_is_named_at_once(by_byte: bool) -> None:
-    """The likeliest first mistake; it was answered with silence, because four bytes are missing."""
+def test_length_that_includes_itself_is_diagnosed(by_byte: bool) -> None:
+    """This common mistake used to get no response, because the broker waited for four more bytes."""
     good = bytes.fromhex("0000000b 01 86000101 63646f63 80f6".replace(" ", ""))
     wrong = (int.from_bytes(good[:4]) + 4).to_bytes(4) + good[4:]
     broker = BrokerConnection()

@@ -19,7 +19,7 @@ FILES = sorted((Path(__file__).parent / "corpus").glob("*.txt"))
 
 
 def outcome(end: BrokerConnection | ClientConnection, pieces: list[bytes]) -> str:
-    """What the first answer to the bytes is that is not a message."""
+    """Return the first result of feeding the bytes that is not a message."""
     for piece in pieces:
         end.receive_data(piece)
         while True:
@@ -36,7 +36,7 @@ def outcome(end: BrokerConnection | ClientConnection, pieces: list[bytes]) -> st
 
 @pytest.mark.parametrize("file", FILES, ids=[file.stem for file in FILES])
 @pytest.mark.parametrize("how", ["whole", "byte by byte"])
-def test_hostile(file: Path, how: str) -> None:
+def test_corpus_input_gives_expected_outcome(file: Path, how: str) -> None:
     why, side, expect, *lines = file.read_text().splitlines()
     assert why.startswith("# ")
     data = bytes.fromhex("".join(lines))
@@ -48,5 +48,5 @@ def test_hostile(file: Path, how: str) -> None:
     assert f"expect: {outcome(end, pieces)}" == expect
 
 
-def test_the_corpus_is_here() -> None:
+def test_corpus_is_not_empty() -> None:
     assert len(FILES) >= 60

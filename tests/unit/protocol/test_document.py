@@ -1,4 +1,4 @@
-"""docs/protocol.md is true of the code: its conversation is played, its layouts, codes, options and bounds compared."""
+"""Tests that the examples, layouts, codes, options and limits in docs/protocol.md match the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def blocks(kind: str) -> list[str]:
     return [text for found, text in BLOCKS if found == kind]
 
 
-def test_the_conversation_can_be_held() -> None:
+def test_example_conversation_is_valid() -> None:
     """Each frame is decoded by the other end, in order, through both state tables; the remark names the message."""
     (text,) = blocks("conversation")
     ends = {"C": ClientConnection(), "B": BrokerConnection()}
@@ -53,7 +53,7 @@ def test_the_conversation_can_be_held() -> None:
     assert ends["C"].in_flight == ends["B"].in_flight == 0
 
 
-def test_specs() -> None:
+def test_example_specs_are_valid() -> None:
     found = [task_spec.parse(bytes.fromhex("".join(text.split()))) for text in blocks("spec")]
     plain = found[0]
     assert (plain.type, plain.payload) == ("echo", b"hello")
@@ -62,7 +62,7 @@ def test_specs() -> None:
     ]
 
 
-def test_frames_by_themselves() -> None:
+def test_example_frames_are_valid() -> None:
     """Requests and replies as they stand in the middle of a conversation; the remark names the message."""
     (text,) = blocks("frames")
     ends = {"C": ClientConnection(), "B": BrokerConnection()}
@@ -83,7 +83,7 @@ def test_frames_by_themselves() -> None:
     assert found[1].settings.keys() == QueueSettings().to_view().keys()
 
 
-def test_settings_of_a_queue() -> None:
+def test_queue_settings_match_code() -> None:
     section = FLAT[FLAT.index("### Queue settings") : FLAT.index("### Workers")]
     for name in QueueSettings().to_view():
         assert f"`{name}`" in section
@@ -95,17 +95,17 @@ def test_settings_of_a_queue() -> None:
         assert f"`{name}`" in section
 
 
-def test_no_other_hexadecimal() -> None:
+def test_all_hex_examples_are_checked() -> None:
     assert {kind for kind, _ in BLOCKS} == {"", "conversation", "frames", "spec"}
 
 
 @pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
-def test_layouts(cls: type[Message]) -> None:
+def test_layouts_match_code(cls: type[Message]) -> None:
     fields = [field.name + ("" if field.default is attrs.NOTHING else "?") for field in attrs.fields(cls)]
     assert f"`{cls.TYPE:#04x}` {message_name(cls)} `[{', '.join(fields)}]`" in DOCUMENT
 
 
-def test_nothing_is_described_that_is_not_there() -> None:
+def test_documented_messages_exist() -> None:
     described = {int(number, 16) for number in re.findall(r"^`(0x[0-9a-f]{2})` ", DOCUMENT, re.MULTILINE)}
     assert described == set(MESSAGES)
 
@@ -118,14 +118,14 @@ NOT_SENT = {
 }
 
 
-def test_error_codes() -> None:
+def test_error_codes_match_code() -> None:
     rows = re.findall(r"^\| ([A-Z_]+) \| (yes|no) \| (\w+) \|", DOCUMENT, re.MULTILINE)
     sent = [(code, "yes" if cls.retryable else "no", cls.fault) for code, cls in ERRORS.items() if code not in NOT_SENT]
     assert rows == sent
     assert len(errors.to_wire(ERRORS["INVALID"]("x"))) == 7
 
 
-def test_options() -> None:
+def test_options_match_code() -> None:
     assert protocol_vectors.completed(DOCUMENT) == DOCUMENT, "run python -m tests.tools.docs.protocol_vectors"
     table = DOCUMENT.split("\n| Number | Option |")[1].split("\n\n")[0]
     rows = re.findall(r"^\| (\d+) \| (\w+) \|", table, re.MULTILINE)
@@ -138,7 +138,7 @@ def test_options() -> None:
     assert f"| {defaults.priority} |" in DOCUMENT
 
 
-def test_states_outcomes_and_kinds() -> None:
+def test_enums_match_code() -> None:
     assert ", ".join(f"{state.value} {state.name.lower()}" for state in State) in FLAT
     assert ", ".join(f"{kind.value} {kind.name.lower()}" for kind in EventKind) in FLAT
     for outcome in SubmitOutcome:
@@ -147,14 +147,14 @@ def test_states_outcomes_and_kinds() -> None:
         assert ", ".join(f"`{name}`" for name in names) in FLAT
 
 
-def test_what_is_shown_of_a_worker() -> None:
+def test_worker_fields_match_code() -> None:
     peer = BrokerRig().connect()
     peer.register()
     (worker,) = peer.call(m.Workers).workers
     assert ", ".join(f"`{name}`" for name in worker) in FLAT
 
 
-def test_connection_states() -> None:
+def test_connection_states_match_code() -> None:
     rows = re.findall(r"^\| (\w+) \| .* \|$", DOCUMENT[: DOCUMENT.index("## Frames")], re.MULTILINE)
     assert rows == ["State", *[state.value for state in ConnectionState]]
 
@@ -187,11 +187,11 @@ def test_connection_states() -> None:
         ("Connection idle time (ms)", limits.IDLE_TIMEOUT_MS),
     ],
 )
-def test_bounds(row: str, value: int) -> None:
+def test_limits_match_code(row: str, value: int) -> None:
     assert f"| {row} | {value:,} |" in DOCUMENT
 
 
-def test_the_vectors_are_those_of_the_code() -> None:
+def test_vectors_match_code() -> None:
     """docs/protocol.json, for clients in other languages."""
     assert protocol_vectors.FILE.read_text("utf-8") == protocol_vectors.text(), (
         "run python -m tests.tools.docs.protocol_vectors"

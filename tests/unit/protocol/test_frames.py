@@ -1,4 +1,4 @@
-"""Frames come out alike however the bytes come in, and a length is judged before memory is taken."""
+"""Tests that framing is independent of chunking, and that lengths are checked before allocation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def read(pieces: list[bytes], frame_bytes_max: int = limits.FRAME_BYTES_MAX) -> 
     return frames
 
 
-def test_layout() -> None:
+def test_frame_layout() -> None:
     assert encode_frame(0x1F, b"\x81\x07") == bytes.fromhex("00000003 1f 8107")
 
 
@@ -33,20 +33,20 @@ FRAMES: list[Frame] = [(1, b""), (255, b"a"), (0, bytes(3)), (7, b"x" * 300), (9
 WHOLE = b"".join(encode_frame(*frame) for frame in FRAMES)
 
 
-def test_whole() -> None:
+def test_frames_are_read_in_one_chunk() -> None:
     assert read([WHOLE]) == FRAMES
 
 
-def test_byte_by_byte() -> None:
+def test_frames_are_read_byte_by_byte() -> None:
     assert read([bytes((byte,)) for byte in WHOLE]) == FRAMES
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 7, 299, 304, 305, 306, 65_536])
-def test_in_pieces(size: int) -> None:
+def test_frames_are_read_in_chunks(size: int) -> None:
     assert read([WHOLE[at : at + size] for at in range(0, len(WHOLE), size)]) == FRAMES
 
 
-def test_tail_waits() -> None:
+def test_partial_frame_is_buffered() -> None:
     for end in range(1, 12):
         reader = FrameReader(100)
         whole = encode_frame(3, b"hello")
@@ -60,7 +60,7 @@ def test_tail_waits() -> None:
         assert reader.is_at_boundary
 
 
-def test_data_may_come_before_all_frames_were_taken() -> None:
+def test_data_can_arrive_before_frames_are_consumed() -> None:
     reader = FrameReader(100)
     reader.receive(encode_frame(1, b"a") + encode_frame(2, b"b"))
     assert reader.next_frame() == (1, b"a")
@@ -70,8 +70,8 @@ def test_data_may_come_before_all_frames_were_taken() -> None:
 
 @pytest.mark.parametrize("length", [0, 101, 1 << 31, (1 << 32) - 1])
 @pytest.mark.parametrize("by_byte", [False, True])
-def test_bad_length(length: int, by_byte: bool) -> None:
-    """Known when four bytes are there, and told again each time."""
+def test_invalid_length_is_rejected(length: int, by_byte: bool) -> None:
+    """The error is raised as soon as four bytes have arrived, and again on every later call."""
     reader = FrameReader(100)
     head = length.to_bytes(4, "big")
     for piece in [bytes((byte,)) for byte in head] if by_byte else [head]:
@@ -94,35 +94,35 @@ def test_bad_length(length: int, by_byte: bool) -> None:
         (b"\x7f\xff\xff\xff", "2,147,483,647 bytes"),
     ],
 )
-def test_a_stranger_is_told_what_this_port_speaks(data: bytes, says: str) -> None:
+def test_foreign_protocol_gets_helpful_error(data: bytes, says: str) -> None:
     reader = FrameReader(100)
     reader.receive(data)
     with pytest.raises(ProtocolError, match=says):
         reader.next_frame()
 
 
-def test_a_length_that_is_little_endian_is_asked_about() -> None:
-    """The likeliest first mistake but one."""
+def test_little_endian_length_is_diagnosed() -> None:
+    """This is a common mistake in new clients."""
     reader = FrameReader(limits.FRAME_HELLO_BYTES_MAX)
     reader.receive((21).to_bytes(4, "little"))
     with pytest.raises(ProtocolError, match="big-endian"):
         reader.next_frame()
 
 
-def test_bound_is_of_type_and_body() -> None:
+def test_size_limit_covers_type_and_body() -> None:
     assert read([encode_frame(1, bytes(99))], 100) == [(1, bytes(99))]
     with pytest.raises(ProtocolError, match="limit is 100"):
         read([encode_frame(1, bytes(100))], 100)
 
 
-def test_no_more_memory_than_bytes_that_came() -> None:
+def test_memory_is_bounded_by_bytes_received() -> None:
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     reader.receive((limits.FRAME_BYTES_MAX).to_bytes(4, "big") + b"\x01" + bytes(100))
     assert reader.next_frame() is None
     assert reader.partial_frame_bytes == (100, limits.FRAME_BYTES_MAX - 1)
 
 
-def test_what_a_peer_would_refuse_is_not_written() -> None:
+def test_oversized_frame_is_not_written() -> None:
     encode_frame(1, bytes(limits.FRAME_BYTES_MAX - 1))
     with pytest.raises(PayloadTooLarge):
         encode_frame(1, bytes(limits.FRAME_BYTES_MAX))
@@ -130,14 +130,14 @@ def test_what_a_peer_would_refuse_is_not_written() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=40)), max_size=6), st.data())
-def test_any_cut(frames: list[Frame], data: st.DataObject) -> None:
+def test_frames_survive_any_split(frames: list[Frame], data: st.DataObject) -> None:
     whole = b"".join(encode_frame(*frame) for frame in frames)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=8)))
     edges = [0, *cuts, len(whole)]
     assert read([whole[a:b] for a, b in pairwise(edges)]) == frames
 
 
-def test_the_beginning_of_a_frame_holds_nothing_of_those_before() -> None:
+def test_partial_frame_does_not_retain_earlier_data() -> None:
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     whole = encode_frame(1, bytes(1_000))
     reader.receive(whole * 100 + whole[:3])

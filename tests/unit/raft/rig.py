@@ -1,4 +1,4 @@
-"""A node on a simulated disk, and what tests ask of it."""
+"""Helpers for running a Raft node on a simulated disk."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def open_node(
 
 
 def open_leader(disk: SimDisk, **options: Any) -> Node:
-    """A node that leads, with all that is committed taken."""
+    """Return a leader whose committed entries have all been delivered."""
     node = open_node(disk, **options)
     node.turn()
     assert node.is_leader
@@ -55,7 +55,7 @@ def take_all(node: Node) -> list[Entry]:
 
 
 def commit(node: Node, *datas: bytes) -> list[Entry]:
-    """Propose, turn, and take what is committed."""
+    """Propose entries, run a turn and return the committed entries."""
     for data in datas:
         node.propose(data)
     node.turn()
@@ -63,7 +63,7 @@ def commit(node: Node, *datas: bytes) -> list[Entry]:
 
 
 def depose(node: Node, term: int) -> None:
-    """What a message of a higher term does to SyncObj: a vote request that cannot be granted."""
+    """Make SyncObj step down by sending it a higher-term vote request that it cannot grant."""
     request = {"type": "request_vote", "term": term, "last_log_term": -1, "last_log_index": 0}
     node._syncobj._feed(Member("n2"), request, 0.0)
 

@@ -1,4 +1,4 @@
-"""One node of a group, and the test plays the others: it writes their messages and reads what comes back."""
+"""A harness in which the test plays the peers of one real Raft node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HEARTBEAT_S = 0.15
 
 
 class ManualClock(VirtualClock):
-    """To the fraction of a millisecond."""
+    """A manually advanced clock with sub-millisecond precision."""
 
     now_s = 10.0
 
@@ -28,7 +28,7 @@ class ManualClock(VirtualClock):
 
 
 class ScriptedPeers:
-    """n1, with n2 and n3 (and more) played by the test. Time stands still until ``wait``."""
+    """The node n1 with scripted peers n2, n3 and so on. Time advances only in ``wait``."""
 
     def __init__(
         self, *, size: int = 3, disk: SimDisk | None = None, floor: int = 0, seed: int = 1, segment_bytes: int = 1 << 20,
@@ -78,7 +78,7 @@ class ScriptedPeers:
         return [(peer, message) for peer, message in self.sent() if isinstance(message, kind)]
 
     def only_sent(self, kind: type[M]) -> M:
-        """The only message that was sent."""
+        """Return the only message that was sent."""
         [(_, message)] = self.sent()
         assert isinstance(message, kind), message
         return message
@@ -86,19 +86,19 @@ class ScriptedPeers:
     # ---- scenarios ---------------------------------------------------------------------------------
 
     def replicate(self, *terms: int, leader: str = "n2", term: int = 1, commit: int = 1) -> None:
-        """Have ``leader`` send entries of ``terms`` behind what is there."""
+        """Have ``leader`` append entries with the given ``terms`` to the end of the log."""
         entries = tuple((entry_term, payload(self.journal.last_index + 1 + at)) for at, entry_term in enumerate(terms))
         self.receive(leader, append(term, self.journal.last_index, self.journal.last_term, entries, commit=commit))
 
     def start_prevote(self) -> PreVote:
-        """Let the timer run out."""
+        """Let the election timeout expire."""
         self.wait(ELECTION_MS[1] / 1000 + 0.001)
         questions = self.sent_of_type(PreVote)
         assert [peer for peer, _ in questions] == self.peers
         return questions[0][1]
 
     def campaign(self) -> RequestVote:
-        """Up to vote requests that left, with the own vote synced."""
+        """Advance until the node has synced its own vote and sent its vote requests."""
         question = self.start_prevote()
         for peer in self.peers[: len(self.peers) // 2]:
             self.receive(peer, PreVoteReply(question.term, question.round, True))
@@ -110,7 +110,7 @@ class ScriptedPeers:
         return requests[0][1]
 
     def win_election(self) -> int:
-        """Elected, with the first entry in the log, not synced. Returns the term."""
+        """Win an election and return the term. The term's first entry is appended but not synced."""
         term = self.campaign().term
         for peer in self.peers[: len(self.peers) // 2]:
             self.receive(peer, Vote(term))
@@ -118,7 +118,7 @@ class ScriptedPeers:
         return term
 
     def become_leader(self) -> int:
-        """A leader that says so: the first entry of its term is committed. What was sent is read."""
+        """Win an election, commit the term's first entry and discard the sent messages."""
         term = self.win_election()
         self.sync()
         for peer in self.peers:
@@ -130,7 +130,7 @@ class ScriptedPeers:
         return term
 
     def propose(self, *datas: bytes) -> None:
-        """Proposed, appended and sent; not synced."""
+        """Propose, append and send entries without syncing them."""
         for data in datas:
             self.node.propose(data)
         self.tick()
@@ -141,7 +141,7 @@ class ScriptedPeers:
 
     @property
     def log(self) -> list[int]:
-        """The terms of the entries, from index 2 on."""
+        """Return the terms of the entries from index 2 on."""
         return [self.journal.term_at(index) for index in range(2, self.journal.last_index + 1)]
 
 

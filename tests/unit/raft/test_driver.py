@@ -20,7 +20,7 @@ from tq.sim.disk import SimDisk
 
 
 class Broker:
-    """One entry in flight, as the proposer has it."""
+    """A fake broker that keeps one entry in flight, like the real proposer."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -75,7 +75,7 @@ def start(nursery: trio.Nursery, broker: Broker) -> None:
     )
 
 
-async def test_entries_come_before_the_role_and_proposals_one_by_one(broker, autojump_clock, nursery):
+async def test_entries_precede_role_change_and_proposals_are_serial(broker, autojump_clock, nursery):
     broker.waiting = [b"a", b"b", b"c"]
     start(nursery, broker)
     await settle()
@@ -85,7 +85,7 @@ async def test_entries_come_before_the_role_and_proposals_one_by_one(broker, aut
     assert broker.log[-1] == b"d"
 
 
-async def test_idle_it_wakes_twice_a_second(broker, autojump_clock, nursery):
+async def test_idle_driver_wakes_twice_a_second(broker, autojump_clock, nursery):
     start(nursery, broker)
     await settle()
     turns = broker.turns
@@ -93,7 +93,7 @@ async def test_idle_it_wakes_twice_a_second(broker, autojump_clock, nursery):
     assert 100 <= broker.turns - turns <= 60_000 / limits.RAFT_SINGLE_NODE_WAKE_MS + 1
 
 
-async def test_a_wake_is_taken_at_once(broker, autojump_clock, nursery):
+async def test_wake_is_handled_immediately(broker, autojump_clock, nursery):
     start(nursery, broker)
     await trio.sleep(10.1)
     began = trio.current_time()
@@ -103,8 +103,8 @@ async def test_a_wake_is_taken_at_once(broker, autojump_clock, nursery):
     assert trio.current_time() == began
 
 
-async def test_a_pass_can_run_now(broker, autojump_clock, nursery):
-    """For who has given it what others said: no other task runs before the entry is handed out."""
+async def test_turn_can_run_synchronously(broker, autojump_clock, nursery):
+    """No other task runs between receiving peer messages and delivering the entry."""
     start(nursery, broker)
     await settle()
     broker.waiting = [b"x"]
@@ -116,7 +116,7 @@ async def test_a_pass_can_run_now(broker, autojump_clock, nursery):
     assert 10 <= broker.turns - turns <= 10_000 / limits.RAFT_SINGLE_NODE_WAKE_MS + 2
 
 
-async def test_a_pass_that_fails_now_ends_it_whoever_swallows_that(broker, autojump_clock):
+async def test_failed_synchronous_turn_stops_driver(broker, autojump_clock):
     def apply(entry: Entry) -> None:
         if entry.data == b"poison":
             raise OSError("a bug")
@@ -133,7 +133,7 @@ async def test_a_pass_that_fails_now_ends_it_whoever_swallows_that(broker, autoj
     assert broker.log == [b"", b"", True]
 
 
-async def test_a_read_ends_behind_what_was_committed_before_it(broker, autojump_clock, nursery):
+async def test_read_completes_after_earlier_commits(broker, autojump_clock, nursery):
     start(nursery, broker)
     await settle()
     broker.submit(b"x")
@@ -144,7 +144,7 @@ async def test_a_read_ends_behind_what_was_committed_before_it(broker, autojump_
     assert broker.log[-2:] == [b"x", ReadResult(ticket, 2)] or broker.log[-2:] == [ReadResult(ticket, 2), b"x"]
 
 
-async def test_others_run_between_passes(broker, autojump_clock, nursery):
+async def test_other_tasks_run_between_turns(broker, autojump_clock, nursery):
     """A queue that is always full does not starve the loop."""
     broker.waiting = [b"%d" % number for number in range(200)]
     start(nursery, broker)
@@ -155,7 +155,7 @@ async def test_others_run_between_passes(broker, autojump_clock, nursery):
     assert len(seen) > 100
 
 
-async def test_lost_leadership_is_told_before_it_is_won_again(broker, autojump_clock, nursery):
+async def test_lost_leadership_is_reported_before_reelection(broker, autojump_clock, nursery):
     start(nursery, broker)
     await settle()
     depose(broker.node, term=5)
@@ -166,7 +166,7 @@ async def test_lost_leadership_is_told_before_it_is_won_again(broker, autojump_c
     assert broker.node.term == 6
 
 
-async def test_a_failing_disk_ends_it(autojump_clock):
+async def test_disk_failure_stops_driver(autojump_clock):
     disk = SimDisk()
     broker = Broker(open_node(disk))
     disk.fail_sync()
@@ -176,8 +176,8 @@ async def test_a_failing_disk_ends_it(autojump_clock):
     assert broker.node.wake is None
 
 
-async def test_an_exception_of_apply_ends_it_and_is_not_repeated(broker):
-    """H8: not caught, not tried again."""
+async def test_apply_exception_stops_driver_without_retry(broker):
+    """H8: the exception is neither caught nor retried."""
     seen = []
 
     def apply(entry: Entry) -> None:
@@ -192,7 +192,7 @@ async def test_an_exception_of_apply_ends_it_and_is_not_repeated(broker):
     assert seen == [1, 2, 3]
 
 
-async def test_the_sync_thread_wakes_it():
+async def test_sync_thread_wakes_driver():
     clock = VirtualClock()
     broker = Broker(open_node(SimDisk(), sync=ThreadSync(clock), clock=clock))
     broker.waiting = [b"a", b"b"]
@@ -205,7 +205,7 @@ async def test_the_sync_thread_wakes_it():
     broker.node.close()
 
 
-async def test_a_bell_can_be_rung_from_any_thread_and_keeps_one_ring():
+async def test_wakeup_is_thread_safe_and_latched():
     bell = driver.Wakeup()
     bell.notify()
     bell.notify()
@@ -216,7 +216,7 @@ async def test_a_bell_can_be_rung_from_any_thread_and_keeps_one_ring():
     bell.close()
 
 
-async def test_a_wait_ends_at_its_time_and_not_at_that_of_an_earlier_one(autojump_clock):
+async def test_wait_ignores_earlier_deadline(autojump_clock):
     bell = driver.Wakeup()
     began = trio.current_time()
     bell.notify()
@@ -240,7 +240,7 @@ async def test_a_wait_ends_at_its_time_and_not_at_that_of_an_earlier_one(autojum
     bell.close()
 
 
-def test_a_ring_after_the_loop_has_ended_is_no_error():
+def test_wakeup_after_loop_exit_is_harmless():
     async def make() -> driver.Wakeup:
         return driver.Wakeup()
 

@@ -1,4 +1,4 @@
-"""Hazards of elections (H5, H11, H16): the test plays the other voters."""
+"""Tests for election hazards (H5, H11, H16), with scripted voters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def desk() -> ScriptedPeers:
 
 
 def silent(desk: ScriptedPeers) -> ScriptedPeers:
-    """No leader was heard for a while."""
+    """Return a node that has not heard from a leader for a while."""
     desk.now_s += 0.599
     return desk
 
@@ -26,15 +26,15 @@ def silent(desk: ScriptedPeers) -> ScriptedPeers:
 # ---- as a candidate -------------------------------------------------------------------------------------
 
 
-def test_it_asks_before_it_takes_a_term(desk):
-    """H16: a node that nobody hears keeps its term."""
+def test_prevote_precedes_term_increment(desk):
+    """H16: an isolated node does not increment its term."""
     for _ in range(5):
         assert desk.start_prevote().term == 0
     assert (desk.journal.term, desk.node.elections.started_count) == (0, 0)
     assert desk.node.role is Role.FOLLOWER
 
 
-def test_the_timer_is_drawn_within_its_bounds_and_starts_with_every_sign_of_the_leader(desk):
+def test_election_timeout_is_bounded_and_reset_by_leader(desk):
     due = desk.node.next_deadline_s
     assert 10.6 <= due <= 11.2
     desk.now_s = due - 0.001
@@ -49,12 +49,12 @@ def test_the_timer_is_drawn_within_its_bounds_and_starts_with_every_sign_of_the_
     assert len({ScriptedPeers(seed=seed).node.next_deadline_s for seed in range(9)}) > 5
 
 
-def test_nodes_draw_other_times(desk):
+def test_nodes_get_different_election_timeouts(desk):
     assert len({ScriptedPeers(seed=seed).node.next_deadline_s for seed in range(20)}) > 15
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_it_campaigns_with_the_prevotes_of_a_majority(size):
+def test_prevote_majority_starts_election(size):
     desk = ScriptedPeers(size=size)
     question = desk.start_prevote()
     for peer in desk.peers[: size // 2 - 1]:
@@ -72,8 +72,8 @@ def test_prevotes_of_an_earlier_round_do_not_count(desk):
     assert desk.syncobj_role == Role.FOLLOWER
 
 
-def test_a_prevote_granted_in_a_lower_term_counts(desk):
-    """Else the node with the highest term never wins."""
+def test_prevote_from_lower_term_counts(desk):
+    """Otherwise the node with the highest term could never win."""
     desk.receive("n2", Stale(7))
     question = desk.start_prevote()
     assert question.term == 7
@@ -81,8 +81,8 @@ def test_a_prevote_granted_in_a_lower_term_counts(desk):
     assert (desk.syncobj_role, desk.journal.term) == (Role.CANDIDATE, 8)
 
 
-def test_vote_requests_leave_when_the_own_vote_is_synced(desk):
-    """H5: who forgets its own vote could vote for another, and two would lead the term."""
+def test_vote_requests_wait_for_own_vote_sync(desk):
+    """H5: a node that forgot its own vote could vote again, and the term could have two leaders."""
     question = desk.start_prevote()
     desk.receive("n2", PreVoteReply(0, question.round, True))
     job = desk.journal.begin_sync()
@@ -96,7 +96,7 @@ def test_vote_requests_leave_when_the_own_vote_is_synced(desk):
     assert desk.sent() == [(peer, RequestVote(1, 1, 0, False)) for peer in desk.peers]
 
 
-def test_vote_requests_are_dropped_when_the_term_has_moved_on(desk):
+def test_vote_requests_are_dropped_after_term_change(desk):
     question = desk.start_prevote()
     desk.receive("n2", PreVoteReply(0, question.round, True))
     desk.receive("n3", append(1, 1, 0))
@@ -106,8 +106,8 @@ def test_vote_requests_are_dropped_when_the_term_has_moved_on(desk):
 
 
 @pytest.mark.parametrize("size", [5, 7])
-def test_votes_are_collected_not_counted(size):
-    """H11: duplicates and strangers elect nobody."""
+def test_duplicate_votes_count_once(size):
+    """H11: duplicate votes and votes from non-members do not count."""
     desk = ScriptedPeers(size=size)
     term = desk.campaign().term
     desk.receive("n2", *[Vote(term)] * 9)
@@ -119,7 +119,7 @@ def test_votes_are_collected_not_counted(size):
     assert desk.syncobj_role == Role.LEADER
 
 
-def test_a_vote_of_an_earlier_term_elects_nobody():
+def test_vote_from_earlier_term_is_ignored():
     desk = ScriptedPeers(size=5)
     first = desk.campaign().term
     desk.receive("n2", Vote(first))
@@ -132,7 +132,7 @@ def test_a_vote_of_an_earlier_term_elects_nobody():
     assert desk.syncobj_role == Role.LEADER
 
 
-def test_late_prevotes_and_votes_do_nothing_to_a_leader(desk):
+def test_leader_ignores_late_votes(desk):
     question = desk.start_prevote()
     desk.receive("n2", PreVoteReply(0, question.round, True))
     desk.sync()
@@ -145,7 +145,7 @@ def test_late_prevotes_and_votes_do_nothing_to_a_leader(desk):
     assert (desk.syncobj_role, desk.node.term, desk.journal.last_index) == (Role.LEADER, 1, last_index)
 
 
-def test_a_candidate_follows_who_was_elected(desk):
+def test_candidate_follows_elected_leader(desk):
     term = desk.campaign().term
     desk.receive("n3", append(term, 1, 0))
     assert (desk.syncobj_role, desk.node.leader_id) == (Role.FOLLOWER, "n3")
@@ -153,7 +153,7 @@ def test_a_candidate_follows_who_was_elected(desk):
     assert desk.syncobj_role == Role.FOLLOWER
 
 
-def test_an_election_that_nobody_wins_is_tried_again_after_a_prevote(desk):
+def test_split_vote_retries_with_prevote(desk):
     assert desk.campaign().term == 1
     assert desk.start_prevote().term == 1
     assert desk.journal.term == 1
@@ -162,22 +162,22 @@ def test_an_election_that_nobody_wins_is_tried_again_after_a_prevote(desk):
 # ---- as a voter -----------------------------------------------------------------------------------------
 
 
-def test_a_vote_leaves_when_it_is_synced(desk):
+def test_vote_is_sent_after_sync(desk):
     silent(desk).receive("n2", RequestVote(3, 1, 0, False))
     assert (desk.journal.vote, desk.sent()) == ("n2", [])
     desk.sync()
     assert desk.sent() == [("n2", Vote(3))]
 
 
-def test_a_vote_is_dropped_when_the_term_has_moved_on(desk):
+def test_vote_is_dropped_after_term_change(desk):
     silent(desk).receive("n2", RequestVote(3, 1, 0, False))
     desk.receive("n3", Stale(4))
     desk.sync()
     assert desk.sent_of_type(Vote) == []
 
 
-def test_it_votes_once_a_term_over_restarts_too(desk):
-    """H5: stock forgets an unsynced vote."""
+def test_node_votes_once_per_term_across_restarts(desk):
+    """H5: unmodified PySyncObj forgets an unsynced vote."""
     silent(desk).receive("n2", RequestVote(3, 1, 0, False))
     desk.sync()
     desk.sent()
@@ -194,7 +194,7 @@ def test_it_votes_once_a_term_over_restarts_too(desk):
 @pytest.mark.parametrize(("last_index", "last_term", "granted"), [
     (9, 1, False), (3, 2, False), (4, 2, True), (2, 3, True),
 ])  # fmt: skip
-def test_it_votes_only_for_a_log_as_good_as_its_own(desk, last_index, last_term, granted):
+def test_vote_requires_up_to_date_log(desk, last_index, last_term, granted):
     desk.replicate(1, 1, 2, term=2)
     desk.sync()
     desk.sent()
@@ -207,19 +207,19 @@ def test_it_votes_only_for_a_log_as_good_as_its_own(desk, last_index, last_term,
     assert desk.journal.term == 5
 
 
-def test_a_prevote_takes_no_term_and_no_vote(desk):
+def test_prevote_changes_neither_term_nor_vote(desk):
     silent(desk).receive("n2", PreVote(7, 1, 9, 9))
     assert desk.only_sent(PreVoteReply).granted
     assert (desk.journal.term, desk.journal.vote) == (0, None)
 
 
-def test_a_prevote_below_our_term_is_answered_with_it(desk):
+def test_stale_prevote_gets_current_term(desk):
     desk.receive("n2", Stale(7))
     desk.receive("n3", PreVote(6, 1, 9, 9))
     assert desk.only_sent(Stale) == Stale(7)
 
 
-def test_who_hears_a_leader_refuses_elections_and_keeps_its_term(desk):
+def test_follower_with_live_leader_rejects_elections(desk):
     """H16: stickiness."""
     desk.replicate(1)
     desk.sync()
@@ -237,7 +237,7 @@ def test_who_hears_a_leader_refuses_elections_and_keeps_its_term(desk):
     assert desk.node.term == 9
 
 
-def test_a_leader_refuses_elections(desk):
+def test_leader_rejects_elections(desk):
     term = desk.become_leader()
     desk.receive("n3", PreVote(9, 1, 50, 9))
     assert not desk.only_sent(PreVoteReply).granted
@@ -245,7 +245,7 @@ def test_a_leader_refuses_elections(desk):
     assert (desk.syncobj_role, desk.node.term) == (Role.LEADER, term)
 
 
-def test_an_election_that_the_leader_asked_for_passes(desk):
+def test_leadership_transfer_bypasses_stickiness(desk):
     desk.replicate(1)
     desk.sync()
     desk.sent()
@@ -254,7 +254,7 @@ def test_an_election_that_the_leader_asked_for_passes(desk):
     assert desk.sent() == [("n3", Vote(2))]
 
 
-def test_only_its_leader_can_make_it_campaign_at_once(desk):
+def test_only_leader_can_trigger_immediate_election(desk):
     desk.replicate(1)
     desk.sync()
     desk.receive("n3", TimeoutNow(1))
@@ -281,7 +281,7 @@ def asks_in_ms(desk: ScriptedPeers) -> int:
 
 
 @pytest.mark.parametrize(("size", "leader", "in_ms"), [(3, "n2", 30), (3, "n3", 30), (7, "n7", 30)])
-def test_the_first_of_those_left_asks_after_the_lead(size, leader, in_ms):
+def test_first_survivor_campaigns_after_leader_exit(size, leader, in_ms):
     desk = following(size, leader)
     desk.node.on_peer_exit(leader)
     assert (asks_in_ms(desk), desk.node.leader_id) == (in_ms, None)
@@ -289,7 +289,7 @@ def test_the_first_of_those_left_asks_after_the_lead(size, leader, in_ms):
     assert [peer for peer, _ in desk.sent_of_type(PreVote)] == desk.peers
 
 
-def test_each_has_a_slot_of_its_own_and_another_one_when_all_had_theirs():
+def test_survivors_campaign_in_separate_slots():
     slots = []
     for place in range(4):
         elections = ElectionState(5, SeededRandom(1), (600, 1_200), 10.0)
@@ -301,7 +301,7 @@ def test_each_has_a_slot_of_its_own_and_another_one_when_all_had_theirs():
     assert slots == [[30, 330], [105, 405], [180, 480], [255, 555]]
 
 
-def test_after_the_shorter_time_out_the_drawn_timer_goes_on():
+def test_random_timeout_resumes_after_fast_election():
     desk = following()
     desk.node.on_peer_exit("n2")
     begun_s = desk.now_s
@@ -314,7 +314,7 @@ def test_after_the_shorter_time_out_the_drawn_timer_goes_on():
     assert desk.node.elections.started_count == 0
 
 
-def test_stickiness_is_over_with_the_process_of_the_leader():
+def test_leader_exit_ends_stickiness():
     desk = following()
     desk.receive("n3", PreVote(1, 1, 50, 1))
     assert not desk.only_sent(PreVoteReply).granted
@@ -326,7 +326,7 @@ def test_stickiness_is_over_with_the_process_of_the_leader():
     assert desk.sent() == [("n3", Vote(2))]
 
 
-def test_who_grants_a_prevote_lets_its_own_turn_pass():
+def test_granting_prevote_skips_own_slot():
     desk = following()
     desk.node.on_peer_exit("n2")
     desk.receive("n3", PreVote(1, 1, 50, 1))
@@ -335,7 +335,7 @@ def test_who_grants_a_prevote_lets_its_own_turn_pass():
     assert asks_in_ms(desk) >= 600
 
 
-def test_what_is_heard_of_the_leader_takes_it_back():
+def test_leader_message_cancels_fast_election():
     desk = following()
     desk.node.on_peer_exit("n2")
     desk.receive("n2", append(1, 2, 1))
@@ -347,7 +347,7 @@ def test_what_is_heard_of_the_leader_takes_it_back():
     assert asks_in_ms(desk) == 30, "it may end once more"
 
 
-def test_the_end_of_another_process_means_nothing():
+def test_follower_exit_is_ignored():
     desk = following()
     due_s = desk.node.next_deadline_s
     desk.node.on_peer_exit("n3")
@@ -356,7 +356,7 @@ def test_the_end_of_another_process_means_nothing():
     assert not desk.only_sent(PreVoteReply).granted
 
 
-def test_a_leader_goes_on_without_the_others():
+def test_leader_ignores_peer_exit():
     desk = ScriptedPeers()
     term = desk.become_leader()
     for peer in desk.peers:
@@ -368,8 +368,8 @@ def test_a_leader_goes_on_without_the_others():
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_a_leader_that_no_majority_answers_steps_down(size):
-    """H9: stock serves stale reads for 30 s."""
+def test_leader_without_quorum_steps_down(size):
+    """H9: unmodified PySyncObj serves stale reads for 30 s."""
     desk = ScriptedPeers(size=size)
     term = desk.become_leader()
     desk.node.propose(b"x")
@@ -384,7 +384,7 @@ def test_a_leader_that_no_majority_answers_steps_down(size):
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_a_leader_that_a_majority_answers_goes_on(size):
+def test_leader_with_quorum_stays(size):
     desk = ScriptedPeers(size=size)
     term = desk.become_leader()
     for _ in range(50):
@@ -394,7 +394,7 @@ def test_a_leader_that_a_majority_answers_goes_on(size):
     assert (desk.syncobj_role, desk.node.term) == (Role.LEADER, term)
 
 
-def test_answers_of_another_term_or_of_strangers_are_no_quorum(desk):
+def test_stale_and_non_member_replies_are_no_quorum(desk):
     term = desk.become_leader()
     for _ in range(15):
         desk.receive("n2", ack(term - 1, 1))

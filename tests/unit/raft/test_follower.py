@@ -1,4 +1,4 @@
-"""Hazards of a follower (H1, H2, H5, H14 and the terms of messages): the test plays the leader."""
+"""Tests for follower hazards (H1, H2, H5, H14) and term handling, with a scripted leader."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def entry(desk: ScriptedPeers, index: int) -> RawEntry:
     return (desk.journal.read_payload(index), index, desk.journal.term_at(index))
 
 
-def test_an_append_is_acknowledged_when_it_is_synced_and_not_before(desk):
+def test_append_is_acknowledged_only_after_sync(desk):
     """H5."""
     desk.replicate(1, 1, 1)
     assert [message for _, message in desk.sent() if message.matched_index > 0] == []
@@ -31,7 +31,7 @@ def test_an_append_is_acknowledged_when_it_is_synced_and_not_before(desk):
     assert desk.sent() == []
 
 
-def test_a_sign_of_life_leaves_before_the_sync(desk):
+def test_heartbeat_reply_is_sent_before_sync(desk):
     desk.replicate(1)
     desk.sync()
     desk.sent()
@@ -49,7 +49,7 @@ def test_a_sign_of_life_leaves_before_the_sync(desk):
         assert desk.only_sent(Ack).matched_index == 2
 
 
-def test_it_acknowledges_nothing_while_its_term_is_not_synced(desk):
+def test_no_acknowledgement_before_term_is_synced(desk):
     """It could forget the term, vote again in it, and a second leader be elected."""
     desk.receive("n2", append(5, 1, 0))
     assert desk.only_sent(Ack).matched_index == 0
@@ -57,7 +57,7 @@ def test_it_acknowledges_nothing_while_its_term_is_not_synced(desk):
     assert desk.only_sent(Ack).matched_index == 1
 
 
-def test_part_of_a_batch_that_is_synced_is_acknowledged(desk):
+def test_synced_part_of_batch_is_acknowledged(desk):
     desk.replicate(1, 1)
     job = desk.journal.begin_sync()
     desk.replicate(1)
@@ -70,8 +70,8 @@ def test_part_of_a_batch_that_is_synced_is_acknowledged(desk):
 
 
 @pytest.mark.parametrize("again", [(2, 2), (2, 3), (3, 2)], ids=["the same", "a shorter one", "from the middle"])
-def test_a_batch_that_comes_again_removes_nothing(desk, again):
-    """H2: stock cuts behind the entry before the batch, and with it what was acknowledged."""
+def test_duplicate_batch_truncates_nothing(desk, again):
+    """H2: unmodified PySyncObj truncates after the batch's previous entry, losing acknowledged entries."""
     desk.replicate(1, 1, 1, 1)
     desk.sync()
     first, count = again
@@ -81,14 +81,14 @@ def test_a_batch_that_comes_again_removes_nothing(desk, again):
     assert desk.sent()[-1][1].matched_index == 5
 
 
-def test_a_late_heartbeat_removes_nothing(desk):
+def test_late_heartbeat_truncates_nothing(desk):
     desk.replicate(1, 1, 1)
     desk.sync()
     desk.receive("n2", append(1, 2, 1))
     assert desk.journal.last_index == 4
 
 
-def test_only_a_conflict_cuts_and_only_from_there(desk):
+def test_truncation_starts_at_first_conflict(desk):
     desk.replicate(1, 1, 1, 1)
     desk.sync()
     desk.receive("n3", append(2, 2, 1, make_entries(3, 1, 2)))
@@ -96,8 +96,8 @@ def test_only_a_conflict_cuts_and_only_from_there(desk):
     assert desk.journal.durable_index == 3
 
 
-def test_the_commit_index_of_a_leader_counts_only_up_to_what_was_matched(desk):
-    """H1: a tail of an older leader stands here; a heartbeat that names its index must not commit it."""
+def test_commit_index_is_capped_at_match_index(desk):
+    """H1: a heartbeat's commit index must not commit a tail left by an earlier leader."""
     desk.replicate(1, 1, 1)
     desk.sync()
     desk.receive("n3", append(2, 1, 0, commit=4))
@@ -109,14 +109,14 @@ def test_the_commit_index_of_a_leader_counts_only_up_to_what_was_matched(desk):
     assert desk.log == [1, 1, 1]
 
 
-def test_nothing_is_handed_out_before_it_is_synced_here(desk):
+def test_entries_are_applied_only_after_local_sync(desk):
     desk.replicate(1, 1, commit=3)
     assert desk.node.commit_queue.commit_index == 1
     desk.sync()
     assert desk.node.commit_queue.commit_index == 3
 
 
-def test_a_conflict_at_what_is_committed_stops_the_node(desk):
+def test_conflict_with_committed_entry_is_fatal(desk):
     desk.replicate(1, 1, commit=3)
     desk.sync()
     with pytest.raises(InternalError, match="contradicts"):
@@ -124,7 +124,7 @@ def test_a_conflict_at_what_is_committed_stops_the_node(desk):
     assert desk.log == [1, 1]
 
 
-def test_a_conflict_at_what_this_leader_has_matched_stops_the_node(desk):
+def test_conflict_with_matched_entry_is_fatal(desk):
     desk.replicate(1, 1)
     desk.sync()
     with pytest.raises(InternalError, match="contradicts"):
@@ -135,8 +135,8 @@ def test_a_conflict_at_what_this_leader_has_matched_stops_the_node(desk):
         desk.receive("n2", append(2, 2, 1, make_entries(3, 2)))
 
 
-def test_a_rejection_names_the_place_to_go_on_from(desk):
-    """H14: one round trip, whatever the tail is."""
+def test_rejection_includes_next_index(desk):
+    """H14: recovery takes one round trip for any tail."""
     desk.replicate(*[1] * 5, commit=3)
     desk.replicate(*[2] * 30, leader="n3", term=2, commit=3)
     desk.sync()
@@ -150,7 +150,7 @@ def test_a_rejection_names_the_place_to_go_on_from(desk):
     assert desk.log == [1, 1, 1, 3, 3]
 
 
-def test_a_cut_waits_for_a_sync_that_runs(desk):
+def test_truncation_waits_for_running_sync(desk):
     desk.replicate(1, 1, 1)
     job = desk.journal.begin_sync()
     desk.receive("n3", append(2, 2, 1, make_entries(3, 2)))
@@ -163,7 +163,7 @@ def test_a_cut_waits_for_a_sync_that_runs(desk):
     assert desk.sent_of_type(Ack)[-1][1].matched_index == 3
 
 
-def test_a_cut_that_waited_is_forgotten_when_the_term_moves_on(desk):
+def test_deferred_truncation_is_dropped_after_term_change(desk):
     desk.replicate(1, 1, 1)
     job = desk.journal.begin_sync()
     desk.receive("n3", append(2, 2, 1, make_entries(3, 2)))
@@ -174,8 +174,8 @@ def test_a_cut_that_waited_is_forgotten_when_the_term_moves_on(desk):
     assert desk.log == [1, 1, 1, 3]
 
 
-def test_an_acknowledgement_is_dropped_when_the_term_has_moved_on(desk):
-    """H3: it is never stamped anew."""
+def test_acknowledgement_is_dropped_after_term_change(desk):
+    """H3: an acknowledgement is never relabeled with a newer term."""
     desk.replicate(1, 1)
     desk.sent()
     desk.receive("n3", append(2, 9, 2))
@@ -184,7 +184,7 @@ def test_an_acknowledgement_is_dropped_when_the_term_has_moved_on(desk):
     assert [message for _, message in desk.sent() if isinstance(message, Ack)] == []
 
 
-def test_after_a_restart_what_is_synced_must_be_matched_anew(desk):
+def test_match_index_is_reset_by_restart(desk):
     desk.replicate(1, 1, 1)
     desk.sync()
     desk.disk.crash()
@@ -196,7 +196,7 @@ def test_after_a_restart_what_is_synced_must_be_matched_anew(desk):
     assert again.node.commit_queue.commit_index == 4
 
 
-def test_it_tells_who_leads(desk):
+def test_follower_reports_leader(desk):
     desk.replicate(1)
     assert desk.node.take_role_changes()[-1] == RoleChange(Role.FOLLOWER, 1, "n2")
     desk.start_prevote()
@@ -210,7 +210,7 @@ def test_it_tells_who_leads(desk):
 @pytest.mark.parametrize("message", [
     append(3, 1, 0, make_entries(2, 3)), RequestVote(3, 9, 3, False), RequestVote(3, 9, 3, True), TimeoutNow(3),
 ], ids=lambda message: type(message).__name__)  # fmt: skip
-def test_a_message_of_a_lower_term_is_dropped_and_answered_with_ours(desk, message):
+def test_stale_request_gets_current_term(desk, message):
     desk.receive("n2", append(4, 1, 0))
     desk.sync()
     desk.sent()
@@ -223,7 +223,7 @@ def test_a_message_of_a_lower_term_is_dropped_and_answered_with_ours(desk, messa
 @pytest.mark.parametrize("message", [
     Ack(3, 1, 0, 0, 9), Reject(3, 1, 0, 0, 9, 9), Vote(3), Stale(3), Lost(3, 9),
 ], ids=lambda message: type(message).__name__)  # fmt: skip
-def test_an_answer_of_a_lower_term_is_dropped(desk, message):
+def test_stale_reply_is_dropped(desk, message):
     desk.receive("n2", append(4, 1, 0))
     desk.sent()
     desk.receive("n3", message)
@@ -234,13 +234,13 @@ def test_an_answer_of_a_lower_term_is_dropped(desk, message):
 @pytest.mark.parametrize("message", [
     Ack(9, 1, 0, 0, 9), Reject(9, 1, 0, 0, 9, 9), Vote(9), Stale(9), Lost(9, 9), TimeoutNow(9), append(9, 5, 5),
 ], ids=lambda message: type(message).__name__)  # fmt: skip
-def test_any_message_of_a_higher_term_makes_a_leader_follow(desk, message):
+def test_higher_term_makes_leader_step_down(desk, message):
     desk.become_leader()
     desk.receive("n3", message)
     assert (desk.syncobj_role, desk.node.role, desk.node.term) == (Role.FOLLOWER, Role.FOLLOWER, 9)
 
 
-def test_two_leaders_of_a_term_stop_the_node(desk):
+def test_two_leaders_in_one_term_are_fatal(desk):
     desk.replicate(1)
     with pytest.raises(InternalError, match=r"election safety.*n3.*n2.*term 1"):
         desk.receive("n3", append(1, 1, 0))
@@ -250,12 +250,12 @@ def test_two_leaders_of_a_term_stop_the_node(desk):
         desk.receive("n3", append(term, 1, 0))
 
 
-def test_an_entry_of_a_term_above_its_leader_stops_the_node(desk):
+def test_entry_term_above_leader_term_is_fatal(desk):
     with pytest.raises(InternalError):
         desk.receive("n2", append(3, 1, 0, make_entries(2, 4)))
 
 
-def test_an_entry_that_syncobj_would_unpickle_is_refused_and_nothing_is_done(desk):
+def test_pickled_entry_is_rejected(desk):
     """H7."""
     for first in (b"\x00", b"\x02", b"\x03", b""):
         with pytest.raises(ProtocolError):
@@ -263,15 +263,15 @@ def test_an_entry_that_syncobj_would_unpickle_is_refused_and_nothing_is_done(des
     assert (desk.journal.last_index, desk.node.term) == (1, 0)
 
 
-def test_who_has_lost_what_it_acknowledged_stops(desk):
+def test_loss_of_acknowledged_entries_is_fatal(desk):
     desk.replicate(1, commit=1)
     desk.receive("n2", Lost(1, 2))
     with pytest.raises(DataDamaged, match="lost log entries"):
         desk.receive("n2", Lost(1, 3))
 
 
-def test_answers_count_from_voters_alone(desk):
-    """H11. A leader that our log does not know yet is followed: it may have been added meanwhile."""
+def test_only_voter_replies_count(desk):
+    """H11: a leader that is not in the local log yet is followed, because it may have been added since."""
     term = desk.become_leader()
     for message in (ack(term, 2), reject(term, 1, sequence=9, prev=9), Vote(term)):
         desk.receive("n9", message)

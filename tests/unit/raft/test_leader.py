@@ -1,4 +1,4 @@
-"""Hazards of a leader (H3, H5, H9, H14, H15) and reads: the test plays the followers."""
+"""Tests for leader hazards (H3, H5, H9, H14, H15) and reads, with scripted followers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def carrying(desk: ScriptedPeers, peer: str = "n2") -> list[Append]:
 # ---- commit rules ---------------------------------------------------------------------------------------
 
 
-def test_entries_leave_in_the_tick_that_appends_them_and_before_they_are_synced(desk):
+def test_entries_are_sent_before_local_sync(desk):
     desk.become_leader()
     desk.propose(b"a")
     assert desk.journal.needs_sync
@@ -38,8 +38,8 @@ def test_entries_leave_in_the_tick_that_appends_them_and_before_they_are_synced(
     assert (message.prev_index, [payload for _, payload in message.entries]) == (2, [b"\x01a"])
 
 
-def test_a_leader_does_not_count_what_it_has_not_synced(desk):
-    """H5: of three, one follower has it and the leader only in memory: one disk is no majority."""
+def test_leader_does_not_count_its_unsynced_entries(desk):
+    """H5: one synced follower and an unsynced leader are not a majority of three."""
     term = desk.become_leader()
     desk.propose(b"a")
     desk.receive("n2", ack(term, 3))
@@ -56,7 +56,7 @@ def test_a_leader_does_not_count_what_it_has_not_synced(desk):
     assert desk.node.commit_queue.commit_index == 3
 
 
-def test_nor_in_larger_groups():
+def test_unsynced_entries_do_not_count_in_larger_clusters():
     desk = ScriptedPeers(size=5)
     term = desk.become_leader()
     desk.propose(b"a")
@@ -67,7 +67,7 @@ def test_nor_in_larger_groups():
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_a_majority_of_disks_commits(size):
+def test_entry_commits_when_majority_has_synced(size):
     desk = ScriptedPeers(size=size)
     term = desk.become_leader()
     desk.propose(b"a")
@@ -81,8 +81,8 @@ def test_a_majority_of_disks_commits(size):
     assert desk.node.commit_queue.commit_index == 3
 
 
-def test_an_acknowledgement_of_an_earlier_leadership_does_not_count():
-    """H3: two of five hold it, and a late message makes it three."""
+def test_acknowledgement_from_earlier_term_is_ignored():
+    """H3: two of five nodes have the entry, and a stale message must not count as a third."""
     desk = ScriptedPeers(size=5)
     first = desk.become_leader()
     desk.propose(b"a")
@@ -101,7 +101,7 @@ def test_an_acknowledgement_of_an_earlier_leadership_does_not_count():
     assert desk.node.commit_queue.commit_index == before
 
 
-def test_a_rejection_of_an_earlier_leadership_resets_nothing(desk):
+def test_rejection_from_earlier_term_is_ignored(desk):
     first = desk.become_leader()
     desk.receive("n3", Stale(first + 1))
     second = desk.become_leader()
@@ -113,7 +113,7 @@ def test_a_rejection_of_an_earlier_leadership_resets_nothing(desk):
         assert carrying(desk) == []
 
 
-def test_entries_of_earlier_terms_are_committed_only_with_one_of_its_own():
+def test_earlier_term_entries_commit_only_with_current_term_entry():
     """Raft 5.4.2."""
     desk = ScriptedPeers()
     desk.replicate(1, 1)
@@ -129,7 +129,7 @@ def test_entries_of_earlier_terms_are_committed_only_with_one_of_its_own():
     assert (desk.node.commit_queue.commit_index, desk.node.role) == (4, Role.LEADER)
 
 
-def test_it_is_no_leader_for_others_until_its_first_entry_is_committed(desk):
+def test_leadership_is_reported_after_first_commit(desk):
     desk.win_election()
     with pytest.raises(NotLeader):
         desk.node.propose(b"x")
@@ -137,13 +137,13 @@ def test_it_is_no_leader_for_others_until_its_first_entry_is_committed(desk):
         desk.node.start_read()
 
 
-def test_who_acknowledges_more_than_there_is_stops_the_leader(desk):
+def test_acknowledgement_beyond_log_end_is_fatal(desk):
     term = desk.become_leader()
     with pytest.raises(InternalError, match="n2 acknowledged entry 9"):
         desk.receive("n2", ack(term, 9))
 
 
-def test_what_waits_when_leadership_goes_is_never_appended(desk):
+def test_queued_proposals_are_dropped_on_step_down(desk):
     term = desk.become_leader()
     desk.propose(b"in the log")
     desk.node.propose(b"waiting")
@@ -156,8 +156,8 @@ def test_what_waits_when_leadership_goes_is_never_appended(desk):
 # ---- replication ----------------------------------------------------------------------------------------
 
 
-def test_what_is_under_way_is_not_sent_again_when_something_before_it_is_acknowledged(desk):
-    """SyncObj pulls its cursor back with each success (line 1082)."""
+def test_acknowledgement_does_not_resend_inflight_entries(desk):
+    """SyncObj moves its next index back on every success (line 1082)."""
     term = desk.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
         desk.propose(data)
@@ -171,7 +171,7 @@ def test_what_is_under_way_is_not_sent_again_when_something_before_it_is_acknowl
     assert [(message.prev_index, len(message.entries)) for message in carrying(desk)] == [(6, 1)]
 
 
-def test_nor_when_our_sync_comes_later(desk):
+def test_late_local_sync_does_not_resend_inflight_entries(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.propose(b"b")
@@ -182,8 +182,8 @@ def test_nor_when_our_sync_comes_later(desk):
     assert carrying(desk) == []
 
 
-def test_a_rejection_resets_the_cursor_once(desk):
-    """H14: each append under way is rejected too; those answers change nothing."""
+def test_rejection_resets_next_index_once(desk):
+    """H14: the other in-flight appends are rejected too, and those rejections are ignored."""
     term = desk.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
         desk.propose(data)
@@ -199,8 +199,8 @@ def test_a_rejection_resets_the_cursor_once(desk):
     assert carrying(desk) == []
 
 
-def test_a_rejection_of_what_was_sent_after_a_reset_counts(desk):
-    """One reset a round trip, and each that is due."""
+def test_rejection_after_reset_is_handled(desk):
+    """There is at most one reset per round trip, and no necessary reset is missed."""
     desk.replicate(1, 1, 1)
     term = desk.win_election()
     desk.sync()
@@ -213,7 +213,7 @@ def test_a_rejection_of_what_was_sent_after_a_reset_counts(desk):
         assert (message.prev_index, len(message.entries)) == (matched, 5 - matched)
 
 
-def test_a_member_that_does_not_answer_is_not_flooded(desk):
+def test_unresponsive_follower_is_not_flooded(desk):
     """H15."""
     desk.become_leader()
     data = bytes(100_000)
@@ -247,8 +247,8 @@ def test_a_member_that_does_not_answer_is_not_flooded(desk):
     assert carrying(desk)[0].prev_index == matched
 
 
-def test_messages_are_bounded_in_bytes_but_hold_an_entry_of_any_size(desk):
-    """H12: stock breaks at 128 KiB."""
+def test_messages_are_size_limited_but_fit_any_entry(desk):
+    """H12: unmodified PySyncObj fails at 128 KiB."""
     desk.become_leader()
     sizes = [300_000] * 6 + [5_000_000, 10, 10]
     for size in sizes:
@@ -281,7 +281,7 @@ def test_old_entries_are_sent_from_the_disk(desk):
     assert payloads == [b"\x01%d " % number + bytes(80_000) for number in range(20)]
 
 
-def test_heartbeats_go_out_when_nothing_else_did(desk):
+def test_heartbeats_are_sent_when_idle(desk):
     term = desk.become_leader()
     desk.wait(0.151)
     beats = desk.sent_of_type(Append)
@@ -296,7 +296,7 @@ def test_heartbeats_go_out_when_nothing_else_did(desk):
     assert [message.term for message in [beats[0][1]]] == [term]
 
 
-def test_followers_are_told_soon_that_the_commit_index_moved(desk):
+def test_commit_index_is_sent_promptly(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
@@ -311,8 +311,8 @@ def test_followers_are_told_soon_that_the_commit_index_moved(desk):
     assert desk.sent() == []
 
 
-def test_a_lone_entry_takes_one_tick_of_the_library(desk, monkeypatch):
-    """Appended, sent to both, and what was acknowledged before it committed."""
+def test_single_entry_takes_one_tick(desk, monkeypatch):
+    """One tick appends the entry, sends it to both followers and commits earlier acknowledged entries."""
     term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
@@ -329,7 +329,7 @@ def test_a_lone_entry_takes_one_tick_of_the_library(desk, monkeypatch):
     assert len(ticks) == 1
 
 
-def test_or_with_the_next_entry(desk):
+def test_commit_index_is_sent_with_next_entry(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
@@ -345,7 +345,7 @@ def test_or_with_the_next_entry(desk):
     assert desk.sent() == []
 
 
-def test_an_acknowledgement_of_what_is_committed_wants_no_turn(desk):
+def test_redundant_acknowledgement_needs_no_turn(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
@@ -368,7 +368,7 @@ def test_a_lost_append_is_found_by_the_next_heartbeat(desk):
     assert (probe.prev_index, probe.prev_term) == (3, term)
 
 
-def test_a_member_that_needs_what_is_compacted_is_left_alone(desk):
+def test_follower_behind_compacted_log_gets_no_appends(desk):
     term = desk.become_leader()
     for _ in range(40):
         desk.propose(bytes(100_000))
@@ -393,8 +393,8 @@ def test_a_member_that_needs_what_is_compacted_is_left_alone(desk):
 # ---- a member that lost data ------------------------------------------------------------------------------
 
 
-def test_who_rejects_what_it_had_acknowledged_is_told(desk):
-    """A disk that lies, or an old copy of a data directory."""
+def test_follower_that_lost_entries_is_notified(desk):
+    """This happens with a disk that ignores syncs, or with an outdated copy of a data directory."""
     term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
@@ -408,8 +408,8 @@ def test_who_rejects_what_it_had_acknowledged_is_told(desk):
     assert carrying(desk) == []
 
 
-def test_a_rejection_that_was_overtaken_by_an_acknowledgement_accuses_nobody(desk):
-    """The follower rejected the second of two, then got the first: the answers arrive the other way round."""
+def test_reordered_rejection_is_not_data_loss(desk):
+    """The follower rejected the second append and then accepted the first, and the replies were reordered."""
     term = desk.become_leader()
     desk.propose(b"a")
     desk.propose(b"b")
@@ -426,7 +426,7 @@ def test_a_rejection_that_was_overtaken_by_an_acknowledgement_accuses_nobody(des
 # ---- reads ----------------------------------------------------------------------------------------------
 
 
-def test_a_read_is_answered_when_a_majority_has_answered_a_round_that_began_after_it(desk):
+def test_read_waits_for_quorum_of_later_round(desk):
     """H9."""
     term = desk.become_leader()
     ticket = desk.node.start_read()
@@ -442,7 +442,7 @@ def test_a_read_is_answered_when_a_majority_has_answered_a_round_that_began_afte
     assert desk.node.reads.take() == []
 
 
-def test_a_read_does_not_count_on_a_round_under_way(desk):
+def test_read_ignores_round_in_progress(desk):
     term = desk.become_leader()
     first = desk.node.start_read()
     desk.tick()
@@ -471,7 +471,7 @@ def test_a_read_needs_a_majority(size):
     assert desk.node.reads.take() == [ReadResult(ticket, 2)]
 
 
-def test_reads_end_when_leadership_goes(desk):
+def test_reads_fail_on_step_down(desk):
     term = desk.become_leader()
     ticket = desk.node.start_read()
     desk.tick()
@@ -479,7 +479,7 @@ def test_reads_end_when_leadership_goes(desk):
     assert desk.node.reads.take() == [ReadResult(ticket, None)]
 
 
-def test_rounds_of_an_earlier_leadership_confirm_nothing(desk):
+def test_rounds_from_earlier_term_confirm_no_reads(desk):
     first = desk.become_leader()
     desk.node.start_read()
     desk.tick()
@@ -493,7 +493,7 @@ def test_rounds_of_an_earlier_leadership_confirm_nothing(desk):
     assert desk.node.reads.take() == []
 
 
-def test_a_group_of_one_answers_reads_at_once():
+def test_single_node_confirms_reads_immediately():
     desk = ScriptedPeers(size=1)
     desk.tick()
     desk.sync()
@@ -502,13 +502,13 @@ def test_a_group_of_one_answers_reads_at_once():
     assert desk.node.reads.take() == [ReadResult(ticket, 2)]
 
 
-def test_the_clocks_of_members_are_measured(desk):
+def test_clock_offsets_are_measured(desk):
     term = desk.become_leader()
     desk.receive("n2", Ack(term, 1, 0, 9_000_000, 2))
     assert desk.node._peer_clocks_ms["n2"] == 9_000_000 - round(desk.now_s * 1000)
 
 
-def test_a_vote_that_arrives_twice_makes_no_second_leadership(desk):
+def test_duplicate_vote_does_not_restart_leadership(desk):
     term = desk.become_leader()
     desk.receive("n2", Vote(term))
     desk.receive("n3", Vote(term))
@@ -518,7 +518,7 @@ def test_a_vote_that_arrives_twice_makes_no_second_leadership(desk):
 # ---- non-voters -------------------------------------------------------------------------------------------
 
 
-def test_who_has_the_end_of_the_log_as_it_was_a_moment_ago_keeps_up():
+def test_follower_near_log_end_is_caught_up():
     progress = PeerProgress(11, 0.0, is_voter=False)
     progress.match_index = 9
     progress.update_caught_up(10, 0.5)

@@ -1,4 +1,4 @@
-"""Leadership is handed over without an entry lost or a proposal left hanging."""
+"""Tests that leadership transfer loses no entries and leaves no proposal pending."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def desk() -> ScriptedPeers:
     return ScriptedPeers()
 
 
-def test_the_next_leader_is_told_once_it_has_everything_and_proposals_pause_until_then(desk):
+def test_transfer_pauses_proposals_until_target_catches_up(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     assert desk.node.transfer_leadership("n2") == "n2"
@@ -35,7 +35,7 @@ def test_the_next_leader_is_told_once_it_has_everything_and_proposals_pause_unti
     assert (desk.syncobj_role, desk.node.transfer_target) == (Role.FOLLOWER, None)
 
 
-def test_what_is_not_synced_here_is_not_had_by_syncobj_and_waits_too(desk):
+def test_transfer_waits_for_unsynced_entries(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.node.transfer_leadership("n2")
@@ -47,7 +47,7 @@ def test_what_is_not_synced_here_is_not_had_by_syncobj_and_waits_too(desk):
     assert desk.sent_of_type(TimeoutNow) == [("n2", TimeoutNow(term))]
 
 
-def test_after_the_deadline_the_old_leader_goes_on(desk):
+def test_leader_resumes_after_transfer_timeout(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
@@ -62,14 +62,14 @@ def test_after_the_deadline_the_old_leader_goes_on(desk):
     assert desk.sent_of_type(TimeoutNow) == []
 
 
-def test_without_a_target_the_member_that_has_most_is_taken(desk):
+def test_default_target_has_longest_log(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.receive("n3", ack(term, 3))
     assert desk.node.transfer_leadership(None) == "n3"
 
 
-def test_among_some_it_is_the_one_of_them_that_has_most(desk):
+def test_best_of_given_targets_is_chosen(desk):
     term = desk.become_leader()
     desk.propose(b"a")
     desk.receive("n3", ack(term, 3))
@@ -77,7 +77,7 @@ def test_among_some_it_is_the_one_of_them_that_has_most(desk):
     assert desk.node.transfer_leadership(None, ["n2", "n3"]) == "n3"
 
 
-def test_who_cannot_hand_over_says_so(desk):
+def test_impossible_transfer_is_rejected(desk):
     with pytest.raises(NotLeader):
         desk.node.transfer_leadership("n2")
     desk.become_leader()
@@ -93,7 +93,7 @@ def test_who_cannot_hand_over_says_so(desk):
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_a_group_under_load_hands_over_and_loses_nothing(size):
+def test_transfer_under_load_loses_no_entries(size):
     group = SimGroup(2, size)
     group.start_all()
     old = group.elect()

@@ -1,4 +1,4 @@
-"""What members say to each other: every kind comes back as it was written, and nothing else comes in."""
+"""Tests for encoding and validating Raft messages."""
 
 from __future__ import annotations
 
@@ -49,23 +49,23 @@ ONE_OF_EACH = [
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
-def test_it_comes_back_as_it_was(message):
+def test_message_round_trips(message):
     assert decode(encode(message)) == message
 
 
-def test_there_is_one_of_each():
+def test_every_message_has_a_case():
     assert {type(message) for message in ONE_OF_EACH} == set(messages._KINDS)
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
-def test_every_message_has_the_term_of_its_sender_first(message):
+def test_first_field_is_sender_term(message):
     values = cbor2.loads(encode(message))
     assert values[1] == message.term
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
 @pytest.mark.parametrize("wrong", [-1, 1 << 63, "x", None, 1.0, b"\x01", [], [1], {}, True, 2], ids=repr)
-def test_a_field_of_another_kind_is_refused(message, wrong):
+def test_wrong_field_type_is_rejected(message, wrong):
     whole = cbor2.loads(encode(message))
     for at in range(1, len(whole)):
         if type(whole[at]) is type(wrong) and wrong not in (-1, 1 << 63, [1]):  # a value that may be
@@ -77,7 +77,7 @@ def test_a_field_of_another_kind_is_refused(message, wrong):
 
 
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
-def test_fields_too_many_or_too_few_are_refused(message):
+def test_wrong_field_count_is_rejected(message):
     values = cbor2.loads(encode(message))
     for other in ([*values, 0], values[:-1]):
         with pytest.raises(ProtocolError, match="fields, expected"):
@@ -91,7 +91,7 @@ def test_fields_too_many_or_too_few_are_refused(message):
 @pytest.mark.parametrize(
     "data", [b"", b"\x80", b"\x81\x61a", b"\x82\x18\x63\x01", b"\x82\x00\x01", b"\xa0", b"\x82\xf5\x01"]
 )
-def test_what_is_no_message_is_refused(data):
+def test_malformed_message_is_rejected(data):
     with pytest.raises(ProtocolError):
         decode(data)
 
@@ -106,7 +106,7 @@ def test_entries_are_checked(entries):
         decode(cbor2.dumps([5, 1, 1, 0, 0, 1, 0, 1, entries]))
 
 
-def test_the_largest_entry_passes_and_a_larger_one_does_not():
+def test_entry_size_limit_is_exact():
     largest = b"\x01" + bytes(limits.ENTRY_BYTES_MAX)
     assert decode(encode(Append(1, 1, 0, 0, 1, 0, 1, ((1, largest),)))).entries == ((1, largest),)
     with pytest.raises(ProtocolError):
@@ -114,7 +114,7 @@ def test_the_largest_entry_passes_and_a_larger_one_does_not():
 
 
 @given(st.binary(max_size=60))
-def test_bytes_of_any_kind_are_a_message_or_refused(data):
+def test_arbitrary_bytes_decode_or_are_rejected(data):
     try:
         message = decode(data)
     except ProtocolError:

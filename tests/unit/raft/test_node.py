@@ -17,7 +17,7 @@ from tq.sim.random import SeededRandom
 from tq.system import RealClock, RealDisk, RealRandom
 
 
-def test_one_turn_makes_a_leader_and_one_commits_an_entry():
+def test_election_and_commit_take_one_turn_each():
     node = open_node(SimDisk())
     assert (node.role, node.is_leader, node.leader_id, node.wait_ms()) == (Role.FOLLOWER, False, None, 0)
     with pytest.raises(NotLeader):
@@ -35,7 +35,7 @@ def test_one_turn_makes_a_leader_and_one_commits_an_entry():
     assert take_all(node) == []
 
 
-def test_entries_are_handed_out_within_the_bytes_asked_for_but_at_least_one():
+def test_take_committed_respects_byte_limit():
     node = open_leader(SimDisk())
     for size in (10, 10, 10, 500, 10):
         node.propose(bytes(size))
@@ -46,7 +46,7 @@ def test_entries_are_handed_out_within_the_bytes_asked_for_but_at_least_one():
     assert taken == [[10, 10], [10], [500], [10]]
 
 
-def test_a_restart_begins_behind_what_the_store_has_applied():
+def test_restart_resumes_after_applied_index():
     disk = SimDisk()
     commit(open_leader(disk), b"a", b"b", b"c")
     disk.crash()
@@ -58,8 +58,8 @@ def test_a_restart_begins_behind_what_the_store_has_applied():
     assert take_all(node) == [Entry(4, 1, b"b"), Entry(5, 1, b"c"), Entry(6, 2, b""), Entry(7, 3, b"")]
 
 
-def test_a_leader_has_handed_out_all_before_it_is_one():
-    """What was synced and not known to be committed is committed before LEADER is told."""
+def test_leader_delivers_all_entries_before_reporting_role():
+    """Synced entries with unknown commit status are committed before the node reports that it leads."""
     disk = SimDisk()
     commit(open_leader(disk), b"a", b"b")
     disk.crash()
@@ -70,8 +70,8 @@ def test_a_leader_has_handed_out_all_before_it_is_one():
     assert [entry.data for entry in take_all(node)] == [b"", b"", b"a", b"b", b""]
 
 
-def test_each_entry_is_handed_out_once_even_if_its_taker_fails():
-    """H8: the entry whose apply raised does not come again, nor does the one before."""
+def test_entry_is_delivered_once_even_if_apply_fails():
+    """H8: neither the entry whose apply raised nor its predecessor is delivered again."""
     node = open_leader(SimDisk())
     node.propose(b"a")
     node.propose(b"b")
@@ -90,7 +90,7 @@ def test_committed_entries_can_be_read_again():
         node.commit_queue.read(3, 7)
 
 
-def test_with_a_thread_nothing_is_committed_before_the_sync_and_the_turn_does_not_wait():
+def test_threaded_sync_delays_commit_without_blocking():
     late = LateSync()
     node = open_node(SimDisk(), sync=late)
     rings = []
@@ -163,7 +163,7 @@ def test_a_bug_stops_the_node():
         node.propose(b"x")
 
 
-def test_compaction_and_restart_behind_it():
+def test_restart_after_compaction():
     disk = SimDisk()
     node = open_leader(disk)
     for number in range(60):
@@ -184,7 +184,7 @@ def test_compaction_and_restart_behind_it():
         open_node(disk, applied=0)
 
 
-def test_what_was_not_handed_out_is_not_compacted():
+def test_undelivered_entries_are_not_compacted():
     node = open_leader(SimDisk())
     node.propose(b"a")
     node.turn()
@@ -192,7 +192,7 @@ def test_what_was_not_handed_out_is_not_compacted():
         node.compact(3)
 
 
-def test_a_store_ahead_of_the_log_is_damage():
+def test_store_ahead_of_log_is_corruption():
     disk = SimDisk()
     commit(open_leader(disk), b"a")
     disk.crash()
@@ -200,7 +200,7 @@ def test_a_store_ahead_of_the_log_is_damage():
         open_node(disk, applied=9)
 
 
-def test_terms_rise_with_each_life_even_if_the_power_goes():
+def test_term_increases_across_power_losses():
     disk = SimDisk()
     terms = []
     for seed in range(10):
@@ -209,7 +209,7 @@ def test_terms_rise_with_each_life_even_if_the_power_goes():
     assert terms == list(range(1, 11))
 
 
-def test_an_idle_node_does_nothing_to_the_disk():
+def test_idle_node_does_no_disk_io():
     disk, clock = SimDisk(), VirtualClock()
     node = open_leader(disk, clock=clock)
     steps = disk.steps
@@ -220,12 +220,12 @@ def test_an_idle_node_does_nothing_to_the_disk():
     assert (node.term, node.last_index) == (1, 2)
 
 
-def test_too_many_peers_are_refused_and_the_files_closed():
+def test_too_many_peers_are_rejected_and_files_closed():
     with pytest.raises(Unsupported):
         open_node(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
 
 
-def test_statistics():
+def test_statistics_are_reported():
     clock = VirtualClock()
     node = open_leader(SimDisk(), clock=clock)
     commit(node, b"a")
@@ -237,8 +237,8 @@ def test_statistics():
     assert facts.journal_segments == 1
 
 
-def test_a_real_disk(tmp_path):
-    """The same through the kernel's files: segments roll, are compacted, and come back."""
+def test_node_works_on_real_disk(tmp_path):
+    """Segments roll over, are compacted and are recovered on a real file system."""
     clock = RealClock()
 
     def start(applied: int) -> Node:
@@ -279,8 +279,8 @@ def leader_on_thread():
     return node
 
 
-def test_a_group_does_not_wait_for_a_sync_to_confirm_a_read():
-    """A slow disk holds up what is written, and nothing else."""
+def test_read_confirmation_does_not_wait_for_sync():
+    """A slow disk delays only writes."""
     group = SimGroup(1, 3)
     for member in group.members.values():
         member.sync_ms = (1, 2)

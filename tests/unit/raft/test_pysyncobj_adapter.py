@@ -1,4 +1,4 @@
-"""The library in use is the one that was checked, as installed; and what we hand it holds its end up."""
+"""Tests that the installed PySyncObj is the audited version, and that the adapter meets its expectations."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ def core_on(journal, now_s: float = 0.0) -> SyncObjAdapter:
     return SyncObjAdapter("n1", [], journal, applied_index=journal.commit_index, now_s=now_s, fallback_s=1.2)
 
 
-def test_the_library_is_the_version_that_was_checked():
+def test_library_version_is_pinned():
     assert version("pysyncobj") == pysyncobj.syncobj.VERSION == pysyncobj_adapter.VERSION
 
 
-def test_its_file_is_unmodified():
+def test_library_source_is_unmodified():
     path = Path(pysyncobj.syncobj.__file__)
     assert hashlib.sha256(path.read_bytes()).hexdigest() == SYNCOBJ_SHA256
 
 
-def test_the_object_in_use_is_a_plain_syncobj_with_its_own_methods():
-    """No subclass, no method replaced on the class or the object, no name of the module left changed."""
+def test_syncobj_is_not_subclassed_or_patched():
+    """There is no subclass, no replaced method and no module attribute left modified."""
     names = dict(vars(pysyncobj.syncobj))
     methods = dict(vars(SyncObj))
     node = open_leader(SimDisk())
@@ -51,20 +51,20 @@ def test_the_object_in_use_is_a_plain_syncobj_with_its_own_methods():
             assert function.__code__.co_filename == pysyncobj.syncobj.__file__, name
 
 
-def test_another_version_is_refused(monkeypatch):
+def test_other_version_is_rejected(monkeypatch):
     monkeypatch.setattr(pysyncobj.syncobj, "VERSION", "0.3.18")
     with pytest.raises(ImportError, match=r"0\.3\.17.*0\.3\.18"):
         pysyncobj_adapter._check_library()
 
 
 @pytest.mark.parametrize("name", ["createJournal", "monotonicTime"])
-def test_a_missing_name_is_refused(monkeypatch, name):
+def test_missing_attribute_is_rejected(monkeypatch, name):
     monkeypatch.delattr(pysyncobj.syncobj, name)
     with pytest.raises(ImportError, match="modified"):
         pysyncobj_adapter._check_library()
 
 
-def test_the_clock_is_ours_during_a_call_and_only_then():
+def test_clock_is_replaced_only_during_calls():
     theirs = pysyncobj.syncobj.monotonicTime
     journal = open_test_journal(SimDisk())
     core = core_on(journal, now_s=0.0)
@@ -82,7 +82,7 @@ def test_the_clock_is_ours_during_a_call_and_only_then():
     assert pysyncobj.syncobj.monotonicTime is theirs
 
 
-def test_its_own_timers_never_fire():
+def test_library_timers_never_fire():
     journal = open_test_journal(SimDisk())
     core = core_on(journal)
     for now_s in range(0, 10_000_000, 1_000_000):
@@ -91,8 +91,8 @@ def test_its_own_timers_never_fire():
     assert journal.term == 0
 
 
-def test_it_counts_itself_before_anything_is_synced():
-    """The reason for the guard: SyncObj alone commits what is in memory only (hazard of lines 658-660)."""
+def test_library_counts_unsynced_entries():
+    """SyncObj on its own commits entries that are only in memory (lines 658-660), which is why the guard exists."""
     journal = open_test_journal(SimDisk())
     core = core_on(journal)
     core.campaign(0.0)
@@ -110,7 +110,7 @@ def test_a_leader_does_not_campaign():
         core.campaign(0.1)
 
 
-def test_all_that_is_queued_is_appended_in_one_tick():
+def test_queued_entries_are_appended_in_one_tick():
     journal = open_test_journal(SimDisk(), segment_bytes=1 << 30)
     core = core_on(journal)
     core.campaign(0.0)
@@ -120,7 +120,7 @@ def test_all_that_is_queued_is_appended_in_one_tick():
     assert journal.last_index == 3002
 
 
-def test_a_tick_that_may_not_send_appends_and_the_next_one_sends():
+def test_muted_tick_appends_and_next_tick_sends():
     sent: list[tuple[str, int]] = []
 
     def on_append(peer: str, prev_index: int, _prev_term: int, count: int) -> bool:
@@ -144,8 +144,8 @@ def test_a_tick_that_may_not_send_appends_and_the_next_one_sends():
         sent.clear()
 
 
-def test_a_member_is_the_same_however_often_it_is_made():
-    """SyncObj pickles one that is added."""
+def test_equal_members_are_interchangeable():
+    """SyncObj pickles a member when it is added."""
     member = pysyncobj_adapter.SyncObjNode("n2")
     again = pickle.loads(pickle.dumps(member))
     assert again is not member
@@ -178,7 +178,7 @@ def test_the_log_begins_with_the_base_entry(journal):
         payload[1:]
 
 
-def test_slices_copy_nothing_and_are_right(journal):
+def test_log_slices_are_correct_views(journal):
     log = SyncObjLog(journal)
     base = journal.base_index
     tail = log[3:]
@@ -192,7 +192,7 @@ def test_slices_copy_nothing_and_are_right(journal):
         tail[len(tail)]
 
 
-def test_what_syncobj_must_not_do_is_refused(journal):
+def test_forbidden_log_operations_are_rejected(journal):
     log = SyncObjLog(journal)
     for forbidden in (log.clear, lambda: log.deleteEntriesFrom(3), lambda: log.deleteEntriesTo(3)):
         with pytest.raises(InternalError):

@@ -30,7 +30,7 @@ def sync(node: Node) -> None:
     node.on_synced()
 
 
-def test_alone_it_leads_at_once_but_says_so_only_when_its_first_entry_is_synced(node):
+def test_single_node_reports_leadership_after_first_sync(node):
     assert node._needs_tick
     node.tick()
     assert (node.role, node.term, node.commit_queue.commit_index) == (Role.CANDIDATE, 1, 1)
@@ -45,7 +45,7 @@ def test_alone_it_leads_at_once_but_says_so_only_when_its_first_entry_is_synced(
     assert not node._needs_tick
 
 
-def test_it_never_ticks_over_what_is_not_synced(leader):
+def test_no_tick_while_entries_are_unsynced(leader):
     """SyncObj would count the entry as committed (H5; line 660)."""
     leader.propose(b"x")
     leader.tick()
@@ -65,7 +65,7 @@ def test_it_never_ticks_over_what_is_not_synced(leader):
     assert leader.commit_queue.commit_index == 3
 
 
-def test_it_does_not_campaign_over_what_is_not_synced(node):
+def test_no_election_while_entries_are_unsynced(node):
     node.journal.set_term(4, None)
     with pytest.raises(InternalError, match="must not tick"):
         node.tick()
@@ -85,7 +85,7 @@ def test_proposals_get_the_term_and_index_they_are_committed_at(leader):
     assert leader.commit_queue.commit_index == 6
 
 
-def test_what_waits_when_leadership_goes_is_not_taken_up_by_the_next(leader):
+def test_queued_proposals_do_not_survive_step_down(leader):
     leader.propose(b"in the log")
     leader.tick()
     leader.propose(b"waiting")
@@ -103,12 +103,12 @@ def test_what_waits_when_leadership_goes_is_not_taken_up_by_the_next(leader):
 
 
 @pytest.mark.parametrize("size", [0, limits.ENTRY_BYTES_MAX + 1])
-def test_entries_have_bounds(leader, size):
+def test_entry_size_is_limited(leader, size):
     with pytest.raises(InvalidRequest):
         leader.propose(bytes(size))
 
 
-def test_proposals_in_flight_have_bounds(leader):
+def test_inflight_proposals_are_limited(leader):
     for _ in range(limits.RAFT_PROPOSALS_MAX):
         leader.propose(b"x")
     with pytest.raises(Backpressure):
@@ -125,8 +125,8 @@ def test_proposals_in_flight_have_bounds(leader):
         leader.propose(b"x")
 
 
-def test_messages_of_strangers_are_dropped(leader):
-    """H7, H11: nobody is a member but this node, so no vote, append or admin message of anybody counts."""
+def test_non_member_messages_are_dropped(leader):
+    """H7, H11: this node is the only member, so it ignores all votes, appends and admin messages."""
     for message in (b"", b"\x80", b'{"type": "response_vote"}'):
         leader.receive("n9", message)
     leader.tick()
@@ -134,13 +134,13 @@ def test_messages_of_strangers_are_dropped(leader):
     assert leader.take_messages() == []
 
 
-def test_a_group_has_a_bound():
+def test_cluster_size_is_limited():
     with pytest.raises(Unsupported, match="at most 7"):
         open_node(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
     open_node(SimDisk(), peers=["n1"])
 
 
-def test_a_commit_index_that_goes_back_stops_the_node(leader):
+def test_decreasing_commit_index_is_fatal(leader):
     leader.commit_queue.commit_index += 1
     with pytest.raises(InternalError, match="commit index decreased"):
         leader.on_synced()

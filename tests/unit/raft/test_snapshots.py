@@ -1,4 +1,4 @@
-"""A snapshot that arrives: whole or not there, whatever happens in between; and what the guard makes of it."""
+"""Tests for sending, receiving and atomically installing snapshots."""
 
 from __future__ import annotations
 
@@ -60,11 +60,11 @@ def disk() -> SimDisk:
     return SimDisk()
 
 
-def test_a_name_tells_all_of_it():
+def test_file_name_encodes_metadata():
     assert SnapshotId.from_name(id_of().name) == id_of()
 
 
-def test_parts_are_taken_in_order_and_once(disk):
+def test_chunks_are_accepted_in_order_and_once(disk):
     incoming = IncomingSnapshot(disk)
     assert incoming.write_part(id_of(), 0, b"") == 0
     assert incoming.write_part(id_of(), 0, DATA[:100]) == 100
@@ -86,7 +86,7 @@ def small_parts(monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_goes_on_behind_what_was_synced_after_a_power_failure(disk, small_parts, seed):
+def test_transfer_resumes_after_power_loss(disk, small_parts, seed):
     incoming = IncomingSnapshot(disk)
     for offset in range(0, 2000, 100):
         assert incoming.write_part(id_of(), offset, DATA[offset : offset + 100]) == offset + 100
@@ -98,8 +98,8 @@ def test_it_goes_on_behind_what_was_synced_after_a_power_failure(disk, small_par
     assert incoming.finish()
 
 
-def test_parts_share_a_sync(disk, small_parts, monkeypatch):
-    """Each of them holds up the loop."""
+def test_chunks_share_a_sync(disk, small_parts, monkeypatch):
+    """Each sync blocks the event loop."""
     syncs = []
     sync = SimFile.sync
     monkeypatch.setattr(SimFile, "sync", lambda file: (syncs.append(file.size()), sync(file)))
@@ -109,8 +109,8 @@ def test_parts_share_a_sync(disk, small_parts, monkeypatch):
     assert syncs == [*range(300, len(DATA), 300), len(DATA)]
 
 
-def test_one_without_room_is_refused_and_taken_when_there_is_room(disk):
-    """Twice its size: the store that is made of it needs as much."""
+def test_snapshot_is_rejected_until_there_is_space(disk):
+    """A snapshot needs twice its size, because the store is built from it."""
     incoming = IncomingSnapshot(disk)
     assert incoming.write_part(id_of(), 0, DATA[:1000]) == 1000
     assert (incoming.rejection, incoming.progress) == (None, (1000, len(DATA)))
@@ -126,8 +126,8 @@ def test_one_without_room_is_refused_and_taken_when_there_is_room(disk):
 
 
 @pytest.mark.parametrize("call", ["write", "sync"])
-def test_a_disk_that_is_full_all_the_same_takes_the_whole_file_with_it(disk, monkeypatch, call):
-    """After a sync that failed nobody knows what the file holds."""
+def test_full_disk_discards_partial_file(disk, monkeypatch, call):
+    """After a failed sync, the file's content is unknown."""
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA[:1000])
     with monkeypatch.context() as patch:
@@ -143,7 +143,7 @@ def test_a_disk_that_is_full_all_the_same_takes_the_whole_file_with_it(disk, mon
     assert incoming.finish()
 
 
-def test_a_disk_that_fails_otherwise_stops_the_node(disk):
+def test_other_disk_errors_are_fatal(disk):
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA[:1000])
     disk.fail_sync()
@@ -151,14 +151,14 @@ def test_a_disk_that_fails_otherwise_stops_the_node(disk):
         incoming.write_part(id_of(), 1000, DATA[1000:])
 
 
-def test_another_one_takes_its_place(disk):
+def test_new_snapshot_replaces_partial_one(disk):
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA[:1000])
     assert incoming.write_part(id_of(b"x" * 50, 60), 0, b"") == 0
     assert len(disk.list(DIRECTORY)) == 1
 
 
-def test_a_damaged_one_is_removed_and_nothing_is_pending(disk, small_parts):
+def test_corrupt_snapshot_is_discarded(disk, small_parts):
     """H10."""
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA[:1000])
@@ -172,8 +172,8 @@ def test_a_damaged_one_is_removed_and_nothing_is_pending(disk, small_parts):
     assert incoming.finish()
 
 
-def test_one_that_rotted_after_it_was_whole_stops_the_node(disk):
-    """H10: stock ignores a bad dump and leads empty."""
+def test_corruption_after_completion_is_fatal(disk):
+    """H10: unmodified PySyncObj ignores a corrupt dump and can lead with an empty state."""
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA)
     incoming.finish()
@@ -182,7 +182,7 @@ def test_one_that_rotted_after_it_was_whole_stops_the_node(disk):
         open_pending_snapshot(disk)
 
 
-def test_a_later_one_may_arrive_while_the_store_takes_one(disk):
+def test_newer_snapshot_can_arrive_during_install(disk):
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA)
     incoming.finish()
@@ -198,7 +198,7 @@ def test_a_later_one_may_arrive_while_the_store_takes_one(disk):
     assert (disk.list(DIRECTORY), open_pending_snapshot(disk)) == ([], None)
 
 
-def test_the_power_may_go_at_any_step(disk):
+def test_transfer_survives_power_loss_at_any_step(disk):
     for step in range(60):
         disk = SimDisk()
         chance = SeededRandom(step)
@@ -232,7 +232,7 @@ def test_the_power_may_go_at_any_step(disk):
                 assert incoming.finish()
 
 
-def test_digests_need_no_more_memory_than_a_part(disk):
+def test_digest_memory_is_bounded_by_chunk_size(disk):
     file = disk.open("x", create=True)
     file.append(DATA * 300)
     assert compute_digest(file, len(DATA) * 300) == id_of(DATA * 300).digest
@@ -251,7 +251,7 @@ def with_log(disk: SimDisk, count: int, term: int = 2):
 
 
 @pytest.mark.parametrize("count", [0, 5, 80])
-def test_the_log_begins_anew_behind_a_snapshot_whatever_step_is_the_last(count):
+def test_log_reset_is_safe_at_every_step(count):
     for step in range(200):
         disk = SimDisk()
         journal = with_log(disk, count)
@@ -274,7 +274,7 @@ def test_the_log_begins_anew_behind_a_snapshot_whatever_step_is_the_last(count):
         pytest.fail("it never came to its end")
 
 
-def test_a_log_that_begins_behind_the_snapshot_already_is_kept():
+def test_log_starting_after_snapshot_is_kept():
     disk = SimDisk()
     journal = with_log(disk, 5)
     journal.set_term(5, None)
@@ -287,8 +287,8 @@ def test_a_log_that_begins_behind_the_snapshot_already_is_kept():
 
 
 @pytest.mark.parametrize("index", [25, 5])
-def test_an_old_snapshot_takes_nothing_away_from_a_newer_log(index: int) -> None:
-    """Its mark was put back with other old files, say. What stands behind it in the log may have been acknowledged."""
+def test_old_snapshot_does_not_truncate_newer_log(index: int) -> None:
+    """An old marker file may have been restored by accident. The later log entries may have been acknowledged."""
     disk = SimDisk()
     journal = with_log(disk, 40)
     journal.set_commit(41)
@@ -299,7 +299,7 @@ def test_an_old_snapshot_takes_nothing_away_from_a_newer_log(index: int) -> None
     assert (again.base_index, again.last_index) == (journal.base_index, 41)
 
 
-def test_a_log_cannot_begin_anew_below_what_is_committed():
+def test_log_cannot_reset_below_commit_index():
     journal = with_log(SimDisk(), 20)
     journal.set_commit(15)
     with pytest.raises(InternalError):
@@ -314,7 +314,7 @@ def follower(disk: SimDisk | None = None) -> tuple[ScriptedPeers, IncomingSnapsh
     return desk, desk.node.incoming_snapshot
 
 
-def test_it_is_asked_for_part_by_part_and_acknowledged_when_all_is_durable():
+def test_snapshot_is_acknowledged_when_durable():
     """H10."""
     desk, incoming = follower()
     snapshot = id_of()
@@ -332,7 +332,7 @@ def test_it_is_asked_for_part_by_part_and_acknowledged_when_all_is_durable():
     assert desk.node.commit_queue.commit_index == 51
 
 
-def test_one_with_a_wrong_digest_is_fetched_again():
+def test_wrong_digest_restarts_transfer():
     desk, incoming = follower()
     snapshot = id_of()
     desk.receive("n2", part(0, b"x" * len(DATA), snapshot))
@@ -342,8 +342,8 @@ def test_one_with_a_wrong_digest_is_fetched_again():
     assert desk.only_sent(SnapshotAck).done
 
 
-def test_it_commits_nothing_of_a_tail_that_was_not_compared():
-    """H1: 60 entries of an older leader stand here; the snapshot ends at 50, in another term."""
+def test_snapshot_does_not_commit_unmatched_tail():
+    """H1: the log has 60 entries from an earlier leader, and the snapshot ends at index 50 in another term."""
     desk, _ = follower()
     desk.replicate(*[1] * 60)
     desk.sync()
@@ -352,8 +352,8 @@ def test_it_commits_nothing_of_a_tail_that_was_not_compared():
     assert (desk.journal.last_index, desk.node.commit_queue.commit_index, desk.journal.last_term) == (50, 50, 3)
 
 
-def test_what_is_here_already_is_not_installed_again():
-    """Nothing of what was acknowledged is dropped."""
+def test_redundant_snapshot_is_not_installed():
+    """No acknowledged entry is dropped."""
     desk, incoming = follower()
     desk.replicate(*[3] * 60, term=5)
     desk.sync()
@@ -366,7 +366,7 @@ def test_what_is_here_already_is_not_installed_again():
     assert (desk.journal.last_index, desk.journal.base_index, incoming.complete_id) == (61, 1, None)
 
 
-def test_what_is_here_but_not_synced_is_not_acknowledged():
+def test_unsynced_entries_are_not_acknowledged():
     desk, _ = follower()
     desk.replicate(*[3] * 60, term=5)
     desk.sent()
@@ -377,7 +377,7 @@ def test_what_is_here_but_not_synced_is_not_acknowledged():
     assert desk.sent_of_type(SnapshotAck)[-1][1].done
 
 
-def test_it_keeps_the_election_timer_quiet():
+def test_chunks_reset_election_timer():
     desk, _ = follower()
     snapshot = id_of()
     for at in range(20):
@@ -386,7 +386,7 @@ def test_it_keeps_the_election_timer_quiet():
     assert {type(message) for _, message in desk.sent()} == {SnapshotAck}
 
 
-def test_the_installation_waits_for_a_sync_that_runs():
+def test_install_waits_for_running_sync():
     desk, incoming = follower()
     desk.replicate(1, 1)
     job = desk.journal.begin_sync()
@@ -402,7 +402,7 @@ def test_the_installation_waits_for_a_sync_that_runs():
     assert desk.sent_of_type(SnapshotAck)[-1][1].done
 
 
-def test_who_votes_comes_with_it_and_stays_over_a_restart():
+def test_snapshot_membership_survives_restart():
     desk, incoming = follower()
     snapshot = id_of()
     message = part(0, DATA, snapshot)
@@ -419,7 +419,7 @@ def test_who_votes_comes_with_it_and_stays_over_a_restart():
     assert ScriptedPeers(disk=desk.disk, floor=50).node.membership.voters == ("n1", "n2", "n7")
 
 
-def test_parts_of_a_lower_term_are_dropped():
+def test_chunks_from_lower_term_are_dropped():
     desk, incoming = follower()
     desk.receive("n2", append(9, 1, 0))
     desk.receive("n3", part(0, DATA, id_of(), term=8))
@@ -430,7 +430,7 @@ def test_parts_of_a_lower_term_are_dropped():
 
 
 def leader_of_a_compacted_log() -> tuple[ScriptedPeers, int]:
-    """n2 needs what is gone; n3 has all."""
+    """Return a leader whose follower n2 needs compacted entries, while n3 is up to date."""
     desk = ScriptedPeers(segment_bytes=100_000)
     term = desk.become_leader()
     for _ in range(8):
@@ -456,8 +456,8 @@ def parts(desk: ScriptedPeers) -> list[SnapshotPart]:
     return [message for _, message in desk.sent_of_type(SnapshotPart)]
 
 
-def test_a_leader_says_that_a_snapshot_is_wanted_and_sends_it_part_by_part():
-    """H15: nothing but a question goes out before the member answers, and a few parts ahead of its answers then."""
+def test_leader_requests_snapshot_and_sends_chunks():
+    """H15: the leader sends only a probe until the follower replies, and then stays a few chunks ahead."""
     desk, term = leader_of_a_compacted_log()
     assert desk.node.wants_snapshot
     desk.sent()
@@ -480,7 +480,7 @@ def test_a_leader_says_that_a_snapshot_is_wanted_and_sends_it_part_by_part():
     assert message.prev_index == source.id.index
 
 
-def test_a_leader_knows_how_much_a_member_lacks():
+def test_leader_reports_remaining_bytes():
     desk, term = leader_of_a_compacted_log()
     assert desk.node.missing_bytes() == {"n2": None}, "nobody knows before there is a snapshot"
     source = Bytes(bytes(6 << 20), desk.journal.last_index, term)
@@ -497,7 +497,7 @@ def test_a_leader_knows_how_much_a_member_lacks():
     assert desk.node.missing_bytes() == {}, "it has what there was a moment before"
 
 
-def test_parts_that_got_lost_are_sent_again_and_those_that_are_late_are_not():
+def test_lost_chunks_are_resent_but_late_ones_are_not():
     desk, term = leader_of_a_compacted_log()
     source = Bytes(bytes(6 << 20), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
@@ -521,7 +521,7 @@ def test_parts_that_got_lost_are_sent_again_and_those_that_are_late_are_not():
     assert [message.offset >> 20 for message in parts(desk)] == [2, 3, 4, 5]
 
 
-def test_a_question_that_got_lost_is_put_again_after_a_heartbeat():
+def test_lost_probe_is_resent_after_heartbeat():
     desk, term = leader_of_a_compacted_log()
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
@@ -536,7 +536,7 @@ def test_a_question_that_got_lost_is_put_again_after_a_heartbeat():
         assert parts(desk) == []
 
 
-def test_an_answer_of_an_earlier_leadership_commits_nothing():
+def test_reply_from_earlier_term_commits_nothing():
     """H3."""
     desk = ScriptedPeers(size=5)
     first = desk.become_leader()
@@ -552,7 +552,7 @@ def test_an_answer_of_an_earlier_leadership_commits_nothing():
     assert desk.node.commit_queue.commit_index == before
 
 
-def test_one_that_always_arrives_damaged_is_given_up():
+def test_repeatedly_corrupt_transfer_is_abandoned():
     desk, term = leader_of_a_compacted_log()
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
@@ -572,7 +572,7 @@ def test_a_snapshot_below_the_log_is_not_sent():
     assert desk.node.wants_snapshot
 
 
-def test_the_log_is_held_while_one_is_sent_but_not_for_ever():
+def test_log_retention_during_transfer_is_limited():
     desk, term = leader_of_a_compacted_log()
     assert desk.node._leader.get_compaction_limit(desk.now_s) is None
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
@@ -582,7 +582,7 @@ def test_the_log_is_held_while_one_is_sent_but_not_for_ever():
     assert desk.node._leader.get_compaction_limit(desk.now_s + 601) is None
 
 
-def test_the_log_is_held_until_who_got_one_was_sent_the_rest():
+def test_log_is_retained_until_follower_catches_up():
     desk, term = leader_of_a_compacted_log()
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
@@ -597,7 +597,7 @@ def test_the_log_is_held_until_who_got_one_was_sent_the_rest():
     assert desk.node._leader.get_compaction_limit(desk.now_s) is None
 
 
-def test_the_log_is_held_for_hours_while_a_slow_member_gets_more():
+def test_log_is_retained_while_slow_follower_progresses():
     desk, term = leader_of_a_compacted_log()
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
@@ -611,7 +611,7 @@ def test_the_log_is_held_for_hours_while_a_slow_member_gets_more():
 
 
 @pytest.mark.parametrize("has_copy", [False, True])
-def test_the_log_is_held_while_the_link_of_who_gets_one_is_cut_for_a_moment(has_copy):
+def test_log_is_retained_during_brief_disconnect(has_copy):
     desk, term = leader_of_a_compacted_log()
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
@@ -626,7 +626,7 @@ def test_the_log_is_held_while_the_link_of_who_gets_one_is_cut_for_a_moment(has_
         assert desk.node._leader.get_compaction_limit(desk.now_s) == held_index
 
 
-def test_nothing_is_made_or_held_for_a_member_that_is_away():
+def test_unreachable_follower_retains_nothing():
     desk, term = leader_of_a_compacted_log()
     for _ in range(20):
         desk.wait(0.151)
@@ -637,7 +637,7 @@ def test_nothing_is_made_or_held_for_a_member_that_is_away():
     assert desk.node.wants_snapshot
 
 
-def test_a_file_can_be_sent(disk):
+def test_file_can_be_snapshot_source(disk):
     file = disk.open("dump", create=True)
     file.append(DATA)
     source = FileSource(disk, "dump", id_of())
@@ -654,8 +654,8 @@ def test_a_probe_below_the_log_is_answered(disk):
 # ---- pending installations --------------------------------------------------------------------------------
 
 
-def test_a_second_one_may_be_whole_while_a_sync_holds_up_its_log():
-    """Between the two the log begins behind the first, whose state the store does not have: nothing is handed out."""
+def test_second_snapshot_can_complete_during_sync():
+    """Between the two, the log starts after a snapshot that the store lacks, so no entries are delivered."""
     disk, sync = SimDisk(), LateSync()
     node = open_node(disk, sync=sync, peers=["n1", "n2", "n3"])
 

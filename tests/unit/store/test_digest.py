@@ -1,4 +1,4 @@
-"""The fingerprint of a state."""
+"""Tests for the state digest."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tq.store.store import APPLIED_INDEX, STORE_FORMAT_KEY
 from tq.store.tables import Table
 
 
-def test_what_is_local_to_a_node_is_no_state() -> None:
+def test_digest_ignores_node_local_data() -> None:
     assert not is_replicated_row(Table.META, APPLIED_INDEX)
     assert not is_replicated_row(Table.META, STORE_FORMAT_KEY)
     assert not is_replicated_row(Table.META, b"local.name")
@@ -16,8 +16,8 @@ def test_what_is_local_to_a_node_is_no_state() -> None:
     assert is_replicated_row(Table.TASKS, APPLIED_INDEX)
 
 
-def test_a_row_of_another_table_is_another_state() -> None:
-    """Rows are told apart by their table even where keys and values run into each other."""
+def test_digest_depends_on_table() -> None:
+    """Rows in different tables differ even if their concatenated keys and values are equal."""
     seen = set()
     for rows in (
         [(Table.TASKS, b"a", b"b"), (Table.SPECS, b"c", b"d")],

@@ -1,4 +1,4 @@
-"""docs/raft.md says of bounds what the code says, and keys.py has every table."""
+"""Tests that the limits in docs/raft.md match the code and that keys.py documents every table."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ PAGE = (Path(__file__).parents[3] / "docs" / "raft.md").read_text("utf-8")
 ROW = re.compile(r"^\| ([A-Z]+) +\| .+ \|$", re.MULTILINE)
 
 
-def test_each_table_has_its_keys_explained() -> None:
+def test_every_table_is_documented() -> None:
     assert ROW.findall(keys.__doc__ or "") == [table.name for table in Table]
 
 
-def test_the_bounds() -> None:
+def test_documented_limits_match_code() -> None:
     for text in (
         f"`CHECKPOINT_DIRTY_BYTES_MAX` ({limits.CHECKPOINT_DIRTY_BYTES_MAX // MIB} MiB)",
         f"`MAP_HEADROOM_BYTES` ({limits.MAP_HEADROOM_BYTES // MIB} MiB)",

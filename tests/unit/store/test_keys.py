@@ -1,4 +1,4 @@
-"""The bytes of keys: their order is that of what they hold, and no two things have the same key."""
+"""Tests that keys sort like the values they encode and never collide."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ID = st.binary(min_size=16, max_size=16)
 
 
 @given(st.lists(st.tuples(U32, U32, U8, U64, U32), min_size=2, max_size=2))
-def test_ready_tasks_stand_by_queue_type_priority_and_age(places: list[tuple[int, int, int, int, int]]) -> None:
+def test_ready_keys_sort_by_queue_type_priority_and_age(places: list[tuple[int, int, int, int, int]]) -> None:
     by_bytes = sorted(places, key=lambda place: k.pack_ready(*place))
     assert by_bytes == sorted(places)
     queue, type_, *place = places[0]
@@ -25,20 +25,20 @@ def test_ready_tasks_stand_by_queue_type_priority_and_age(places: list[tuple[int
 
 
 @given(st.lists(st.tuples(U8, U64, ID), min_size=2, max_size=2))
-def test_timers_and_ended_tasks_stand_by_kind_and_time(rows: list[tuple[int, int, bytes]]) -> None:
+def test_timer_and_ended_keys_sort_by_kind_and_time(rows: list[tuple[int, int, bytes]]) -> None:
     assert sorted(rows, key=lambda row: k.timer(*row)) == sorted(rows)
     assert sorted(rows, key=lambda row: k.pack_ended(*row)) == sorted(rows)
 
 
 @given(U8, st.integers(0, limits.TIME_MS_MAX), st.integers(0, limits.TIME_MS_MAX), U8, ID)
-def test_due_are_the_timers_up_to_now(kind: int, now_ms: int, time_ms: int, other: int, id: bytes) -> None:
+def test_due_range_covers_timers_until_now(kind: int, now_ms: int, time_ms: int, other: int, id: bytes) -> None:
     start, stop = k.timers_until(kind, now_ms)
     assert (start <= k.timer(kind, time_ms, id) < stop) == (time_ms <= now_ms)
     assert other == kind or not start <= k.timer(other, time_ms, id) < stop
 
 
 @given(st.binary(max_size=5), st.binary(max_size=5))
-def test_after_is_the_end_of_a_prefix(prefix: bytes, rest: bytes) -> None:
+def test_prefix_end_bounds_prefix(prefix: bytes, rest: bytes) -> None:
     end = k.prefix_end(prefix)
     assert end is None or prefix + rest < end
     if end is None:
@@ -49,7 +49,7 @@ def test_after_is_the_end_of_a_prefix(prefix: bytes, rest: bytes) -> None:
         assert prefix.startswith(end[:-1])
 
 
-def test_after_by_example() -> None:
+def test_prefix_end_examples() -> None:
     assert k.prefix_end(b"a") == b"b"
     assert k.prefix_end(b"a\xff") == b"b"
     assert k.prefix_end(b"\x00") == b"\x01"
@@ -58,7 +58,7 @@ def test_after_by_example() -> None:
 
 
 @given(st.text(max_size=600))
-def test_keys_of_users_have_a_fixed_length(text: str) -> None:
+def test_user_keys_have_fixed_length(text: str) -> None:
     assert len(k.hash_key(text)) == k.HASH_BYTES
     assert k.idempotency(text) == b"i" + k.hash_key(text)
     assert k.unique(k.hash_key(text), bytes(16)).startswith(k.unique_prefix(k.hash_key(text)))
@@ -67,13 +67,13 @@ def test_keys_of_users_have_a_fixed_length(text: str) -> None:
 
 
 @given(st.text(max_size=300), st.text(max_size=300))
-def test_names_have_keys_of_their_own(one: str, other: str) -> None:
+def test_names_have_distinct_keys(one: str, other: str) -> None:
     keys = {k.number_by_name(kind, name) for kind in (k.KIND_QUEUE, k.KIND_TYPE) for name in (one, other)}
     assert len(keys) == (2 if one == other else 4)
     assert not keys & {k.name_by_number(kind, number) for kind in (b"q", b"t") for number in range(50)}
 
 
-def test_a_long_name_is_hashed_and_cannot_be_taken_for_a_short_one() -> None:
+def test_hashed_long_name_cannot_collide_with_short_name() -> None:
     longest = "n" * k.NAME_PLAIN_BYTES_MAX
     assert k.number_by_name(b"q", longest) == b"Q" + longest.encode()
     hashed = k.number_by_name(b"q", longest + "n")
@@ -82,18 +82,18 @@ def test_a_long_name_is_hashed_and_cannot_be_taken_for_a_short_one() -> None:
 
 
 @given(ID, st.lists(U32, min_size=2, max_size=2))
-def test_history_is_in_the_order_of_its_numbers(id: bytes, numbers: list[int]) -> None:
+def test_history_keys_sort_by_number(id: bytes, numbers: list[int]) -> None:
     assert sorted(numbers, key=lambda number: k.history(id, number)) == sorted(numbers)
     assert all(k.history(id, number).startswith(id) for number in numbers)
 
 
-def test_counts_of_states_and_of_ready_tasks_are_apart() -> None:
+def test_state_and_ready_counts_have_distinct_keys() -> None:
     keys = {k.count_state(q, s, b) for q in range(3) for s in range(9) for b in range(3)}
     keys |= {k.count_ready(q, t) for q in range(3) for t in range(9)} | {k.COUNT_FINISHED}
     assert len(keys) == 3 * 9 * 3 + 3 * 9 + 1
 
 
-def test_numbers_are_packed_whole_or_not_at_all() -> None:
+def test_out_of_range_numbers_are_rejected() -> None:
     assert k.unpack_u64(k.pack_u64(2**64 - 1)) == 2**64 - 1
     assert k.unpack_u64(None) == 0
     with pytest.raises(struct.error):

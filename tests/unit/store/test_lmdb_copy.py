@@ -1,5 +1,4 @@
-"""Copies of a store that is in use: by another thread, cut off at any time. What a
-copy is stands in tests/integration/conformance."""
+"""Tests for copying a live store from another thread. See also tests/integration/conformance."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ def store(disk: RealDisk) -> Iterator[LmdbStore]:
     store.close()
 
 
-def test_another_thread_reads_it_while_the_store_is_written(store: LmdbStore, disk: RealDisk) -> None:
+def test_copy_is_readable_during_writes(store: LmdbStore, disk: RealDisk) -> None:
     digest = state_digest(store.txn)
     copy = store.copy(60_000)
     pieces: list[bytes] = []
@@ -71,8 +70,8 @@ def test_another_thread_reads_it_while_the_store_is_written(store: LmdbStore, di
     other.close()
 
 
-def test_it_ends_while_nobody_reads_on(store: LmdbStore) -> None:
-    """The pipe is full and LMDB waits in it: the store need not wait for the reader."""
+def test_copy_closes_while_reader_is_stalled(store: LmdbStore) -> None:
+    """LMDB is blocked on the full pipe, but the store must not wait for the reader."""
     copy = store.copy(60_000)
     assert copy.read() != b""
     copy.close()
@@ -83,7 +82,7 @@ def test_it_ends_while_nobody_reads_on(store: LmdbStore) -> None:
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
-def test_no_thread_and_no_file_is_left(store: LmdbStore) -> None:
+def test_copy_leaks_no_threads_or_files(store: LmdbStore) -> None:
     threads, files = threading.active_count(), len(os.listdir("/proc/self/fd"))
     for _ in range(5):
         copy = store.copy(60_000)
@@ -96,7 +95,7 @@ def test_no_thread_and_no_file_is_left(store: LmdbStore) -> None:
     assert (threading.active_count(), len(os.listdir("/proc/self/fd"))) == (threads, files)
 
 
-def test_a_closed_store_ends_it(store: LmdbStore) -> None:
+def test_closing_store_ends_copy(store: LmdbStore) -> None:
     copy = store.copy(60_000)
     copy.read()
     store.close()
@@ -106,7 +105,7 @@ def test_a_closed_store_ends_it(store: LmdbStore) -> None:
 
 
 class Environment:
-    """Fails as LMDB does."""
+    """A fake environment that raises LMDB's errors."""
 
     def __init__(self, error: lmdb.Error) -> None:
         self._error = error
@@ -118,7 +117,7 @@ class Environment:
 @pytest.mark.parametrize(
     ("error", "raised"), [(lmdb.IncompatibleError("x"), CopyFailed), (lmdb.CorruptedError("x"), DataDamaged)]
 )
-def test_what_lmdb_says_of_the_store_is_told(
+def test_lmdb_errors_are_reported(
     store: LmdbStore, monkeypatch: pytest.MonkeyPatch, error: lmdb.Error, raised: type[Exception]
 ) -> None:
     copy = store.copy(60_000)
@@ -128,8 +127,8 @@ def test_what_lmdb_says_of_the_store_is_told(
     copy.close()
 
 
-def test_a_rollback_does_not_wait_for_who_reads_a_copy(store: LmdbStore) -> None:
-    """The map is full while another node is sent the state: the loop must go on at once."""
+def test_rollback_does_not_wait_for_copy(store: LmdbStore) -> None:
+    """The map fills up while a snapshot is being sent, and the event loop must not block."""
     copy = store.copy(60_000)
     assert copy.read() != b""
     ended = threading.Event()
@@ -154,8 +153,8 @@ def test_a_rollback_does_not_wait_for_who_reads_a_copy(store: LmdbStore) -> None
         copy.read()
 
 
-def test_a_larger_pipe_is_only_a_wish(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It needs a privilege when the pipes of a user are many."""
+def test_pipe_resize_failure_is_ignored(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Enlarging a pipe needs privileges once a user has many pipes."""
 
     def refuse(*_args: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
@@ -166,7 +165,7 @@ def test_a_larger_pipe_is_only_a_wish(store: LmdbStore, monkeypatch: pytest.Monk
     copy.close()
 
 
-def test_a_copy_that_cannot_begin_leaves_nothing_open(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_copy_start_leaks_nothing(store: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -181,13 +180,13 @@ def test_a_copy_that_cannot_begin_leaves_nothing_open(store: LmdbStore, monkeypa
 
 
 class UnpatchedEnvironment:
-    """As that of a build with the system's LMDB."""
+    """A fake environment that behaves like a build against the system's LMDB."""
 
     def copyfd(self, _descriptor: int, **_options: object) -> None:
         raise TypeError("Non-patched LMDB doesn't support transaction with env.copyfd")
 
 
-def test_a_build_of_lmdb_that_cannot_copy_sends_nothing(
+def test_unsupported_lmdb_build_sends_nothing(
     store: LmdbStore, disk: RealDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lmdb, "version", lambda **_options: (0, 9, 33, 0))

@@ -1,4 +1,4 @@
-"""A state that arrives, file by file: what a crash leaves, and what is refused."""
+"""Tests for installing a received state, including crashes and invalid files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Stop(BaseException):
 
 
 class StoppingDisk(RealDisk):
-    """Stops before the step that is asked for; steps are changes of names and syncs of them."""
+    """A disk that stops before a given step. Renames and their syncs count as steps."""
 
     left: int | None = None
 
@@ -79,7 +79,7 @@ def open_old(tmp_path: Path) -> Callable[[], tuple[StoppingDisk, LmdbStore]]:
     return open_
 
 
-def test_stopped_at_any_step_there_is_the_old_state_or_the_new(
+def test_install_is_atomic_at_every_step(
     tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]
 ) -> None:
     pieces = state(tmp_path / "leader")
@@ -107,7 +107,7 @@ def test_stopped_at_any_step_there_is_the_old_state_or_the_new(
     assert len(found) > 4
 
 
-def test_nothing_is_left_beside_the_store(
+def test_install_leaves_no_temporary_files(
     tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]
 ) -> None:
     pieces = state(tmp_path / "leader")
@@ -120,16 +120,14 @@ def test_nothing_is_left_beside_the_store(
     store.close()
 
 
-def test_another_format_is_refused(tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]) -> None:
+def test_unknown_format_is_rejected(tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]) -> None:
     _, store = open_old()
     with pytest.raises(Unsupported, match=r"format 2.*format 1"):
         filled(store, state(tmp_path / "leader", 2))
     store.close()
 
 
-def test_a_store_that_could_not_be_replaced_is_closed(
-    tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]
-) -> None:
+def test_failed_install_closes_store(tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]) -> None:
     _, store = open_old()
     intake = filled(store, state(tmp_path / "leader"))
     intake.drop()

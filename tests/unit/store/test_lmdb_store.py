@@ -1,5 +1,4 @@
-"""What is LMDB's alone: faults of the map, the file and the disk. What all stores do is in
-tests/integration/conformance."""
+"""Tests for LMDB-specific map, file and disk failures. See also tests/integration/conformance."""
 
 from __future__ import annotations
 
@@ -54,7 +53,7 @@ def fill(store: LmdbStore, rows: int = 300) -> None:
 
 @pytest.fixture
 def filled(open_store: Callable[[], LmdbStore], data: Path) -> Path:
-    """The file of a store that was closed after a checkpoint."""
+    """Return the file of a store that was closed after a checkpoint."""
     store = open_store()
     fill(store)
     store.checkpoint(1)
@@ -65,7 +64,7 @@ def filled(open_store: Callable[[], LmdbStore], data: Path) -> Path:
 # ---- opening ----------------------------------------------------------------------------------------
 
 
-def test_what_was_checkpointed_is_there_after_a_restart(open_store: Callable[[], LmdbStore]) -> None:
+def test_checkpoint_survives_restart(open_store: Callable[[], LmdbStore]) -> None:
     store = open_store()
     store.txn.put(TASKS, b"kept", b"1")
     store.checkpoint(5)
@@ -76,12 +75,12 @@ def test_what_was_checkpointed_is_there_after_a_restart(open_store: Callable[[],
     assert again.txn.scan(TASKS, b"", None, 9) == [(b"kept", b"1")]
 
 
-def test_only_the_owner_reads_it(filled: Path) -> None:
+def test_store_is_readable_only_by_owner(filled: Path) -> None:
     assert stat.S_IMODE(filled.stat().st_mode) == 0o600
     assert stat.S_IMODE(filled.parent.stat().st_mode) == 0o700
 
 
-def test_an_unfinished_store_is_made_again(data: Path, open_store: Callable[[], LmdbStore]) -> None:
+def test_incomplete_store_is_recreated(data: Path, open_store: Callable[[], LmdbStore]) -> None:
     unfinished = data / "store.new"
     unfinished.mkdir(parents=True)
     (unfinished / "data.mdb").write_bytes(b"begun")
@@ -90,7 +89,7 @@ def test_an_unfinished_store_is_made_again(data: Path, open_store: Callable[[], 
     assert not unfinished.exists()
 
 
-def test_another_format_is_refused(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
+def test_unknown_format_is_rejected(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
     with lmdb.open(str(filled.parent), max_dbs=20) as environment:
         meta = environment.open_db(b"meta", create=False)
         with environment.begin(write=True) as txn:
@@ -99,7 +98,7 @@ def test_another_format_is_refused(filled: Path, open_store: Callable[[], LmdbSt
         open_store()
 
 
-def test_a_store_without_its_format_or_a_table_is_damaged(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
+def test_missing_format_or_table_is_corruption(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
     with lmdb.open(str(filled.parent), max_dbs=20) as environment:
         jobs, meta = (environment.open_db(name, create=False) for name in (b"jobs", b"meta"))
         with environment.begin(write=True) as txn:
@@ -115,7 +114,7 @@ def test_a_store_without_its_format_or_a_table_is_damaged(filled: Path, open_sto
 
 
 @pytest.mark.parametrize("content", [None, b"", b"short", bytes(20_000), b"no LMDB file " * 2_000])
-def test_what_is_no_store_is_refused(filled: Path, open_store: Callable[[], LmdbStore], content: bytes | None) -> None:
+def test_non_lmdb_file_is_rejected(filled: Path, open_store: Callable[[], LmdbStore], content: bytes | None) -> None:
     filled.unlink()
     if content is not None:
         filled.write_bytes(content)
@@ -126,7 +125,7 @@ def test_what_is_no_store_is_refused(filled: Path, open_store: Callable[[], Lmdb
         open_store()
 
 
-def test_a_directory_that_cannot_be_written_is_told(data: Path) -> None:
+def test_unwritable_directory_is_reported(data: Path) -> None:
     data.mkdir()
     (data / "store.new").write_bytes(b"a file is in the way")
     with pytest.raises(StorageFailed, match=r"store/data\.mdb"):
@@ -137,7 +136,7 @@ def test_a_directory_that_cannot_be_written_is_told(data: Path) -> None:
 
 
 @pytest.mark.parametrize("pages", [2, 5, 20, -3, -1])
-def test_a_short_file_is_damage_and_does_not_end_the_process(
+def test_truncated_file_is_corruption_without_crash(
     filled: Path, open_store: Callable[[], LmdbStore], pages: int
 ) -> None:
     whole = filled.stat().st_size // PAGE_BYTES
@@ -146,10 +145,10 @@ def test_a_short_file_is_damage_and_does_not_end_the_process(
         open_store()
 
 
-def test_a_file_may_lack_pages_at_its_end_that_nothing_uses(
+def test_missing_unused_trailing_pages_are_tolerated(
     filled: Path, open_store: Callable[[], LmdbStore], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As LMDB leaves it when a commit has freed what it took. A checkpoint fills it up; the power may go before."""
+    """LMDB leaves such a file if a commit frees its own pages and power fails before the checkpoint extends it."""
     store = open_store()
     with monkeypatch.context() as patch:
         patch.setattr(RealFile, "truncate", lambda file, size: None)
@@ -178,10 +177,8 @@ def state_digest_of(open_store: Callable[[], LmdbStore]) -> bytes:
         store.close()
 
 
-def test_a_page_of_garbage_is_damage(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
-    """Whatever page it is: reading all there is finds it. Except in a page that nothing uses, or one that is a value's
-    alone: LMDB has no checksums.
-    """
+def test_garbage_page_is_corruption(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
+    """A full scan detects any garbage page, except unused and overflow pages, because LMDB has no checksums."""
     content = filled.read_bytes()
     before = state_digest_of(open_store)
     found = 0
@@ -200,7 +197,7 @@ def test_a_page_of_garbage_is_damage(filled: Path, open_store: Callable[[], Lmdb
     assert found > 20
 
 
-def test_keys_out_of_order_are_damage(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
+def test_unordered_keys_are_corruption(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
     content = bytearray(filled.read_bytes())
     at = content.rindex(b"k0007")
     content[at : at + 5] = b"\0\0\0\0\0"
@@ -209,8 +206,8 @@ def test_keys_out_of_order_are_damage(filled: Path, open_store: Callable[[], Lmd
         state_digest_of(open_store)
 
 
-def test_a_scan_does_not_end_outside_of_its_range(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
-    """Who goes on from the last key of a scan would go round for ever."""
+def test_scan_stays_within_range(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
+    """Otherwise a caller that resumes from the last key would loop forever."""
     content = filled.read_bytes()
     filled.write_bytes(content.replace(b"k0299", bytes(5)))
     store = open_store()
@@ -223,7 +220,7 @@ def test_a_scan_does_not_end_outside_of_its_range(filled: Path, open_store: Call
         store.txn.scan_back(TASKS, b"", b"k0010", 100)
 
 
-def test_after_damage_the_store_is_closed(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
+def test_corruption_closes_store(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
     content = bytearray(filled.read_bytes())
     at = content.rindex(b"k0299") // PAGE_BYTES * PAGE_BYTES
     content[at : at + PAGE_BYTES] = b"\xff" * PAGE_BYTES
@@ -241,7 +238,7 @@ def test_after_damage_the_store_is_closed(filled: Path, open_store: Callable[[],
 
 @pytest.fixture
 def small(open_store: Callable[[], LmdbStore], monkeypatch: pytest.MonkeyPatch) -> LmdbStore:
-    """A store that does not grow by itself, in a map of a MiB."""
+    """Return a store with a 1 MiB map that does not grow automatically."""
     monkeypatch.setattr(limits, "MAP_HEADROOM_BYTES", 0)
     store = open_store()
     store.txn.put(TASKS, b"old", b"1")
@@ -250,7 +247,7 @@ def small(open_store: Callable[[], LmdbStore], monkeypatch: pytest.MonkeyPatch) 
 
 
 def fill_up(store: LmdbStore) -> int:
-    """Puts until the map is full; how many went in."""
+    """Write rows until the map is full, and return their number."""
     for number in range(100_000):
         try:
             store.txn.put(SPECS, b"%06d" % number, bytes(2_000))
@@ -281,8 +278,8 @@ def test_a_full_map_is_rolled_back_and_grown(small: LmdbStore) -> None:
     assert small.txn.get(TASKS, b"old") == b"1"
 
 
-def test_a_map_that_is_full_at_the_commit_itself(small: LmdbStore) -> None:
-    """A commit needs pages of its own: with few left the puts succeed and the checkpoint does not."""
+def test_map_can_fill_during_commit(small: LmdbStore) -> None:
+    """A commit needs pages too, so the writes can succeed while the checkpoint fails."""
     most = fill_up(small)
     full_at_commit = 0
     for count in range(most, most - 20, -1):
@@ -317,7 +314,7 @@ def test_the_map_grows_at_checkpoints_before_it_is_full(
     assert store.txn.count(SPECS) == 5_000
 
 
-def test_a_copy_puts_growth_off_until_it_must_be(small: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_defers_map_growth(small: LmdbStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAP_HEADROOM_BYTES", MAP_BYTES)
     copy = small.copy(60_000)
     small.txn.put(TASKS, b"new", b"1")
@@ -362,9 +359,7 @@ print("checkpointed", store.checkpointed_index)
 """
 
 
-def test_a_full_disk_at_a_checkpoint_stops_the_store_and_leaves_the_last_one(
-    data: Path, open_store: Callable[[], LmdbStore]
-) -> None:
+def test_full_disk_at_checkpoint_keeps_previous_checkpoint(data: Path, open_store: Callable[[], LmdbStore]) -> None:
     store = open_store()
     store.txn.put(TASKS, b"old", b"1")
     store.checkpoint(1)
@@ -385,10 +380,10 @@ def test_a_full_disk_at_a_checkpoint_stops_the_store_and_leaves_the_last_one(
     again.checkpoint(2)
 
 
-def test_a_copy_of_the_file_between_checkpoints_is_a_store(
+def test_file_copy_between_checkpoints_is_valid(
     data: Path, open_store: Callable[[], LmdbStore], tmp_path: Path
 ) -> None:
-    """A checkpoint changes no page that the last one uses: what a backup relies on while nothing is checkpointed."""
+    """A checkpoint modifies no page that the previous one uses. Backups rely on this."""
     store = open_store()
     fill(store)
     store.checkpoint(1)
@@ -401,7 +396,7 @@ def test_a_copy_of_the_file_between_checkpoints_is_a_store(
     copy.close()
 
 
-def test_statistics(open_store: Callable[[], LmdbStore]) -> None:
+def test_statistics_are_reported(open_store: Callable[[], LmdbStore]) -> None:
     store = open_store()
     fill(store, 50)
     store.checkpoint(1)
@@ -422,7 +417,7 @@ with environment.begin():
 """
 
 
-def test_a_reader_that_was_killed_does_not_let_the_file_grow(data: Path) -> None:
+def test_killed_reader_does_not_grow_file(data: Path) -> None:
     disk, clock = RealDisk(str(data)), VirtualClock()
     store = LmdbStore.open(disk, "store", clock)
     store.txn.put(Table.TASKS, b"a", bytes(100_000))

@@ -1,4 +1,4 @@
-"""What the store in memory has beside what all stores have: faults that a test asks for, and power loss."""
+"""Tests for the in-memory store's fault injection and simulated power loss."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_power_loss_leaves_the_last_checkpoint() -> None:
     store.checkpoint(8)
 
 
-def test_power_loss_opens_a_closed_or_failed_store() -> None:
+def test_power_loss_reopens_closed_or_failed_store() -> None:
     store = MemoryStore()
     store.txn.put(TASKS, b"a", b"1")
     store.checkpoint(1)
@@ -58,7 +58,7 @@ class Off(BaseException):
 
 
 @pytest.mark.parametrize(("at", "left"), [(1, []), (2, [(b"a", b"1")])])
-def test_the_power_may_go_on_either_side_of_a_checkpoint(at: int, left: list[tuple[bytes, bytes]]) -> None:
+def test_power_loss_before_or_after_checkpoint(at: int, left: list[tuple[bytes, bytes]]) -> None:
     calls = 0
 
     def between() -> None:
@@ -76,7 +76,7 @@ def test_the_power_may_go_on_either_side_of_a_checkpoint(at: int, left: list[tup
     assert store.checkpointed_index == len(left)
 
 
-def test_nothing_is_asked_between_when_nothing_changed() -> None:
+def test_unchanged_checkpoint_skips_fault_hook() -> None:
     calls: list[int] = []
     store = MemoryStore(lambda: calls.append(1))
     store.checkpoint(0)
@@ -85,7 +85,7 @@ def test_nothing_is_asked_between_when_nothing_changed() -> None:
     assert calls == [1, 1]
 
 
-def test_full_until_it_grows() -> None:
+def test_full_store_accepts_writes_after_growth() -> None:
     store = MemoryStore()
     store.full_after(2)
     store.txn.put(TASKS, b"a", b"1")
@@ -104,8 +104,8 @@ def test_full_until_it_grows() -> None:
     assert store.txn.scan(TASKS, b"", None, 9) == [(b"c", b"1")]
 
 
-def test_the_order_is_right_after_any_changes_between_scans() -> None:
-    """Keys come and go between two scans, sometimes most of them: the order is kept late and must not miss one."""
+def test_scan_order_survives_arbitrary_changes() -> None:
+    """The store sorts lazily, so it must not miss keys that are added or removed between scans."""
     draw = random.Random(11)
     store = MemoryStore()
     model: dict[bytes, bytes] = {}

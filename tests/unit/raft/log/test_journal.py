@@ -33,13 +33,13 @@ def reopened(disk: SimDisk, **options) -> Journal:
 # ---- basic storage -----------------------------------------------------------------------------------
 
 
-def test_an_empty_disk_gets_an_empty_log():
+def test_empty_disk_gets_empty_log():
     journal = open_test_journal(SimDisk())
     assert (journal.base_index, journal.last_index, journal.durable_index, journal.term) == (FIRST_BASE_INDEX, 1, 1, 0)
     assert stored(journal) == []
 
 
-def test_entries_terms_and_votes_are_there_after_power_loss():
+def test_entries_term_and_vote_survive_power_loss():
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 3)
@@ -68,7 +68,7 @@ def test_nothing_is_durable_before_the_sync():
     assert (journal.last_index, journal.durable_index, journal.needs_sync) == (5, 4, True)
 
 
-def test_a_group_is_one_write_and_one_sync():
+def test_batch_takes_one_write_and_one_sync():
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 1)
@@ -79,7 +79,7 @@ def test_a_group_is_one_write_and_one_sync():
     assert journal.durable_index == 502
 
 
-def test_term_alone_wants_a_sync_and_is_stored_before_entries():
+def test_term_change_needs_sync_and_precedes_entries():
     disk = SimDisk()
     journal = open_test_journal(disk)
     journal.set_term(3, "n1")
@@ -97,7 +97,7 @@ def test_term_alone_wants_a_sync_and_is_stored_before_entries():
     assert journal.term in (3, 4)
 
 
-def test_a_term_set_while_a_sync_runs_still_waits():
+def test_term_set_during_sync_needs_another_sync():
     disk = SimDisk()
     journal = open_test_journal(disk)
     journal.set_term(3, "n1")
@@ -120,7 +120,7 @@ def test_payloads_are_read_back_and_memory_is_bounded():
     assert stored(journal) == expected(2, 61)
 
 
-def test_what_is_not_synced_stays_in_memory_whatever_its_size():
+def test_unsynced_entries_stay_in_memory():
     journal = open_test_journal(SimDisk(), tail_bytes=10)
     fill(journal, 20, synced=False)
     assert stored(journal) == expected(2, 21)
@@ -129,7 +129,7 @@ def test_what_is_not_synced_stays_in_memory_whatever_its_size():
     assert stored(journal) == expected(2, 21)
 
 
-def test_what_comes_while_a_sync_runs_stays_in_memory():
+def test_entries_appended_during_sync_stay_in_memory():
     journal = open_test_journal(SimDisk(), tail_bytes=0)
     fill(journal, 3, synced=False)
     job = journal.begin_sync()
@@ -141,7 +141,7 @@ def test_what_comes_while_a_sync_runs_stays_in_memory():
 
 
 @pytest.mark.parametrize(("index", "term", "payload"), [(4, 1, b"\x01"), (2, 1, b"\x01"), (3, 0, b"\x01"), (3, 1, b"")])
-def test_an_entry_that_cannot_follow_is_a_bug(index, term, payload):
+def test_out_of_order_append_is_a_bug(index, term, payload):
     journal = open_test_journal(SimDisk())
     fill(journal, 1)
     with pytest.raises(InternalError):
@@ -149,14 +149,14 @@ def test_an_entry_that_cannot_follow_is_a_bug(index, term, payload):
 
 
 @pytest.mark.parametrize(("term", "vote"), [(2, "n1"), (3, "n2"), (3, None)])
-def test_terms_do_not_go_back_and_votes_do_not_change(term, vote):
+def test_term_is_monotonic_and_vote_is_final(term, vote):
     journal = open_test_journal(SimDisk())
     journal.set_term(3, "n1")
     with pytest.raises(InternalError):
         journal.set_term(term, vote)
 
 
-def test_a_second_sync_cannot_begin_while_one_runs():
+def test_concurrent_sync_is_rejected():
     journal = open_test_journal(SimDisk())
     fill(journal, 1, synced=False)
     journal.begin_sync()
@@ -178,7 +178,7 @@ def test_the_commit_index_is_stored_with_the_next_entries():
 
 @pytest.mark.parametrize("seed", range(30))
 def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
-    """H5. What a majority committed may not be synced here: the index that is stored must not say so."""
+    """H5: an entry that a majority committed may be unsynced locally, so the stored index must not cover it."""
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 3)
@@ -195,7 +195,7 @@ def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
     assert journal.durable_index == journal.last_index
 
 
-def test_what_the_store_has_applied_counts_as_committed():
+def test_applied_entries_count_as_committed():
     disk = SimDisk()
     fill(open_test_journal(disk), 5)
     assert reopened(disk, floor=6).commit_index == 6
@@ -213,7 +213,7 @@ def test_segments_roll_and_are_read_as_one_log():
     assert journal.statistics().bytes == sum(len(disk.synced(path) or b"") for path in segment_paths(disk))
 
 
-def test_how_much_stands_behind_an_entry():
+def test_bytes_after_entry_are_counted():
     journal = open_test_journal(SimDisk())
     for _ in range(30):
         fill(journal, 1)
@@ -245,7 +245,7 @@ def test_compaction_drops_whole_segments_and_keeps_a_base():
     assert reopened(disk, floor=30).last_index == 44
 
 
-def test_compaction_keeps_the_last_segment_and_all_above_the_index():
+def test_compaction_keeps_last_segment_and_later_entries():
     journal = open_test_journal(SimDisk())
     fill(journal, 40)
     assert journal.compact(1) == 0
@@ -258,7 +258,7 @@ def test_compaction_keeps_the_last_segment_and_all_above_the_index():
 
 @pytest.mark.parametrize("seed", range(6))
 def test_compaction_is_safe_at_every_step(seed):
-    """H6: the log is never wiped by a compaction that was cut short."""
+    """H6: an interrupted compaction never wipes the log."""
     steps = 0
     while True:
         disk = SimDisk()
@@ -280,7 +280,7 @@ def test_compaction_is_safe_at_every_step(seed):
 # ---- corruption and torn writes ------------------------------------------------------------------------
 
 
-def test_a_torn_tail_is_cut_at_every_length():
+def test_torn_tail_is_truncated_at_any_length():
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 5)
@@ -295,7 +295,7 @@ def test_a_torn_tail_is_cut_at_every_length():
         assert stored(reopened(twin)) == expected(2, 7)
 
 
-def test_a_bad_last_record_is_cut_and_its_bytes_do_not_come_back():
+def test_corrupt_last_record_is_truncated_permanently():
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 3)
@@ -308,7 +308,7 @@ def test_a_bad_last_record_is_cut_and_its_bytes_do_not_come_back():
 
 @pytest.mark.parametrize("which", [0, 1, 2])
 @pytest.mark.parametrize("at", [0, 5, 9, 13, 21, 29, 37, 44, RECORD - 1])
-def test_damage_of_a_synced_record_stops_the_node_and_says_where(which, at):
+def test_corrupt_synced_record_is_fatal_and_located(which, at):
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 4)  # the fourth says that the third was synced
@@ -323,7 +323,7 @@ def test_damage_of_a_synced_record_stops_the_node_and_says_where(which, at):
     assert "`tq cluster rebuild`" in text
 
 
-def test_damage_of_the_last_record_is_seen_when_the_store_has_applied_it():
+def test_corrupt_applied_last_record_is_detected():
     disk = SimDisk()
     fill(open_test_journal(disk), 4)
     disk.crash()
@@ -333,7 +333,7 @@ def test_damage_of_the_last_record_is_seen_when_the_store_has_applied_it():
     assert open_test_journal(disk, floor=4).last_index == 4
 
 
-def test_damage_at_the_end_of_a_segment_that_is_not_the_last():
+def test_corrupt_end_of_earlier_segment_is_detected():
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 6)
@@ -346,8 +346,8 @@ def test_damage_at_the_end_of_a_segment_that_is_not_the_last():
         open_test_journal(disk)
 
 
-def test_holes_in_what_was_never_synced_are_a_torn_tail():
-    """A good record behind a bad one is no damage if both were written after the last sync."""
+def test_holes_in_unsynced_data_are_a_torn_tail():
+    """A valid record after an invalid one is not corruption if both were written after the last sync."""
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 3)
@@ -363,7 +363,7 @@ def test_holes_in_what_was_never_synced_are_a_torn_tail():
 
 
 @pytest.mark.parametrize("which", [0, 1, 2])
-def test_a_missing_segment_is_damage(which):
+def test_missing_segment_is_corruption(which):
     disk = SimDisk()
     fill(open_test_journal(disk), 24)
     paths = segment_paths(disk)
@@ -374,7 +374,7 @@ def test_a_missing_segment_is_damage(which):
         open_test_journal(disk)
 
 
-def test_a_missing_last_segment_is_damage_if_the_store_has_applied_it():
+def test_missing_applied_last_segment_is_corruption():
     disk = SimDisk()
     fill(open_test_journal(disk), 24)
     disk.crash()
@@ -383,7 +383,7 @@ def test_a_missing_last_segment_is_damage_if_the_store_has_applied_it():
         open_test_journal(disk, floor=25)
 
 
-def test_a_lost_journal_is_not_taken_for_a_new_one():
+def test_lost_journal_is_not_treated_as_new():
     disk = SimDisk()
     fill(open_test_journal(disk), 3)
     disk.crash()
@@ -396,7 +396,7 @@ def test_a_lost_journal_is_not_taken_for_a_new_one():
 
 
 @pytest.mark.parametrize("entries", [0, 3])
-def test_lost_term_files_are_not_taken_for_no_vote(entries):
+def test_lost_term_files_are_detected(entries):
     disk = SimDisk()
     fill(open_test_journal(disk), entries)
     disk.crash()
@@ -406,7 +406,7 @@ def test_lost_term_files_are_not_taken_for_no_vote(entries):
         open_test_journal(disk)
 
 
-def test_term_files_older_than_the_log_are_damage():
+def test_term_files_older_than_log_are_corruption():
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 1)
@@ -421,7 +421,7 @@ def test_term_files_older_than_the_log_are_damage():
         open_test_journal(disk)
 
 
-def test_a_damaged_header_and_a_renamed_segment():
+def test_corrupt_header_and_renamed_segment_are_detected():
     disk = SimDisk()
     fill(open_test_journal(disk), 3)
     disk.crash()
@@ -435,7 +435,7 @@ def test_a_damaged_header_and_a_renamed_segment():
         open_test_journal(twin)
 
 
-def test_a_log_that_begins_above_what_the_store_has_applied_is_damage():
+def test_log_starting_after_applied_index_is_corruption():
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 40)
@@ -444,7 +444,7 @@ def test_a_log_that_begins_above_what_the_store_has_applied_is_damage():
         reopened(disk, floor=3)
 
 
-def test_an_entry_that_rots_while_the_node_runs_is_not_handed_out():
+def test_entry_corrupted_at_runtime_is_not_returned():
     disk = SimDisk()
     journal = open_test_journal(disk, tail_bytes=0, segment_bytes=1 << 20)
     fill(journal, 5)
@@ -468,7 +468,7 @@ def assert_refuses_everything(journal: Journal) -> None:
             attempt()
 
 
-def test_a_full_disk_stops_the_journal_and_nothing_of_it_was_durable():
+def test_full_disk_fails_journal_without_durable_changes():
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 2)
@@ -484,8 +484,8 @@ def test_a_full_disk_stops_the_journal_and_nothing_of_it_was_durable():
 
 
 @pytest.mark.parametrize("after", range(5))
-def test_a_failed_sync_stops_the_journal_and_is_not_tried_again(after):
-    """Wherever it strikes: the term files, a new segment, its directory, the entries."""
+def test_failed_sync_is_fatal_and_not_retried(after):
+    """Covers the term files, a new segment, its directory and the entries."""
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 6)  # the segment is full
@@ -500,8 +500,8 @@ def test_a_failed_sync_stops_the_journal_and_is_not_tried_again(after):
     assert disk.syncs == syncs
 
 
-def test_reopened_after_a_failed_sync_the_log_is_rewritten_before_it_counts():
-    """H5: the page cache shows the entry, the platter does not have it."""
+def test_reopen_after_failed_sync_rewrites_tail():
+    """H5: the entry is in the page cache but not on disk."""
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 2)
@@ -515,7 +515,7 @@ def test_reopened_after_a_failed_sync_the_log_is_rewritten_before_it_counts():
     assert stored(open_test_journal(disk)) == expected(2, 4)
 
 
-def test_a_disk_that_fails_at_open():
+def test_disk_failure_during_open_is_reported():
     disk = SimDisk()
     fill(open_test_journal(disk), 2)
     for after in range(5):
@@ -526,8 +526,8 @@ def test_a_disk_that_fails_at_open():
     assert stored(reopened(disk)) == expected(2, 3)
 
 
-def test_a_journal_on_a_full_disk_is_opened():
-    """A node that has filled its disk must start, and take part in elections, or nobody can remove anything."""
+def test_journal_opens_on_full_disk():
+    """A node with a full disk must start and vote, or no data could be deleted to free space."""
     disk = SimDisk()
     journal = open_test_journal(disk)
     journal.set_term(1, "n1")
@@ -550,8 +550,8 @@ def test_a_journal_on_a_full_disk_is_opened():
     assert (journal.term, journal.vote) == (2, "n2")
 
 
-def test_an_open_writes_no_more_than_what_may_not_be_durable():
-    """Else each start would put at risk, and rewrite, what is safe."""
+def test_open_rewrites_only_possibly_unsynced_data():
+    """Otherwise every start would rewrite durable data and put it at risk."""
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     for _ in range(5):
@@ -572,8 +572,8 @@ def test_an_open_writes_no_more_than_what_may_not_be_durable():
     assert [entry[1:] for entry in seen if entry[0] == path] == [(HEADER_BYTES + 9 * RECORD, RECORD)]
 
 
-def test_a_lying_disk_is_found_out_by_what_the_store_has_applied():
-    """Syncs that do nothing: only what others kept can tell; the journal does not start then."""
+def test_lost_syncs_are_detected_by_applied_index():
+    """If syncs do nothing, only the store's state reveals the loss, and the journal refuses to open."""
     found = 0
     for seed in range(20):
         disk = SimDisk()
@@ -596,7 +596,7 @@ def test_a_lying_disk_is_found_out_by_what_the_store_has_applied():
 
 
 @pytest.mark.parametrize("index", [2, 7, 8, 20, 41, 44])
-def test_cutting_and_going_on_in_another_term(index):
+def test_truncate_and_append_in_new_term(index):
     disk = SimDisk()
     journal = open_test_journal(disk)
     fill(journal, 40)
@@ -611,7 +611,7 @@ def test_cutting_and_going_on_in_another_term(index):
     assert stored(open_test_journal(disk)) == want
 
 
-def test_what_is_committed_is_never_cut():
+def test_committed_entries_are_never_truncated():
     journal = open_test_journal(SimDisk())
     fill(journal, 10)
     journal.set_commit(5)
@@ -622,10 +622,10 @@ def test_what_is_committed_is_never_cut():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_cut_is_safe_at_every_step(seed):
-    """The log is then a prefix of the old one or of the new one, never a mixture.
+def test_truncation_is_safe_at_every_step(seed):
+    """The log ends up as a prefix of either the old or the new log, never a mixture.
 
-    The entries that are cut have a higher term than those that follow, so that no order of terms gives them away.
+    The truncated entries have a higher term than their replacements, so term order cannot reveal a mixture.
     """
     old = expected(2, 14) + expected(15, 31, term=4)
     new = expected(2, 14) + expected(15, 24, term=3)
@@ -674,7 +674,7 @@ def test_creation_is_safe_at_every_step(seed):
     assert steps > 15
 
 
-def test_leftovers_of_a_copy_are_removed():
+def test_temporary_copies_are_removed():
     disk = SimDisk()
     fill(open_test_journal(disk), 2)
     disk.open(segment_paths(disk)[0] + ".tmp", create=True).append(b"half")
@@ -682,7 +682,7 @@ def test_leftovers_of_a_copy_are_removed():
     assert not [name for name in disk.list("raft") if name.endswith(".tmp")]
 
 
-def test_a_journal_that_spares_the_disk_can_be_cut_soon():
+def test_disk_saving_mode_allows_early_compaction():
     journal = open_test_journal(SimDisk(), segment_bytes=1 << 30)
     fill(journal, 3, size=LOW_DISK_SEGMENT_BYTES // 2)
     assert journal.compact(journal.last_index) == 0
@@ -695,7 +695,7 @@ def test_a_journal_that_spares_the_disk_can_be_cut_soon():
 # ---- batch reads -------------------------------------------------------------------------------------------
 
 
-def test_several_payloads_come_from_segments_and_memory_alike():
+def test_batch_read_spans_segments_and_memory():
     journal = open_test_journal(SimDisk(), segment_bytes=300, tail_bytes=200)
     fill(journal, 20)
     fill(journal, 2, synced=False)
@@ -706,7 +706,7 @@ def test_several_payloads_come_from_segments_and_memory_alike():
     assert journal.read_payloads(7, 0) == []
 
 
-def test_a_rotten_one_of_several_is_found():
+def test_batch_read_detects_corrupt_entry():
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=3_000, tail_bytes=0)
     fill(journal, 20)

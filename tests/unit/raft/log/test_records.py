@@ -40,14 +40,14 @@ def test_header_round_trip_and_layout():
 
 
 @pytest.mark.parametrize("at", range(HEADER_BYTES))
-def test_a_changed_header_is_refused(at):
+def test_modified_header_is_rejected(at):
     data = bytearray(HEADER.encode())
     data[at] ^= 0x10
     with pytest.raises(BadHeader):
         SegmentHeader.decode(bytes(data))
 
 
-def test_a_short_header_is_refused():
+def test_short_header_is_rejected():
     with pytest.raises(BadHeader, match="39 bytes"):
         SegmentHeader.decode(HEADER.encode()[:39])
 
@@ -63,7 +63,7 @@ def test_record_layout():
 
 @given(st.binary(min_size=1, max_size=40), st.integers(0, 1 << 20), st.integers(0, 7))
 @settings(max_examples=100, deadline=None)
-def test_a_record_with_a_flipped_bit_is_not_good(payload, where, bit):
+def test_record_with_flipped_bit_is_invalid(payload, where, bit):
     data = bytearray(records((payload, 11, 3)))
     data[where % len(data)] ^= 1 << bit
     assert decode_record(HEADER, memoryview(data)) is None
@@ -71,7 +71,7 @@ def test_a_record_with_a_flipped_bit_is_not_good(payload, where, bit):
 
 @given(st.binary(max_size=300))
 @settings(max_examples=100, deadline=None)
-def test_no_bytes_make_the_scan_fail_or_run_on(rest):
+def test_scan_terminates_on_arbitrary_bytes(rest):
     scan = scan_segment(segment_of(HEADER.encode(), records((b"\x01a", 11, 3)), rest))
     assert scan.last_index == 11
     assert scan.end == HEADER_BYTES + RECORD_HEADER_BYTES + 2
@@ -93,12 +93,12 @@ def test_scan_reads_across_windows():
     [(12, 3, 10, 10), (10, 3, 9, 9), (11, 1, 10, 10), (11, 3, 11, 10), (11, 3, 9, 10)],
     ids=["gap", "again", "term goes back", "synced before it was written", "commit above durable"],
 )
-def test_scan_stops_at_a_record_that_cannot_follow(index, term, durable, commit):
+def test_scan_stops_at_out_of_order_record(index, term, durable, commit):
     scan = scan_segment(segment_of(HEADER.encode(), records((b"\x01", index, term), durable=durable, commit=commit)))
     assert scan.end == HEADER_BYTES < scan.size
 
 
-def test_synced_behind_finds_good_records_behind_a_bad_one():
+def test_synced_records_after_corrupt_record_are_found():
     bad = bytearray(records((b"\x01a", 11, 3)))
     bad[-1] ^= 1
     behind = records((b"\x01b", 12, 3), durable=11) + records((b"\x01c", 13, 3), durable=10)
@@ -106,8 +106,8 @@ def test_synced_behind_finds_good_records_behind_a_bad_one():
     assert find_synced_index_after(file, scan_segment(file)) == 11
 
 
-def test_a_user_cannot_write_a_record_into_a_task():
-    """Bytes that are a record of a segment with another salt are no record here."""
+def test_payload_cannot_forge_a_record():
+    """A record with another segment's salt is not valid in this segment."""
     other = SegmentHeader(10, 2, b"saltSALT")  # even with the same mark
     forged = b"".join(encode_records(other, [(b"\x01x", 12, 3)], 11, 11))
     bad = bytearray(records((b"\x01" + forged, 11, 3)))

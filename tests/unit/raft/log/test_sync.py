@@ -22,7 +22,7 @@ def until_done(sync: ThreadSync | AutoSync, rung: threading.Event) -> SyncResult
     return done
 
 
-def test_inline_runs_at_once_and_measures():
+def test_inline_sync_runs_immediately_and_is_timed():
     clock = VirtualClock()
     sync = InlineSync(clock)
     sync.start(lambda: clock.advance_ms(7))
@@ -35,7 +35,7 @@ def test_inline_runs_at_once_and_measures():
     assert sync.statistics().last_ms == pytest.approx(7)
 
 
-def test_inline_hands_over_the_disks_error_and_no_other():
+def test_inline_sync_captures_only_disk_errors():
     sync = InlineSync(VirtualClock())
     sync.start(fail)
     done = sync.take()
@@ -45,7 +45,7 @@ def test_inline_hands_over_the_disks_error_and_no_other():
         sync.start(lambda: print(1 // 0))
 
 
-def test_the_thread_works_beside_the_loop_and_rings():
+def test_thread_sync_runs_in_background_and_wakes_loop():
     rung, may_end, ran_on = threading.Event(), threading.Event(), []
     sync = ThreadSync(VirtualClock())
     sync.wake = rung.set
@@ -76,7 +76,7 @@ def test_close_waits_for_the_job():
     assert ended == [1]
 
 
-def test_percentiles_are_of_the_last_samples():
+def test_percentiles_cover_recent_samples():
     durations = SyncDurations()
     assert durations.percentile(99) == 0
     for took_ms in [500.0] * 10 + [float(n * 100 // limits.SYNC_SAMPLES) for n in range(limits.SYNC_SAMPLES)]:
@@ -86,7 +86,7 @@ def test_percentiles_are_of_the_last_samples():
     assert 96 <= durations.percentile(99) <= 99
 
 
-def test_auto_takes_the_thread_on_a_slow_disk_and_comes_back():
+def test_auto_mode_uses_thread_while_disk_is_slow():
     clock, rung = VirtualClock(), threading.Event()
     sync = AutoSync(clock)
     sync.wake = rung.set
@@ -110,7 +110,7 @@ def test_auto_takes_the_thread_on_a_slow_disk_and_comes_back():
         ([2] * 100, "auto: thread"),
     ],
 )
-def test_auto_goes_by_the_rule_and_by_the_long_exception(took_ms: list[int], mode: str) -> None:
+def test_auto_mode_considers_typical_and_outlier_latency(took_ms: list[int], mode: str) -> None:
     clock, rung = VirtualClock(), threading.Event()
     sync = AutoSync(clock)
     sync.wake = rung.set
@@ -123,6 +123,6 @@ def test_auto_goes_by_the_rule_and_by_the_long_exception(took_ms: list[int], mod
     assert found == mode
 
 
-def test_modes_by_name():
+def test_sync_modes_are_selected_by_name():
     clock = VirtualClock()
     assert [type(new_sync(mode, clock)) for mode in ("inline", "thread", "auto")] == [InlineSync, ThreadSync, AutoSync]

@@ -35,12 +35,12 @@ def put(disk: SimDisk, name: str, content: bytes) -> None:
     file.sync()
 
 
-def test_begins_with_term_0(disk):
+def test_initial_term_is_zero(disk):
     assert reopen(disk) == TermVote(0, 0, None)
 
 
 @pytest.mark.parametrize("vote", [None, "n1", "nöde"])
-def test_is_there_after_power_loss(disk, vote):
+def test_term_survives_power_loss(disk, vote):
     store_on(disk).write(7, vote)
     disk.power_loss(SeededRandom(1))
     assert store_on(disk).current == TermVote(1, 7, vote)
@@ -48,7 +48,7 @@ def test_is_there_after_power_loss(disk, vote):
 
 @pytest.mark.parametrize("name", FILE_NAMES)
 @pytest.mark.parametrize("harm", ["rot", "empty", "torn", "gone"])
-def test_one_damaged_copy_does_not_matter(disk, name, harm):
+def test_one_corrupt_copy_is_tolerated(disk, name, harm):
     store_on(disk).write(7, "n1")
     disk.crash()
     if harm == "rot":
@@ -63,7 +63,7 @@ def test_one_damaged_copy_does_not_matter(disk, name, harm):
         assert TermVote.decode(disk.synced(f"raft/{other}") or b"") == TermVote(1, 7, "n1")
 
 
-def test_two_damaged_copies_are_not_taken_for_no_vote(disk):
+def test_two_corrupt_copies_are_fatal(disk):
     store_on(disk).write(7, "n1")
     disk.crash()
     for name in FILE_NAMES:
@@ -72,14 +72,14 @@ def test_two_damaged_copies_are_not_taken_for_no_vote(disk):
 
 
 @pytest.mark.parametrize(("first", "second"), [(3, 2), (2, 3)])
-def test_the_newer_of_two_whole_copies_counts(disk, first, second):
+def test_newer_valid_copy_wins(disk, first, second):
     put(disk, FILE_NAMES[0], TermVote(first, first, None).encode())
     put(disk, FILE_NAMES[1], TermVote(second, second, None).encode())
     assert reopen(disk) == TermVote(3, 3, None)
 
 
 def test_after_a_failed_sync_the_page_cache_is_not_trusted(disk):
-    """Whichever copy's sync failed: once reopened, what it says is on the platter."""
+    """Whichever copy failed to sync, the value after reopening is durable."""
     for after in (0, 1):
         store = store_on(disk)
         before = store.current
@@ -94,7 +94,7 @@ def test_after_a_failed_sync_the_page_cache_is_not_trusted(disk):
 
 @pytest.mark.parametrize("seed", range(8))
 def test_power_loss_at_every_step_of_write_and_open(disk, seed):
-    """Either the old or the new value, never an older one and never none; what was opened stays."""
+    """The store has the old or the new value, and a value that was read after opening is durable."""
     random = SeededRandom(seed)
     for step in range(1, 14):
         before = store_on(disk).current

@@ -1,4 +1,4 @@
-"""Who votes: in force from the append, over restarts, rolled back with the tail; one change at a time (H4)."""
+"""Tests for membership changes: effective on append, durable, reverted by truncation, one at a time (H4)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def entry_of(*ids: str) -> bytes:
 # ---- the list and its file ----------------------------------------------------------------------------------
 
 
-def test_a_list_comes_back_as_it_was_in_order():
+def test_membership_list_round_trips():
     assert voter_lists.decode(voter_lists.encode({"b", "a"}), 7) == MembershipList(7, ("a", "b"))
     assert voter_lists.is_membership_entry(voter_lists.encode(["a"]))
     assert not voter_lists.is_membership_entry(b"\x01")
@@ -34,7 +34,7 @@ def test_a_list_comes_back_as_it_was_in_order():
             voter_lists.decode(wrong, 7)
 
 
-def test_the_last_list_counts_and_the_one_before_when_it_is_cut():
+def test_truncation_restores_previous_list():
     kept = MembershipHistory(SimDisk(), MembershipList(3, ("a",)), [])
     kept.on_append(7, entry_of("a", "b"))
     kept.on_append(9, entry_of("a", "b", "c"))
@@ -49,7 +49,7 @@ def test_the_last_list_counts_and_the_one_before_when_it_is_cut():
         kept.on_append(10, b"\x01\xffnonsense")
 
 
-def test_what_is_compacted_away_is_kept_in_a_file():
+def test_compacted_list_is_saved_to_file():
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=300)
     journal.set_term(1, "n1")
@@ -65,8 +65,8 @@ def test_what_is_compacted_away_is_kept_in_a_file():
     assert again.membership.current == MembershipList(30, ("a", "b30"))
 
 
-def test_a_new_member_that_catches_up_keeps_the_list_that_has_it():
-    """It was told that first, and then gets the log, or a snapshot, from before."""
+def test_catching_up_member_keeps_list_that_includes_it():
+    """The member learns the list first, and then receives an older log or snapshot."""
     disk = SimDisk()
     open_test_journal(disk)
     now = MembershipList(100, ("a", "c"))
@@ -81,7 +81,7 @@ def test_a_new_member_that_catches_up_keeps_the_list_that_has_it():
     assert kept.current == voter_lists.load(disk) == MembershipList(120, ("a", "d"))
 
 
-def test_the_file_is_durable_before_the_log_is_cut_whatever_step_is_the_last():
+def test_list_file_is_durable_before_compaction():
     for step in range(1, 60):
         disk = SimDisk()
         journal = open_test_journal(disk, segment_bytes=300)
@@ -103,7 +103,7 @@ def test_the_file_is_durable_before_the_log_is_cut_whatever_step_is_the_last():
     pytest.fail("it never came to its end")
 
 
-def test_a_damaged_file_stops_the_node():
+def test_corrupt_list_file_is_fatal():
     disk = SimDisk()
     open_test_journal(disk)
     MembershipHistory(disk, None, []).store(MembershipList(3, ("a", "b")))
@@ -126,8 +126,8 @@ def change(desk: ScriptedPeers, *voters: str) -> int:
     return index
 
 
-def test_a_change_is_in_force_from_the_append(desk):
-    """H4: four voters need three, at once."""
+def test_change_takes_effect_on_append(desk):
+    """H4: four voters immediately need a quorum of three."""
     term = desk.become_leader()
     index = change(desk, "n1", "n2", "n3", "n4")
     assert desk.node.membership.voters == ("n1", "n2", "n3", "n4")
@@ -151,7 +151,7 @@ def test_nothing_pickled_reaches_the_log(desk):
 
 
 def test_a_second_change_waits_for_the_first(desk):
-    """H4: stock's guard variable is never set."""
+    """H4: unmodified PySyncObj never sets its guard variable."""
     term = desk.become_leader()
     desk.node.change_voters(["n1", "n2", "n3", "n4"])
     with pytest.raises(Backpressure, match="not committed yet"):
@@ -177,8 +177,8 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(desk):
     (["n1", "n2", "n3", "n4", "n5"], "exactly one voter"), (["n1", "n2", "n4"], "exactly one voter"),
     (["n1", "n2", "n3", ""], "exactly one voter"), (["n2", "n3"], "n1 is the leader"),
 ])  # fmt: skip
-def test_what_is_no_single_step_is_refused(desk, voters, why):
-    """The leader cannot remove itself: SyncObj refuses in silence (1405)."""
+def test_multi_step_change_is_rejected(desk, voters, why):
+    """The leader cannot remove itself, because SyncObj silently ignores that (line 1405)."""
     desk.become_leader()
     with pytest.raises(InvalidRequest, match=why):
         desk.node.change_voters(voters)
@@ -191,13 +191,13 @@ def test_a_group_has_at_most_seven_voters():
         desk.node.change_voters([f"n{number}" for number in range(1, 9)])
 
 
-def test_what_is_proposed_cannot_pass_for_a_list(desk):
+def test_proposal_cannot_forge_membership_entry(desk):
     desk.become_leader()
     with pytest.raises(InvalidRequest, match="0xFF"):
         desk.node.propose(b"\xff\x81\x61a")
 
 
-def test_who_is_removed_counts_no_more_and_is_told_when_that_is_committed():
+def test_removed_member_is_notified_after_commit():
     desk = ScriptedPeers(size=5)
     term = desk.become_leader()
     index = change(desk, "n1", "n2", "n3", "n4")
@@ -215,7 +215,7 @@ def test_who_is_removed_counts_no_more_and_is_told_when_that_is_committed():
     assert "n5" not in {peer for peer, _ in desk.sent()}
 
 
-def test_a_group_of_one_grows_and_shrinks_again():
+def test_single_node_cluster_grows_and_shrinks():
     desk = ScriptedPeers(size=1)
     desk.tick()
     desk.sync()
@@ -243,8 +243,8 @@ def test_a_group_of_one_grows_and_shrinks_again():
 # ---- a follower -----------------------------------------------------------------------------------------
 
 
-def test_a_follower_takes_the_list_from_the_append_and_drops_it_with_the_tail(desk):
-    """H4: rolled back with a truncated tail."""
+def test_follower_adopts_list_on_append_and_reverts_on_truncation(desk):
+    """H4: truncating the tail reverts the change."""
     desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of(*FIVE)))))
     assert desk.node.membership.voters == tuple(FIVE)
     assert desk.node.leader_id == "n2"
@@ -254,7 +254,7 @@ def test_a_follower_takes_the_list_from_the_append_and_drops_it_with_the_tail(de
     assert desk.node._syncobj.peers == ["n2", "n3"]
 
 
-def test_it_campaigns_with_the_majority_of_the_list_in_its_log(desk):
+def test_candidate_uses_majority_of_latest_list(desk):
     desk.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
     desk.sync()
     desk.sent()
@@ -262,8 +262,8 @@ def test_it_campaigns_with_the_majority_of_the_list_in_its_log(desk):
     assert [peer for peer, _ in desk.sent_of_type(PreVote)] == FIVE[1:]
 
 
-def test_an_uncommitted_list_counts_after_a_restart(desk):
-    """H4: stock takes it only when it is applied."""
+def test_uncommitted_list_applies_after_restart(desk):
+    """H4: unmodified PySyncObj adopts the list only when it is applied."""
     desk.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
     desk.sync()
     desk.disk.crash()
@@ -273,7 +273,7 @@ def test_an_uncommitted_list_counts_after_a_restart(desk):
     assert again.node._syncobj.peers == FIVE[1:]
 
 
-def test_a_leader_that_is_deposed_drops_its_uncommitted_change(desk):
+def test_deposed_leader_drops_uncommitted_change(desk):
     term = desk.become_leader()
     change(desk, "n1", "n2", "n3", "n4")
     desk.sync()
@@ -285,7 +285,7 @@ def joiner() -> ScriptedPeers:
     return ScriptedPeers(is_joiner=True)
 
 
-def test_a_joiner_never_campaigns_and_votes_when_the_log_says_so():
+def test_joiner_never_campaigns_until_promoted():
     desk = joiner()
     for _ in range(10):
         desk.wait(1.3)
@@ -299,7 +299,7 @@ def test_a_joiner_never_campaigns_and_votes_when_the_log_says_so():
     assert [peer for peer, _ in desk.sent_of_type(PreVote)] == ["n2", "n3"]
 
 
-def test_who_was_removed_campaigns_no_more_until_it_is_added_again(desk):
+def test_removed_member_does_not_campaign_until_readded(desk):
     desk.replicate(1)
     desk.sync()
     desk.receive("n2", Removed(1, 9))
@@ -315,13 +315,13 @@ def test_who_was_removed_campaigns_no_more_until_it_is_added_again(desk):
     assert [peer for peer, _ in desk.sent_of_type(PreVote)] == ["n2", "n3", "n4"]
 
 
-def test_a_late_word_of_an_earlier_removal_does_nothing(desk):
+def test_stale_removal_notice_is_ignored(desk):
     desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of("n1", "n2", "n3", "n4")))))
     desk.receive("n2", Removed(1, 2))
     assert not desk.node.membership.is_removed
 
 
-def test_when_the_log_says_that_a_node_does_not_vote_it_does_not_campaign(desk):
+def test_non_voter_does_not_campaign(desk):
     desk.receive("n2", append(1, 1, 0, ((1, entry_of("n2", "n3")),)))
     desk.sync()
     desk.sent()
@@ -348,7 +348,7 @@ def change_in(group: SimGroup, voters: list[str]) -> None:
     group.run_until(lambda: group.node(leader).commit_queue.commit_index >= index, 5_000, f"voters {voters}")
 
 
-def test_a_group_grows_from_one_to_seven_and_shrinks_under_load():
+def test_cluster_grows_to_seven_and_shrinks_under_load():
     group = started(1)
     for number in range(2, 8):
         group.join(f"n{number}")
@@ -364,7 +364,7 @@ def test_a_group_grows_from_one_to_seven_and_shrinks_under_load():
 
 
 @pytest.mark.parametrize("compact", [False, True], ids=["by log", "by snapshot"])
-def test_a_joiner_catches_up_and_knows_who_votes(compact):
+def test_joiner_catches_up_and_learns_voters(compact):
     group = started(segment_bytes=600)
     for number in range(50):
         group.commit(b"%d " % number + bytes(100))
@@ -387,7 +387,7 @@ def test_a_joiner_catches_up_and_knows_who_votes(compact):
 
 
 def test_a_follower_that_has_compacted_its_log_can_lead_and_change_voters():
-    """SyncObj walks over what is committed before it agrees to a change; what it walks over must be there."""
+    """SyncObj iterates over committed entries before it accepts a change, so they must be available."""
     group = started(segment_bytes=600)
     for number in range(40):
         group.commit(b"%d " % number + bytes(100))
@@ -403,7 +403,7 @@ def test_a_follower_that_has_compacted_its_log_can_lead_and_change_voters():
     group.finish()
 
 
-def test_who_is_removed_from_two_is_told_by_the_one_that_is_left():
+def test_last_member_notifies_removed_peer():
     desk = ScriptedPeers()
     term = desk.become_leader()
     index = change(desk, "n1", "n2")
@@ -420,7 +420,7 @@ def test_who_is_removed_from_two_is_told_by_the_one_that_is_left():
     assert desk.sent() == []
 
 
-def test_a_removed_node_disturbs_nobody():
+def test_removed_node_does_not_disrupt_cluster():
     """H16."""
     group = started()
     leader = group.elect()
@@ -434,7 +434,7 @@ def test_a_removed_node_disturbs_nobody():
     group.finish()
 
 
-def test_a_leader_hands_over_and_is_removed():
+def test_leader_transfers_leadership_and_is_removed():
     group = started()
     old = group.elect()
     target = group.node(old).transfer_leadership()

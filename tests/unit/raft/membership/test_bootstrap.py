@@ -20,7 +20,7 @@ PAIRS = [("n1", "n2"), ("n1", "n3"), ("n2", "n3")]
 
 
 class Group:
-    """Nodes with disks; two of them meet when ``meet`` says so."""
+    """Nodes with simulated disks that contact each other only through ``meet``."""
 
     def __init__(self, ids: list[str] = IDS) -> None:
         self.ids = ids
@@ -37,13 +37,13 @@ class Group:
         return self.nodes[id]
 
     def meet(self, one: str, other: str) -> tuple[Rejection | None, Rejection | None]:
-        """Each judges the other. What each says of the other."""
+        """Let two nodes check each other's identity, and return both results."""
         first, second = self.nodes[one], self.nodes[other]
         mine, theirs = first.build_ident(), second.build_ident()
         return first.validate_peer(theirs), second.validate_peer(mine)
 
 
-def test_a_group_of_one_is_formed_at_once_and_stays() -> None:
+def test_single_node_bootstraps_immediately() -> None:
     group = Group(["n1"])
     first = group.nodes["n1"].build_ident()
     assert first.cluster_id is not None
@@ -51,7 +51,7 @@ def test_a_group_of_one_is_formed_at_once_and_stays() -> None:
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(PAIRS)))
-def test_all_compute_the_same_cluster_whatever_the_order(order: list[tuple[str, str]]) -> None:
+def test_cluster_id_is_independent_of_contact_order(order: list[tuple[str, str]]) -> None:
     group = Group()
     for one, other in order * 2:
         assert group.meet(one, other) == (None, None)
@@ -61,7 +61,7 @@ def test_all_compute_the_same_cluster_whatever_the_order(order: list[tuple[str, 
     assert all(node.is_formed for node in group.nodes.values())
 
 
-def test_it_takes_all_twice() -> None:
+def test_bootstrap_needs_two_rounds_with_all_nodes() -> None:
     group = Group()
     n1 = group.nodes["n1"]
     group.meet("n1", "n2")
@@ -78,7 +78,7 @@ def test_it_takes_all_twice() -> None:
     assert n1.is_formed
 
 
-def test_a_promise_and_a_forming_outlive_restarts() -> None:
+def test_promise_and_bootstrap_survive_restarts() -> None:
     group = Group()
     group.meet("n1", "n2")
     group.meet("n1", "n3")
@@ -97,8 +97,8 @@ def test_a_promise_and_a_forming_outlive_restarts() -> None:
 
 
 @pytest.mark.parametrize("meetings", range(1, 12))
-def test_no_disk_is_lost_unnoticed_once_anybody_may_vote(meetings: int) -> None:
-    """Whoever is wiped after that is refused by both others, whatever they had heard by then; so no two groups form."""
+def test_lost_disk_is_detected_once_voting_is_possible(meetings: int) -> None:
+    """A node that is wiped after this point is rejected by both peers, so two clusters cannot form."""
     for wiped in IDS:
         group = Group()
         for one, other in (PAIRS * 4)[:meetings]:
@@ -121,7 +121,7 @@ def test_no_disk_is_lost_unnoticed_once_anybody_may_vote(meetings: int) -> None:
         } or (wiped in voters)
 
 
-def test_nodes_of_two_clusters_refuse_each_other() -> None:
+def test_nodes_of_different_clusters_reject_each_other() -> None:
     one, two = Group(["n1", "n2"]), Group(["n1", "n2"])
     two.random = SeededRandom(2)
     one.meet("n1", "n2")
@@ -133,7 +133,7 @@ def test_nodes_of_two_clusters_refuse_each_other() -> None:
     assert said == Rejection(describe_cluster_mismatch("n2", "n1"))
 
 
-def test_who_is_not_listed_or_has_our_name_is_refused() -> None:
+def test_unlisted_or_duplicate_name_is_rejected() -> None:
     group = Group()
     ident = group.nodes["n2"].build_ident()
     n1 = group.nodes["n1"]
@@ -143,14 +143,14 @@ def test_who_is_not_listed_or_has_our_name_is_refused() -> None:
     assert n1.missing_founders == ["n2", "n3"]
 
 
-def test_a_directory_of_another_node_is_refused() -> None:
+def test_directory_of_another_node_is_rejected() -> None:
     group = Group()
     group.disks["n2"] = group.disks["n1"]
     with pytest.raises(ConfigError, match=r'node.id is "n2".*"n1"'):
         group.open("n2")
 
 
-def test_a_changed_list_counts_for_nothing_once_formed() -> None:
+def test_peer_list_change_is_ignored_after_bootstrap() -> None:
     group = Group(["n1", "n2"])
     group.meet("n1", "n2")
     group.meet("n1", "n2")
@@ -178,7 +178,7 @@ def test_a_changed_list_counts_for_nothing_once_formed() -> None:
         group.open("n1")
 
 
-def test_a_lost_or_damaged_file_stops_the_node() -> None:
+def test_lost_or_corrupt_identity_is_fatal() -> None:
     group = Group(["n1"])
     disk = group.disks["n1"]
     file = disk.open(FILE_NAME)
@@ -191,7 +191,7 @@ def test_a_lost_or_damaged_file_stops_the_node() -> None:
 
 
 @pytest.mark.parametrize("ids", [["n1"], IDS], ids=["alone", "of three"])
-def test_who_has_lost_its_log_does_not_start(ids: list[str]) -> None:
+def test_node_with_lost_log_does_not_start(ids: list[str]) -> None:
     group = Group(ids)
     for one, other in [pair for pair in PAIRS * 3 if set(pair) <= set(ids)]:
         group.meet(one, other)
@@ -202,13 +202,13 @@ def test_who_has_lost_its_log_does_not_start(ids: list[str]) -> None:
     assert group.open("n1", has_journal=True).is_formed
 
 
-def test_a_folder_without_files_is_no_log() -> None:
+def test_empty_directory_is_not_a_log() -> None:
     disk = SimDisk()
     disk.make_directory("raft")
     assert not has_journal(disk)
 
 
-def test_who_names_a_later_admission_is_heard_and_the_log_decides_when_there_is_one() -> None:
+def test_later_admission_is_accepted_until_log_decides() -> None:
     group = Group()
     for one, other in PAIRS * 3:
         group.meet(one, other)
@@ -235,15 +235,15 @@ def test_who_names_a_later_admission_is_heard_and_the_log_decides_when_there_is_
     assert "another cluster" in str(n1.validate_peer(attrs.evolve(rebuilt, cluster_id=b"o" * 16)))
 
 
-def test_a_disk_that_fails_stops_the_node_before_it_says_who_it_is() -> None:
+def test_disk_failure_stops_node_before_handshake() -> None:
     disk = SimDisk()
     disk.fail_sync()
     with pytest.raises(StorageFailed):
         Identity(disk, SeededRandom(1), node_id="n1", peers=IDS, has_journal=False)
 
 
-def test_the_power_may_go_at_any_step_of_forming() -> None:
-    """Either the group is formed, with the same id, or it is not yet; the incarnation never changes once told."""
+def test_bootstrap_survives_power_loss_at_any_step() -> None:
+    """The cluster either forms with the same id or has not formed yet. An announced incarnation never changes."""
     for seed in range(30):
         group = Group(["n1", "n2"])
         group.random = SeededRandom(seed)
@@ -263,7 +263,7 @@ def test_the_power_may_go_at_any_step_of_forming() -> None:
 
 
 def restored(*ids: str) -> Group:
-    """Directories that were restored; the others are empty."""
+    """Create restored directories for the given nodes. The other nodes are empty."""
     group = Group()
     for id in ids:
         group.disks[id] = SimDisk()
@@ -277,7 +277,7 @@ def restored(*ids: str) -> Group:
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(PAIRS)))
-def test_the_others_join_the_restored_one_which_promises_last(order: list[tuple[str, str]]) -> None:
+def test_restored_node_promises_last_and_others_join(order: list[tuple[str, str]]) -> None:
     group = restored("n1")
     n1 = group.nodes["n1"]
     for one, other in order * 6:
@@ -292,7 +292,7 @@ def test_the_others_join_the_restored_one_which_promises_last(order: list[tuple[
     assert load(group.disks["n2"]) is None, "it comes with the state"
 
 
-def test_who_was_restored_does_not_wait_for_a_cluster_that_is_not_there() -> None:
+def test_restored_node_does_not_wait_for_old_cluster() -> None:
     group = restored("n1")
     group.ids = [*IDS, "n4"]
     with pytest.raises(ConfigError, match=r"lists 4 nodes.*1, 3, 5 or 7.*`tq cluster add`"):
@@ -301,8 +301,8 @@ def test_who_was_restored_does_not_wait_for_a_cluster_that_is_not_there() -> Non
     assert group.open("n1", has_journal=True).missing_founders == ["n2", "n3"]
 
 
-def test_a_version_that_does_not_know_of_it_forms_nothing() -> None:
-    """It promises as ever, and says nothing of the entry."""
+def test_old_version_cannot_bootstrap_restored_cluster() -> None:
+    """An old version promises as usual but omits the restore entry."""
     group = restored("n1")
     n1, n2 = group.nodes["n1"], group.nodes["n2"]
     for _ in range(5):
@@ -318,7 +318,7 @@ def test_a_version_that_does_not_know_of_it_forms_nothing() -> None:
     assert not any(node.is_formed for node in group.nodes.values())
 
 
-def test_of_two_restored_ones_one_has_to_go() -> None:
+def test_two_restored_nodes_conflict() -> None:
     group = restored("n1", "n2")
     for _ in range(3):
         assert all(

@@ -1,5 +1,4 @@
-"""A name with another data directory. Lists of voters alone are in test_members.py, whole
-groups in tests/simulation/cluster/test_lost_disks.py."""
+"""Tests for replacing a member's data directory. See also tests/simulation/cluster/test_lost_disks.py."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ def append(journal: Journal, payload: bytes) -> int:
     return journal.last_index
 
 
-def test_a_list_with_directories_comes_back_and_an_entry_names_itself():
+def test_list_with_incarnations_round_trips():
     admitted = {"a": MemberRecord(b"a" * 16, 0), "b": MemberRecord(NEW, 3)}
     payload = voter_lists.encode(["a"], admitted, "b")
     assert voter_lists.decode(payload, 9) == MembershipList(9, ("a",), {**admitted, "b": MemberRecord(NEW, 9)})
@@ -56,7 +55,7 @@ def next_list(voting: Membership, committed_index: int, *, waits: bool) -> bytes
     return None if step is None else voter_lists.encode(step.voters, step.records)
 
 
-def test_a_replacement_is_two_lists_and_the_second_waits_until_the_first_is_committed(journal):
+def test_replacement_takes_two_sequential_lists(journal):
     voting = voting_on(journal)
     assert next_list(voting, 1, waits=False) is None
     first = append(journal, voting.encode_replacement("n2", NEW, 1, has_queued_change=False))
@@ -79,18 +78,18 @@ def test_a_replacement_is_two_lists_and_the_second_waits_until_the_first_is_comm
 
 
 @pytest.mark.parametrize(("name", "why"), [("n1", "running leader"), ("n9", "members n1, n2, n3"), ("", "one of")])
-def test_who_cannot_be_replaced(journal, name, why):
+def test_invalid_replacement_is_rejected(journal, name, why):
     with pytest.raises(InvalidRequest, match=why):
         voting_on(journal).encode_replacement(name, NEW, 1, has_queued_change=False)
 
 
-def test_of_two_none_is_replaced(journal):
+def test_two_node_cluster_cannot_replace_member(journal):
     voting = Membership("n1", ("n1", "n2"), journal, {id: OLD[id] for id in ("n1", "n2")})
     with pytest.raises(InvalidRequest, match="at least 3 voters"):
         voting.encode_replacement("n2", NEW, 1, has_queued_change=False)
 
 
-def test_who_is_added_is_known_by_its_directory(journal):
+def test_added_member_is_identified_by_incarnation(journal):
     voting = voting_on(journal)
     with pytest.raises(InvalidRequest, match=r"incarnation.*n4"):
         voting.encode_voter_change(["n1", "n2", "n3", "n4"], 1, has_queued_change=False)
@@ -104,7 +103,7 @@ def test_who_is_added_is_known_by_its_directory(journal):
     assert (voting.rejoining, sorted(voting.records)) == ([], ["n1", "n2", "n3"])
 
 
-def test_a_group_takes_nine_members(journal):
+def test_cluster_allows_nine_members(journal):
     voting = voting_on(journal)
     for number in range(4, 10):
         index = append(
@@ -115,7 +114,7 @@ def test_a_group_takes_nine_members(journal):
         voting.encode_addition("n10", NEW, (), {}, index, has_queued_change=False)
 
 
-def test_an_answer_counts_from_the_directory_in_force_alone(journal):
+def test_only_current_incarnation_counts_for_quorum(journal):
     voting = voting_on(journal)
     assert voting.is_counted("n2", OLD["n2"])
     assert not voting.is_counted("n2", NEW)
@@ -131,7 +130,7 @@ def test_an_answer_counts_from_the_directory_in_force_alone(journal):
     assert not voting.is_counted("n2", OLD["n2"])
 
 
-def test_only_what_is_committed_rules_a_directory_out(journal):
+def test_only_committed_list_excludes_incarnation(journal):
     voting = voting_on(journal)
     old = OLD["n2"]
     assert voting.check_incarnation("n2", old, 0, 1) is None
@@ -147,8 +146,8 @@ def test_only_what_is_committed_rules_a_directory_out(journal):
     assert voting.check_incarnation("n2", b"x" * 16, first, first) is not None
 
 
-def test_a_lost_directory_is_told_from_a_rebuilt_one_where_the_cluster_was_restored(journal):
-    """There the list says of all nodes by which entry they came."""
+def test_restored_cluster_distinguishes_lost_from_rebuilt_directory(journal):
+    """In a restored cluster, the list has an admission index for every node."""
     begun = append(journal, voter_lists.encode(OLD, {id: MemberRecord(disk, 1) for id, disk in OLD.items()}))
     voting = voting_on(journal)
     assert voting.check_incarnation("n2", NEW, 0, begun) == describe_replaced_directory("n2")
@@ -159,7 +158,7 @@ def test_a_lost_directory_is_told_from_a_rebuilt_one_where_the_cluster_was_resto
     )
 
 
-def test_answers_of_another_directory_are_dropped_and_it_is_told_when_others_may_count():
+def test_replies_from_other_incarnation_are_dropped():
     desk = ScriptedPeers(founders=OLD)
     told: list[int] = []
     desk.node.membership.on_change = lambda: told.append(desk.node.commit_queue.commit_index)
@@ -170,7 +169,7 @@ def test_answers_of_another_directory_are_dropped_and_it_is_told_when_others_may
     assert (desk.node.ignored_messages, told) == (3, [])
 
 
-def test_the_last_one_cannot_go(journal):
+def test_last_member_cannot_be_removed(journal):
     voting = Membership("n1", ("n1",), journal, {"n1": OLD["n1"]})
     with pytest.raises(InvalidRequest, match="cannot remove n1: it is the only node"):
         voting.encode_removal("n1", 1, has_queued_change=False)

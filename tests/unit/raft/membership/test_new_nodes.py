@@ -1,4 +1,4 @@
-"""A node that is to be added to a cluster waits, and founds no other."""
+"""Tests that a node that is waiting to be added never bootstraps its own cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLUSTER = b"c" * 16
 
 
 def place(group: Group, name: str) -> MembershipList:
-    """The list of a cluster of n9 that has admitted ``name``."""
+    """Return the membership list of n9's cluster after it has admitted ``name``."""
     seats = {
         "n9": MemberRecord(b"9" * 16, 0),
         name: MemberRecord(group.nodes[name].build_ident().incarnation or b"", 7),
@@ -22,8 +22,8 @@ def place(group: Group, name: str) -> MembershipList:
     return MembershipList(7, ("n9",), seats)
 
 
-def test_who_waits_for_a_cluster_founds_no_other_not_even_after_a_restart() -> None:
-    """The disk of the first node may only not be mounted."""
+def test_waiting_node_never_bootstraps() -> None:
+    """The first node's disk may just be unmounted."""
     group = Group()
     group.nodes["n2"].wait_for_cluster(CLUSTER)
     group.restart("n2")
@@ -33,7 +33,7 @@ def test_who_waits_for_a_cluster_founds_no_other_not_even_after_a_restart() -> N
     assert not any(node.is_formed for node in group.nodes.values())
 
 
-def test_its_place_is_taken_once_and_outlives_restarts() -> None:
+def test_admission_happens_once_and_survives_restarts() -> None:
     group = Group()
     node = group.nodes["n2"]
     node.wait_for_cluster(CLUSTER)
@@ -48,7 +48,7 @@ def test_its_place_is_taken_once_and_outlives_restarts() -> None:
 
 
 @pytest.mark.parametrize("steps", range(12))
-def test_the_power_may_go_while_it_takes_its_place(steps: int) -> None:
+def test_admission_survives_power_loss(steps: int) -> None:
     group = Group()
     group.nodes["n2"].wait_for_cluster(CLUSTER)
     voters = place(group, "n2")

@@ -1,4 +1,4 @@
-"""The next list of members, from who is wanted, up to date and away."""
+"""Tests for computing the next membership list from the target states and the members' progress."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ def seats(**standings: MemberState) -> dict[str, MemberRecord]:
 
 
 def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = "", away: str = "") -> list[str]:
-    """The lists one after the other, until nothing is left to do. ``me`` hands over to the first one that stays."""
+    """Return the successive lists until the target is reached. ``me`` transfers leadership to the first remaining
+    member.
+    """
     now, found = tuple(voters.split()), []
     while True:
         step = plan_next_change(
@@ -61,13 +63,13 @@ def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = 
         ("a b", {"c": VOTES}, "", "", ["a b c"]),  # its directory was replaced
     ],
 )
-def test_the_way_to_what_is_wanted(voters, others, ready, away, expected):
+def test_steps_lead_to_target_membership(voters, others, ready, away, expected):
     admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
     assert steps("a", voters, admitted, ready, away) == expected
 
 
-def test_whatever_is_wanted_ends_with_an_odd_number_of_voters_that_stay():
-    """Of all up to seven members in all standings, all there and up to date."""
+def test_any_target_ends_with_odd_voter_count():
+    """Covers all combinations of states for up to seven members that are reachable and caught up."""
     for size in range(1, 7):
         for standings in itertools.product(MemberState, repeat=size):
             ids = "abcdefg"[: size + 1]
@@ -87,7 +89,7 @@ def test_whatever_is_wanted_ends_with_an_odd_number_of_voters_that_stay():
                 assert last == staying
 
 
-def test_seven_vote_at_most():
+def test_voters_are_limited_to_seven():
     admitted = seats(**dict.fromkeys("abcdefg", VOTES), h=FOLLOWS, i=FOLLOWS)
     assert plan_next_change("a", tuple("abcdefg"), admitted, is_ready=bool, is_unavailable=lambda _: False) is None
     assert MembershipChange() == MembershipChange((), {})
@@ -105,6 +107,6 @@ def test_seven_vote_at_most():
         ("a b c d e f g", {"h": FOLLOWS}, "votes votes votes votes votes votes votes spare"),
     ],
 )
-def test_what_each_member_is(voters, others, expected):
+def test_member_states_are_reported(voters, others, expected):
     admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
     assert " ".join(reconciler.compute_statuses(tuple(voters.split()), admitted).values()) == expected

@@ -1,4 +1,4 @@
-"""An older copy of a data directory is told from the latest one, whatever was done with it."""
+"""Tests for detecting an outdated copy of a data directory."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OLDER_COPY = Rejection(describe_outdated_copy("n2"), OUTDATED)
 
 
 class Group:
-    """n1, n2 and n3, formed."""
+    """A bootstrapped cluster of n1, n2 and n3."""
 
     def __init__(self) -> None:
         self.disks = {id: SimDisk() for id in IDS}
@@ -45,7 +45,7 @@ class Group:
         return copy.deepcopy(self.disks[id])
 
     def n3_says(self) -> Rejection | None:
-        """Of n2."""
+        """Return the result of n3's check of n2."""
         return self.nodes["n3"].validate_peer(self.nodes["n2"].build_ident())
 
 
@@ -54,7 +54,7 @@ def group() -> Group:
     return Group()
 
 
-def test_a_directory_that_goes_on_is_heard(group: Group) -> None:
+def test_current_directory_is_accepted(group: Group) -> None:
     for times in (1, 2, TOKENS_MAX - 1, TOKENS_MAX, 3 * TOKENS_MAX):
         for _ in range(times):
             group.restart("n2")
@@ -64,7 +64,7 @@ def test_a_directory_that_goes_on_is_heard(group: Group) -> None:
 
 
 @pytest.mark.parametrize("starts", [1, 2, 5])
-def test_an_older_copy_is_refused_however_often_it_is_started(group: Group, starts: int) -> None:
+def test_outdated_copy_is_rejected_on_every_start(group: Group, starts: int) -> None:
     older = group.copy("n2")
     for _ in range(starts):
         group.restart("n2")
@@ -81,7 +81,7 @@ def test_an_older_copy_is_refused_however_often_it_is_started(group: Group, star
     assert group.n3_says() is None
 
 
-def test_a_copy_that_was_made_while_the_broker_ran_is_noticed_by_the_marks_of_that_run(group: Group) -> None:
+def test_copy_of_running_broker_is_detected(group: Group) -> None:
     older = group.copy("n2")
     group.nodes["n2"].generate_token()
     assert group.n3_says() is None
@@ -90,9 +90,11 @@ def test_a_copy_that_was_made_while_the_broker_ran_is_noticed_by_the_marks_of_th
     assert group.n3_says() == OLDER_COPY
 
 
-def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Group) -> None:
-    """It lay in the network while that process was killed, and the next one is known already. Nor may what it says
-    count: it could be a machine that was rolled back with its memory, and has drawn nothing since."""
+def test_late_tokens_from_earlier_run_are_ignored(group: Group) -> None:
+    """The message was delayed in the network while its sender was killed and restarted.
+
+    Its tokens must not be recorded either, because the sender could be a machine that was restored with its memory.
+    """
     late = [group.nodes["n2"].build_ident()]
     for _ in range(3):
         group.restart("n2")
@@ -106,21 +108,21 @@ def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Grou
     assert group.n3_says() is None
 
 
-def test_a_node_that_tells_no_marks_is_not_judged_by_them(group: Group) -> None:
-    """One of the first release."""
+def test_node_without_tokens_is_not_checked(group: Group) -> None:
+    """The first release sends no rollback tokens."""
     ident = attrs.evolve(group.nodes["n2"].build_ident(), rollback_tokens=None)
     assert group.n3_says() is None
     assert group.nodes["n3"].validate_peer(ident) is None
 
 
-def test_another_directory_under_the_name_begins_anew() -> None:
+def test_new_incarnation_resets_tokens() -> None:
     book = RollbackDetector(SimDisk(), RANDOM)
     assert book.validate_peer("n2", b"a" * 16, RollbackTokens(7, (b"7" * 8,))) is None
     assert book.validate_peer("n2", b"b" * 16, RollbackTokens(1, (b"1" * 8,))) is None
     assert "older copy" in (book.validate_peer("n2", b"b" * 16, RollbackTokens(1, (b"x" * 8,))) or "")
 
 
-def test_what_was_heard_and_drawn_outlives_the_power_at_any_step() -> None:
+def test_tokens_survive_power_loss_at_any_step() -> None:
     step = 0
     is_done = False
     while not is_done:
@@ -141,7 +143,7 @@ def test_what_was_heard_and_drawn_outlives_the_power_at_any_step() -> None:
     assert "older copy" in (after.validate_peer("n2", b"a" * 16, RollbackTokens(7, (b"x" * 8,))) or "")
 
 
-def test_a_damaged_file_or_disk_stops_the_node() -> None:
+def test_corrupt_token_file_or_disk_failure_is_fatal() -> None:
     disk = SimDisk()
     RollbackDetector(disk, RANDOM)
     file = disk.open(FILE_NAME)

@@ -1,4 +1,4 @@
-"""One connection that fails is no end of the listener."""
+"""Tests that a failed connection does not stop the listener."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.raft.transport.accept_loop import accept
 
 
 class Listener(socket.socket):
-    """Fails with one of ``errors`` after the other; 0: it does not."""
+    """A fake listener that raises each of ``errors`` in turn, where 0 means success."""
 
     errors: list[int]
 
@@ -42,7 +42,7 @@ def call(listener: Listener) -> socket.socket:
 @pytest.mark.parametrize(
     "name", ["EPERM", "EPROTO", "ENETUNREACH", "ETIMEDOUT", "ECONNABORTED", "EMFILE", "ENOBUFS", "EAGAIN"]
 )
-async def test_what_concerns_one_connection_is_passed_over(listener: Listener, name: str) -> None:
+async def test_per_connection_errors_are_skipped(listener: Listener, name: str) -> None:
     listener.errors = [getattr(errno, name)] * 3
     with call(listener) as caller, trio.fail_after(30):
         [(sock, address)] = await accept(listener)
@@ -57,7 +57,7 @@ async def test_an_error_of_the_listener_is_raised(listener: Listener) -> None:
         await accept(listener)
 
 
-async def test_as_many_as_are_there_up_to_a_bound(listener: Listener) -> None:
+async def test_pending_connections_are_accepted_up_to_limit(listener: Listener) -> None:
     callers = [call(listener) for _ in range(5)]
     with trio.fail_after(30):
         found = [*await accept(listener, 3), *await accept(listener, 3)]
@@ -66,7 +66,7 @@ async def test_as_many_as_are_there_up_to_a_bound(listener: Listener) -> None:
         sock.close()
 
 
-async def test_what_was_accepted_before_descriptors_ran_out_is_given_out(listener: Listener) -> None:
+async def test_accepted_connections_survive_descriptor_exhaustion(listener: Listener) -> None:
     listener.errors = [0, errno.EMFILE]
     with call(listener), call(listener), trio.fail_after(30):
         [(sock, _)] = await accept(listener, 10)

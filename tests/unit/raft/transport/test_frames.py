@@ -24,7 +24,7 @@ def feed(box: MessageReader, *frames: bytes) -> list[tuple[int, int, bytes]]:
     return found
 
 
-def test_other_frames_come_between_the_pieces_of_a_message() -> None:
+def test_frames_interleave_with_message_fragments() -> None:
     found = feed(
         opened(),
         encode_frame(CHUNK, bytes([1, MORE]) + b"ab"),
@@ -48,19 +48,19 @@ def test_other_frames_come_between_the_pieces_of_a_message() -> None:
         ((limits.PEER_CHUNK_BYTES + 100).to_bytes(4) + b"\x04", "the limit is"),
     ],
 )
-def test_what_is_not_ours_is_refused(frame: bytes, says: str) -> None:
+def test_foreign_frames_are_rejected(frame: bytes, says: str) -> None:
     with pytest.raises(ProtocolError, match=says):
         feed(opened(), frame)
 
 
-def test_a_message_of_pieces_is_bounded() -> None:
+def test_fragmented_message_size_is_limited() -> None:
     box = opened(message_bytes_max=100)
     assert feed(box, encode_frame(CHUNK, b"\0\0" + b"x" * 100)) == []
     with pytest.raises(ProtocolError, match="limit of 100"):
         feed(box, encode_frame(CHUNK, b"\0\0x"))
 
 
-def test_before_the_peer_is_known_frames_are_small() -> None:
+def test_frames_are_small_before_authentication() -> None:
     with pytest.raises(ProtocolError, match="the limit is"):
         feed(MessageReader(), encode_frame(IDENT, b"x" * IDENT_BYTES_MAX))
 

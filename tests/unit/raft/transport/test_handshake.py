@@ -20,7 +20,7 @@ def pair(dialer_secret: bytes = SECRET, acceptor_secret: bytes = SECRET) -> tupl
 
 
 @pytest.mark.parametrize("step", [1, 7, 10_000])
-def test_both_are_done_and_keep_what_comes_behind(step: int) -> None:
+def test_handshake_completes_and_keeps_trailing_bytes(step: int) -> None:
     dialer, acceptor = pair()
     for side, other, tail in ((dialer, acceptor, b""), (acceptor, dialer, b"more"), (dialer, acceptor, b"IDENT")):
         data = side.data_to_send() + tail
@@ -45,7 +45,7 @@ OLD, NEW = b"the-old-secret-of-ours", b"the-new-secret-of-ours"
         (NEW + b"\n" + OLD, NEW),
     ],
 )
-def test_a_secret_is_changed_a_node_at_a_time(one: bytes, other: bytes) -> None:
+def test_secret_rotates_one_node_at_a_time(one: bytes, other: bytes) -> None:
     for dialer, acceptor in (pair(one, other), pair(other, one)):
         for side, peer in ((dialer, acceptor), (acceptor, dialer), (dialer, acceptor)):
             peer.receive(side.data_to_send())
@@ -53,13 +53,13 @@ def test_a_secret_is_changed_a_node_at_a_time(one: bytes, other: bytes) -> None:
         assert acceptor.is_done
 
 
-def test_random_bytes_are_one_secret_whatever_they_hold() -> None:
+def test_binary_secret_is_not_split() -> None:
     for secret in (b"\x00" * 16 + b"\n" + b"\xff" * 16, b"short\n" + b"s" * 32, b"s" * 32):
         assert split_secrets(secret) == (secret,)
     assert split_secrets(OLD + b"\n" + NEW) == (OLD, NEW)
 
 
-def test_the_acceptor_proves_first_so_a_dialer_tells_a_stranger_nothing() -> None:
+def test_acceptor_proves_secret_first() -> None:
     dialer, acceptor = pair(acceptor_secret=b"x" * 32)
     first = dialer.data_to_send()
     assert len(first) == HELLO_BYTES
@@ -70,7 +70,7 @@ def test_the_acceptor_proves_first_so_a_dialer_tells_a_stranger_nothing() -> Non
     assert not dialer.is_done
 
 
-def test_a_dialer_with_another_secret_is_refused() -> None:
+def test_dialer_with_wrong_secret_is_rejected() -> None:
     _, acceptor = pair()
     other, _ = pair(dialer_secret=b"x" * 32)
     acceptor.receive(other.data_to_send())
@@ -79,7 +79,7 @@ def test_a_dialer_with_another_secret_is_refused() -> None:
         acceptor.receive(b"\0" * PROOF_BYTES)
 
 
-def test_a_recorded_handshake_proves_nothing() -> None:
+def test_replayed_handshake_is_rejected() -> None:
     dialer, acceptor = pair()
     hello = dialer.data_to_send()
     acceptor.receive(hello)
@@ -91,8 +91,8 @@ def test_a_recorded_handshake_proves_nothing() -> None:
         again.receive(proof)
 
 
-def test_a_proof_sent_back_to_its_maker_is_refused() -> None:
-    """Reflection: a stranger dials us while we dial it, and hands us our own answers."""
+def test_reflected_proof_is_rejected() -> None:
+    """In a reflection attack, the attacker opens a second connection and replays the node's own proofs."""
     dialer, _ = pair()
     hello = dialer.data_to_send()
     with pytest.raises(ProtocolError, match="nonce"):
@@ -105,7 +105,7 @@ def test_a_proof_sent_back_to_its_maker_is_refused() -> None:
         acceptor.receive(answer[HELLO_BYTES:])
 
 
-def test_another_version_is_named() -> None:
+def test_version_mismatch_is_reported() -> None:
     _, acceptor = pair()
     with pytest.raises(ProtocolError, match="version 9"):
         acceptor.receive(MAGIC + (9).to_bytes(2) + b"n" * NONCE_BYTES)
@@ -113,7 +113,7 @@ def test_another_version_is_named() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_strangers_are_refused_or_waited_for_and_nothing_else(data: bytes) -> None:
+def test_arbitrary_input_is_rejected_or_incomplete(data: bytes) -> None:
     for handshake in pair():
         try:
             handshake.receive(data)

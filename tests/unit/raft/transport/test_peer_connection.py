@@ -27,7 +27,7 @@ def anyone(_ident: Ident) -> Rejection | None:
 
 
 class Pair:
-    """A dialer and an acceptor with a wire between them that is moved by hand."""
+    """A dialer and an acceptor between which the test moves bytes manually."""
 
     def __init__(self, n1: Ident = N1, n2: Ident = N2, judge=anyone, secret: bytes = b"s" * 32) -> None:
         self.clock = VirtualClock()
@@ -46,7 +46,7 @@ class Pair:
                 assert self.dialer.receive(back) == []
 
 
-def test_each_learns_who_the_other_is_and_messages_go_one_way() -> None:
+def test_peers_exchange_identities_and_messages_flow_one_way() -> None:
     pair = Pair()
     assert pair.move() == []
     assert pair.acceptor.peer == N1
@@ -56,7 +56,7 @@ def test_each_learns_who_the_other_is_and_messages_go_one_way() -> None:
     assert pair.move() == [(0, b"hello"), (1, b"x" * 1_000_000)]
 
 
-def test_a_directory_that_was_admitted_later_says_so() -> None:
+def test_identity_includes_admission_index() -> None:
     later = attrs.evolve(N1, admitted_index=9)
     assert Ident.decode(later.encode()) == later
     assert len(cbor.loads(N1.encode())) == 4
@@ -65,7 +65,7 @@ def test_a_directory_that_was_admitted_later_says_so() -> None:
     assert pair.acceptor.peer == later
 
 
-def test_a_connection_that_is_over_gives_nothing_out() -> None:
+def test_closed_connection_delivers_nothing() -> None:
     pair = Pair()
     pair.move()
     pair.dialer.send_queue.push(frames.CHANNEL_RAFT, b"said before it was ruled out")
@@ -73,7 +73,7 @@ def test_a_connection_that_is_over_gives_nothing_out() -> None:
     assert pair.move() == []
 
 
-def test_a_message_against_the_stream_is_refused() -> None:
+def test_message_in_wrong_direction_is_rejected() -> None:
     pair = Pair()
     pair.move()
     pair.acceptor.send_queue.push(frames.CHANNEL_RAFT, b"the wrong way")
@@ -89,13 +89,13 @@ def test_a_message_against_the_stream_is_refused() -> None:
         (N1, attrs.evolve(N2, node_id="n9"), "to n2, but reached n9"),
     ],
 )
-def test_a_node_that_is_not_meant_is_refused(n1: Ident, n2: Ident, says: str) -> None:
+def test_unexpected_node_is_rejected(n1: Ident, n2: Ident, says: str) -> None:
     pair = Pair(n1, n2)
     with pytest.raises(ProtocolError, match=says):
         pair.move()
 
 
-def test_the_judge_is_asked_and_its_word_reaches_the_peer() -> None:
+def test_rejection_reaches_peer() -> None:
     pair = Pair(judge=lambda ident: Rejection(f"{ident.node_id} belongs to another cluster"))
     with pytest.raises(ProtocolError, match="another cluster"):
         pair.move()
@@ -105,7 +105,7 @@ def test_the_judge_is_asked_and_its_word_reaches_the_peer() -> None:
 
 
 @pytest.mark.parametrize("code", [REMOVED, OUTDATED, b""])
-def test_a_code_says_what_a_refusal_means_whatever_the_words_are(code: bytes) -> None:
+def test_rejection_code_is_independent_of_text(code: bytes) -> None:
     pair = Pair(judge=lambda _: Rejection("n1 was removed from the cluster", code))
     with pytest.raises(ProtocolError):
         pair.move()
@@ -113,7 +113,7 @@ def test_a_code_says_what_a_refusal_means_whatever_the_words_are(code: bytes) ->
     assert (pair.dialer.bye_reason, pair.dialer.bye_code) == ("other words", code)
 
 
-def test_a_stranger_gets_no_farewell() -> None:
+def test_unauthenticated_peer_gets_no_close_reason() -> None:
     pair = Pair(secret=b"x" * 32)
     with pytest.raises(ProtocolError, match="secret"):
         pair.move()
@@ -126,12 +126,12 @@ def test_a_stranger_gets_no_farewell() -> None:
      cbor.dumps([None, "n1", None, "n2", 0]), cbor.dumps([None, "n1", None, "n2", True]), cbor.dumps([None, "n1", None, "n2", 1, 1]),
      cbor.dumps([None, "n1", b"short", "n2"]), cbor.dumps([None, "n" * 500, None, "n2"])],
 )  # fmt: skip
-def test_an_ident_that_is_none(ident: bytes) -> None:
+def test_malformed_identity_is_rejected(ident: bytes) -> None:
     with pytest.raises(ProtocolError, match="IDENT"):
         Ident.decode(ident)
 
 
-def test_nothing_comes_before_ident_and_ident_comes_once() -> None:
+def test_identity_comes_first_and_once() -> None:
     pair = Pair()
     pair.acceptor.receive(pair.dialer.data_to_send())
     pair.dialer.receive(pair.acceptor.data_to_send())
@@ -144,7 +144,7 @@ def test_nothing_comes_before_ident_and_ident_comes_once() -> None:
         pair.acceptor.receive(encode_frame(frames.IDENT, N1.encode()))
 
 
-def test_silence_is_asked_about_and_then_ends_it() -> None:
+def test_idle_connection_is_pinged_then_closed() -> None:
     pair = Pair()
     pair.move()
     pair.clock.advance_ms(limits.PEER_PING_MS)
@@ -160,7 +160,7 @@ def test_silence_is_asked_about_and_then_ends_it() -> None:
     assert pair.dialer.is_closed
 
 
-def test_who_does_not_say_who_it_is_has_little_time() -> None:
+def test_handshake_times_out() -> None:
     pair = Pair()
     assert pair.acceptor.next_deadline_ms - pair.clock.monotonic_ms() == limits.PEER_HANDSHAKE_MS
     pair.clock.advance_ms(limits.PEER_HANDSHAKE_MS)
@@ -173,7 +173,7 @@ def test_who_does_not_say_who_it_is_has_little_time() -> None:
 MARKS = RollbackTokens(3, (b"c" * 8, b"b" * 8, b"a" * 8))
 
 
-def test_who_dials_tells_its_marks_before_any_message() -> None:
+def test_dialer_sends_tokens_before_messages() -> None:
     judged: list[RollbackTokens | None] = []
 
     def judge(ident: Ident) -> Rejection | None:
@@ -190,7 +190,7 @@ def test_who_dials_tells_its_marks_before_any_message() -> None:
     assert judged == [None, MARKS, later]
 
 
-def test_who_is_refused_for_its_marks_is_told_and_says_nothing_more() -> None:
+def test_outdated_peer_is_rejected_and_silenced() -> None:
     pair = Pair(
         n1=attrs.evolve(N1, rollback_tokens=MARKS),
         judge=lambda ident: Rejection("an older copy") if ident.rollback_tokens else None,
@@ -202,8 +202,8 @@ def test_who_is_refused_for_its_marks_is_told_and_says_nothing_more() -> None:
     assert pair.dialer.bye_reason == "an older copy"
 
 
-def test_a_node_of_the_first_release_passes_over_marks() -> None:
-    """To it they are an answer to a question that it did not ask."""
+def test_first_release_ignores_tokens() -> None:
+    """The first release treats the frame as an unsolicited pong."""
     gather = StatusFanout(["n1"], lambda _peer, _message: True, dict, Deadlines(VirtualClock(), lambda: None))
     gather.request_status(lambda _answers: pytest.fail("nobody answered"))
     gather.on_message("n1", MARKS.encode())
@@ -216,7 +216,7 @@ def test_a_node_of_the_first_release_passes_over_marks() -> None:
         [1, 0, {"number": 1 << 63, "marks": [b"a" * 8]}], [1, 0, {"number": 900, "marks": [b"a" * 8] * 900}], [1, 0, 5],
     ]
 )  # fmt: skip
-def test_marks_that_are_none(fields: list[object]) -> None:
+def test_malformed_tokens_are_rejected(fields: list[object]) -> None:
     pair = Pair()
     pair.move()
     pair.dialer.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps(fields))
@@ -224,7 +224,7 @@ def test_marks_that_are_none(fields: list[object]) -> None:
         pair.move()
 
 
-def test_marks_may_say_more_to_later_versions() -> None:
+def test_token_frame_allows_extra_fields() -> None:
     fields = cbor.loads(MARKS.encode())
     fields[2]["new"] = [1, 2]
     assert RollbackTokens.decode(cbor.dumps(fields)) == MARKS

@@ -1,4 +1,4 @@
-"""Nodes that hold connections without sockets: bytes are moved by hand."""
+"""Tests for the peer table, with bytes moved manually instead of through sockets."""
 
 from __future__ import annotations
 
@@ -18,11 +18,7 @@ GREETING = MAGIC + VERSION.to_bytes(2) + bytes(NONCE_BYTES)
 
 
 class Node:
-    """
-    Attributes:
-        told: what its table says, in order.
-        stopped: peers, and connections that came from outside, that the table had ended.
-    """
+    """A node that records its peer table's events and the connections that the table closed."""
 
     def __init__(self, name: str, clock: VirtualClock, *peers: str) -> None:
         self.told: list[object] = []
@@ -58,7 +54,7 @@ class Pair:
             dialer.table.receive(ends[0], back)
 
 
-def test_messages_go_to_who_was_dialed() -> None:
+def test_messages_use_outbound_connection() -> None:
     pair = Pair()
     assert not pair.n1.table.send("n2", CHANNEL_RAFT, b"too early")
     ends = pair.connect(pair.n1, pair.n2)
@@ -71,7 +67,7 @@ def test_messages_go_to_who_was_dialed() -> None:
     assert pair.n1.table.statistics()["n2"]["reason"] == "the peer closed it"
 
 
-def test_a_peer_that_dials_again_replaces_its_older_connection() -> None:
+def test_reconnect_replaces_older_connection() -> None:
     pair = Pair()
     _, older = pair.connect(pair.n1, pair.n2)
     pair.n1.table.on_outbound_closed("n2", None)
@@ -84,7 +80,7 @@ def test_a_peer_that_dials_again_replaces_its_older_connection() -> None:
     assert pair.n2.told == [("n1", CHANNEL_RAFT, b"hello")]
 
 
-def test_a_peer_is_gone_when_nobody_listens_and_nothing_can_come_any_more() -> None:
+def test_peer_exit_needs_refused_connect_and_no_inbound() -> None:
     pair = Pair()
     _, heard = pair.connect(pair.n2, pair.n1)
     pair.n1.table.on_connecting("n2")
@@ -101,7 +97,7 @@ def test_a_peer_is_gone_when_nobody_listens_and_nothing_can_come_any_more() -> N
 
 
 @pytest.mark.parametrize(("waits_ms", "stopped"), [(STALLED_ATTEMPT_MS - 1, []), (STALLED_ATTEMPT_MS, ["n2"])])
-def test_a_try_that_nobody_answers_is_given_up_when_the_peer_calls(waits_ms: int, stopped: list[str]) -> None:
+def test_stalled_connect_is_abandoned_on_inbound_connection(waits_ms: int, stopped: list[str]) -> None:
     pair = Pair()
     pair.n1.table.on_connecting("n2")
     pair.clock.advance_ms(waits_ms)
@@ -109,7 +105,7 @@ def test_a_try_that_nobody_answers_is_given_up_when_the_peer_calls(waits_ms: int
     assert pair.n1.stopped == stopped
 
 
-def test_who_is_refused_now_is_not_heard_any_more() -> None:
+def test_newly_rejected_peer_is_disconnected() -> None:
     pair = Pair()
     there, back = pair.connect(pair.n1, pair.n2), pair.connect(pair.n2, pair.n1)
     pair.n2.table.send("n1", CHANNEL_RAFT, b"under way")
@@ -120,8 +116,8 @@ def test_who_is_refused_now_is_not_heard_any_more() -> None:
 
 
 @pytest.mark.parametrize("says", [b"", GREETING])
-def test_strangers_keep_no_peer_out(says: bytes) -> None:
-    """However many wait and say nothing, or no more than anybody could."""
+def test_unauthenticated_connections_do_not_block_peers(says: bytes) -> None:
+    """This holds for any number of connections that never authenticate."""
     pair = Pair()
     strangers = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
     for stranger in strangers:
@@ -135,7 +131,7 @@ def test_strangers_keep_no_peer_out(says: bytes) -> None:
     assert pair.n1.table.send("n2", CHANNEL_RAFT, b"still here")
 
 
-def test_the_silent_strangers_go_first() -> None:
+def test_silent_connections_are_evicted_first() -> None:
     pair = Pair()
     strangers = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
     pair.n2.table.receive(strangers[0], GREETING)
@@ -147,8 +143,8 @@ def test_the_silent_strangers_go_first() -> None:
     assert pair.n2.stopped == [strangers[2]]
 
 
-def test_new_nodes_that_come_are_bounded() -> None:
-    """Whoever has the secret may come with any name."""
+def test_unknown_nodes_are_limited() -> None:
+    """A node that knows the secret can connect under any name."""
     clock = VirtualClock()
     host = Node("n1", clock, "n2")
     ends = []

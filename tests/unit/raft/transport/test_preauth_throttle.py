@@ -26,7 +26,7 @@ Come = Callable[[PreauthTicket], object]
 
 
 def busy() -> PreauthBudget:
-    """Whose loop is never idle."""
+    """Return a throttle whose event loop is never idle."""
     return PreauthBudget(trio.current_time)
 
 
@@ -38,7 +38,7 @@ async def visit(strangers: PreauthBudget, come: Come, address: str = "192.0.2.1"
     one.close()
 
 
-async def test_a_thousand_clients_wait_for_nobody(autojump_clock: object) -> None:
+async def test_thousand_clients_are_not_throttled(autojump_clock: object) -> None:
     strangers = PreauthBudget()
     began_s = trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -47,12 +47,12 @@ async def test_a_thousand_clients_wait_for_nobody(autojump_clock: object) -> Non
     assert trio.current_time() - began_s < 1
 
 
-async def test_who_need_not_wait_costs_no_pass_of_the_loop(autojump_clock: object) -> None:
+async def test_unthrottled_connection_does_not_yield(autojump_clock: object) -> None:
     with trio.testing.assert_no_checkpoints():
         await PreauthBudget().wait_for_turn()
 
 
-async def test_an_idle_loop_has_more_time_for_them(autojump_clock: object) -> None:
+async def test_idle_loop_raises_budget(autojump_clock: object) -> None:
     for strangers, waits_s in (
         (busy(), 0.04 / CPU_SHARE),
         (PreauthBudget(lambda: 0.0), 0.04 / (CPU_SHARE + IDLE_SHARE)),
@@ -64,7 +64,7 @@ async def test_an_idle_loop_has_more_time_for_them(autojump_clock: object) -> No
         assert trio.current_time() - began_s == pytest.approx(waits_s, abs=0.1)
 
 
-async def test_strangers_get_their_share_and_no_more(autojump_clock: object) -> None:
+async def test_unauthenticated_connections_are_limited_to_budget(autojump_clock: object) -> None:
     strangers = busy()
     came = [0]
 
@@ -83,7 +83,7 @@ async def test_strangers_get_their_share_and_no_more(autojump_clock: object) -> 
     assert came[0] * HANDSHAKE_S == pytest.approx(BURST_S + CPU_SHARE * 100, rel=0.1)
 
 
-async def test_in_a_flood_the_newest_comes_in_and_the_oldest_is_told(autojump_clock: object) -> None:
+async def test_flood_admits_newest_and_rejects_oldest(autojump_clock: object) -> None:
     strangers = busy()
     strangers.charge(BURST_S + CPU_SHARE * (WAIT_TIMEOUT_S - 0.1))
     order: list[int] = []
@@ -101,7 +101,7 @@ async def test_in_a_flood_the_newest_comes_in_and_the_oldest_is_told(autojump_cl
     assert (order[0], sorted(order[1:])) == (3, [-2, -1])
 
 
-async def test_who_comes_from_where_clients_came_from_does_not_wait(autojump_clock: object) -> None:
+async def test_known_address_is_not_throttled(autojump_clock: object) -> None:
     strangers = busy()
     await visit(strangers, PreauthTicket.on_authenticated)
     strangers.charge(100)
@@ -112,7 +112,7 @@ async def test_who_comes_from_where_clients_came_from_does_not_wait(autojump_clo
         await visit(strangers, PreauthTicket.on_authenticated)
 
 
-async def test_what_the_loop_does_for_one_is_measured(autojump_clock: object) -> None:
+async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
     used_s = [0.0]
     began_s = trio.current_time()
     strangers = PreauthBudget(lambda: trio.current_time() + used_s[0])
@@ -138,8 +138,8 @@ async def test_what_the_loop_does_for_one_is_measured(autojump_clock: object) ->
     assert trio.current_time() - began_s == pytest.approx((2 - BURST_S) / CPU_SHARE, abs=1)
 
 
-async def test_who_waits_does_not_pay_for_what_the_loop_has_done_before(autojump_clock: object) -> None:
-    """Else one flood would keep clients out for hours."""
+async def test_earlier_work_does_not_delay_waiters(autojump_clock: object) -> None:
+    """Otherwise one flood would lock clients out for hours."""
     strangers = PreauthBudget(lambda: 1_000 + trio.current_time())
     strangers.charge(BURST_S + 0.01)
     for _ in range(2):
@@ -149,7 +149,7 @@ async def test_who_waits_does_not_pay_for_what_the_loop_has_done_before(autojump
         one.close()
 
 
-async def test_who_gives_up_leaves_nothing_running(autojump_clock: object) -> None:
+async def test_cancelled_waiter_leaves_no_task(autojump_clock: object) -> None:
     looks = [0]
 
     def used_s() -> float:
@@ -167,7 +167,7 @@ async def test_who_gives_up_leaves_nothing_running(autojump_clock: object) -> No
     assert looks[0] <= 1 / POLL_S + 1
 
 
-def test_when_many_come_at_once_strangers_are_sent_away_and_clients_are_not():
+def test_burst_rejects_unknown_addresses_only():
     strangers = PreauthBudget()
     patience = AcceptLimiter(strangers, 0)
     for _ in range(5 * limits.HANDSHAKES_MAX):
@@ -180,7 +180,7 @@ def test_when_many_come_at_once_strangers_are_sent_away_and_clients_are_not():
     assert [patience.admit("192.0.2.1", 1) is None for _ in range(2)] == [False, True], "as often as there were clients"
 
 
-def test_a_flood_from_one_place_keeps_out_nobody_elsewhere():
+def test_flood_from_one_address_does_not_block_others():
     patience = AcceptLimiter(PreauthBudget(), 0)
     while patience.admit("192.0.2.1", 0):
         pass
@@ -188,7 +188,7 @@ def test_a_flood_from_one_place_keeps_out_nobody_elsewhere():
     assert others == [False] * limits.HANDSHAKES_PER_S + [True], "and if it comes from everywhere there is a bound, too"
 
 
-async def test_who_was_expected_at_the_door_does_not_wait_for_a_turn_either(autojump_clock: object) -> None:
+async def test_expected_connection_is_not_throttled(autojump_clock: object) -> None:
     strangers = busy()
     patience = AcceptLimiter(strangers, 0)
     while patience.admit("192.0.2.1", 0):

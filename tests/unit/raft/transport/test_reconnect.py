@@ -1,4 +1,4 @@
-"""At once after a good connection, or when the peer calls; else less and less often."""
+"""Tests for reconnect timing: immediate after a healthy or inbound connection, otherwise with backoff."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ class Desk:
         return self.redial.due_ms - self.clock.monotonic_ms()
 
     def fail(self) -> int:
-        """One try that comes to nothing; the pause after it."""
+        """Fail one attempt and return the delay before the next."""
         self.clock.advance_ms(max(0, self.pause_ms))
         self.redial.on_closed()
         return self.pause_ms
 
 
-def test_the_first_try_is_at_once():
+def test_first_attempt_is_immediate():
     assert Desk().pause_ms == 0
 
 
-def test_pauses_grow_up_to_a_bound():
+def test_backoff_grows_up_to_limit():
     desk = Desk()
     pauses = [desk.fail() for _ in range(30)]
     assert MIN_MS // 2 <= pauses[0] < MIN_MS * 3 // 2
@@ -39,7 +39,7 @@ def test_pauses_grow_up_to_a_bound():
     assert len(set(pauses[10:])) > 10, "nodes must not knock in step"
 
 
-def test_a_connection_that_served_is_made_anew_at_once():
+def test_healthy_connection_reconnects_immediately():
     desk = Desk()
     for _ in range(10):
         desk.fail()
@@ -50,7 +50,7 @@ def test_a_connection_that_served_is_made_anew_at_once():
     assert desk.fail() < MIN_MS * 3 // 2, "and if that fails the pauses begin anew"
 
 
-def test_a_connection_that_ends_at_once_is_a_failure():
+def test_short_lived_connection_is_a_failure():
     desk = Desk()
     for _ in range(10):
         desk.redial.on_established()
@@ -59,7 +59,7 @@ def test_a_connection_that_ends_at_once_is_a_failure():
     assert desk.pause_ms >= MAX_MS // 2
 
 
-def test_a_connection_that_was_never_of_use_is_a_failure():
+def test_unused_connection_is_a_failure():
     desk = Desk()
     desk.redial.on_established()
     desk.clock.advance_ms(STABLE_CONNECTION_MS)
@@ -69,7 +69,7 @@ def test_a_connection_that_was_never_of_use_is_a_failure():
     assert desk.pause_ms >= MIN_MS // 2
 
 
-def test_a_peer_that_calls_is_dialed_at_once():
+def test_inbound_connection_triggers_connect():
     desk = Desk()
     for _ in range(10):
         desk.fail()
@@ -78,14 +78,14 @@ def test_a_peer_that_calls_is_dialed_at_once():
     assert desk.fail() < MIN_MS * 3 // 2
 
 
-def test_a_call_does_not_put_off_what_is_due():
+def test_inbound_connection_does_not_delay_due_attempt():
     desk = Desk()
     desk.clock.advance_ms(500)
     desk.redial.on_inbound_connection()
     assert desk.pause_ms == -500
 
 
-def test_what_this_node_ends_is_made_anew_soon():
+def test_locally_closed_connection_reconnects_soon():
     desk = Desk()
     for _ in range(10):
         desk.fail()
@@ -94,7 +94,7 @@ def test_what_this_node_ends_is_made_anew_soon():
     assert desk.pause_ms < MIN_MS * 3 // 2
 
 
-def test_a_try_that_is_under_way_for_long_is_given_up_when_the_peer_calls():
+def test_stalled_attempt_is_abandoned_on_inbound_connection():
     desk = Desk()
     desk.fail()
     desk.clock.advance_ms(10_000)

@@ -25,7 +25,7 @@ def read(box: MessageReader, data: bytes) -> list[tuple[int, int, bytes]]:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3 * CHUNK), st.booleans()), max_size=8))
-def test_what_is_pushed_comes_out_whole_and_in_order_within_its_lane(messages: list[tuple[bool, int, bool]]) -> None:
+def test_messages_keep_order_within_lane(messages: list[tuple[bool, int, bool]]) -> None:
     outbox = SendQueue()
     wanted: dict[bool, list[tuple[int, bytes]]] = {True: [], False: []}
     for number, (urgent, size, forward) in enumerate(messages):
@@ -46,7 +46,7 @@ def test_what_is_pushed_comes_out_whole_and_in_order_within_its_lane(messages: l
     assert outbox.queued_bytes == 0
 
 
-def test_a_sign_of_life_passes_a_large_entry() -> None:
+def test_heartbeat_overtakes_large_entry() -> None:
     outbox = SendQueue()
     outbox.push(CHANNEL_RAFT, b"L" * (20 * CHUNK))
     box = inbox()
@@ -57,7 +57,7 @@ def test_a_sign_of_life_passes_a_large_entry() -> None:
     assert found == [(WHOLE, CHANNEL_RAFT, b"alive"), (PING, 0, b"12345678")]
 
 
-def test_a_full_outbox_refuses_but_keeps_room_for_signs_of_life() -> None:
+def test_full_queue_reserves_room_for_heartbeats() -> None:
     outbox = SendQueue(bytes_max=3 * limits.PEER_URGENT_BYTES_MAX)
     big = b"x" * limits.PEER_URGENT_BYTES_MAX
     assert outbox.push(CHANNEL_RAFT, big)
@@ -70,7 +70,7 @@ def test_a_full_outbox_refuses_but_keeps_room_for_signs_of_life() -> None:
     assert outbox.push(CHANNEL_RAFT, big)
 
 
-def test_a_peer_that_reads_nothing_does_not_pile_up_small_frames() -> None:
+def test_stalled_peer_does_not_accumulate_control_frames() -> None:
     outbox = SendQueue()
     for _ in range(URGENT_FRAMES_MAX):
         outbox.push_frame(PING, b"12345678")

@@ -1,4 +1,4 @@
-"""On real sockets, on loopback."""
+"""Tests for peer streams on real loopback sockets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LARGE = bytes(range(256)) * 120_000  # more than any kernel buffers
 
 
 def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Of the server and of the client."""
+    """Return the server's and the client's TLS context."""
     authority = trustme.CA()
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(server)
@@ -58,7 +58,7 @@ async def received(stream: PeerStream, size: int) -> bytes:
 
 
 @pytest.mark.parametrize("is_tls", [False, True], ids=["plain", "tls"])
-async def test_all_arrives_in_order(is_tls: bool) -> None:
+async def test_data_arrives_in_order(is_tls: bool) -> None:
     async with joined(is_tls) as (near, far), trio.open_nursery() as nursery:
         sent = near.send_now(LARGE)
         nursery.start_soon(near.send_all, LARGE[sent:])
@@ -67,7 +67,7 @@ async def test_all_arrives_in_order(is_tls: bool) -> None:
 
 
 @pytest.mark.parametrize("is_tls", [False, True], ids=["plain", "tls"])
-async def test_the_kernel_takes_something_at_once_and_never_blocks(is_tls: bool) -> None:
+async def test_send_never_blocks(is_tls: bool) -> None:
     async with joined(is_tls) as (near, _far):
         assert near.send_now(b"entry") == 5
         sent = 0
@@ -76,14 +76,14 @@ async def test_the_kernel_takes_something_at_once_and_never_blocks(is_tls: bool)
         assert sent > 0
 
 
-async def test_the_end_of_the_other_side() -> None:
+async def test_peer_close_is_detected() -> None:
     async with joined(False) as (near, far):
         await far.aclose()
         with trio.fail_after(10):
             assert await near.receive_some() == b""
 
 
-async def test_closing_ends_who_waits() -> None:
+async def test_close_wakes_waiters() -> None:
     async with joined(False) as (near, _far), trio.open_nursery() as nursery:
 
         async def wait() -> None:
@@ -96,7 +96,7 @@ async def test_closing_ends_who_waits() -> None:
         await near.aclose()
 
 
-async def test_nobody_listens() -> None:
+async def test_connection_refused_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = listener.getsockname()
     with pytest.raises(ConnectionRefusedError, match="Connection refused"):
@@ -114,7 +114,7 @@ async def test_a_cancelled_connect_leaves_no_socket() -> None:
 
 
 async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) -> tuple[str, str]:
-    """What the one that was dialed, and the one that dialed, say of it."""
+    """Return the errors that the acceptor and the dialer report."""
     found = {"server": "", "client": ""}
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -136,14 +136,14 @@ async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) 
     return found["server"], found["client"]
 
 
-async def test_both_ends_say_that_only_one_of_them_speaks_tls() -> None:
+async def test_both_sides_report_tls_mismatch() -> None:
     server, client = tls_contexts()
     for told_by_both in (await reasons(server, None), await reasons(None, client)):
         for text in told_by_both:
             assert "[tls]" in text
 
 
-async def test_both_ends_say_whose_signer_is_not_known() -> None:
+async def test_both_sides_report_unknown_ca() -> None:
     server, _ = tls_contexts()
     _, client = tls_contexts()
     assert await reasons(server, client) == (
@@ -152,7 +152,7 @@ async def test_both_ends_say_whose_signer_is_not_known() -> None:
     )  # fmt: skip
 
 
-async def test_a_link_that_is_cut_during_the_handshake_is_no_question_of_tls() -> None:
+async def test_disconnect_during_handshake_is_not_a_tls_error() -> None:
     server, client = tls_contexts()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = listener.getsockname()

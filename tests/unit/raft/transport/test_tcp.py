@@ -1,4 +1,4 @@
-"""On real sockets, on loopback."""
+"""Tests for the TCP transport on real loopback sockets."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def reaches(table: PeerTable, peer: str) -> bool:
 
 
 class TrioClock(RealClock):
-    """Goes as trio's does, which a test may let jump."""
+    """A clock that follows trio's clock, which a test can advance."""
 
     def monotonic_ms(self) -> int:
         return int(trio.current_time() * 1000)
@@ -112,7 +112,7 @@ async def pair() -> AsyncIterator[tuple[Peer, Peer]]:
     two.close()
 
 
-async def test_both_ways_small_and_large(pair: tuple[Peer, Peer]) -> None:
+async def test_small_and_large_messages_flow_both_ways(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
         await one.until(lambda: reaches(to_two, "n2"))
@@ -129,10 +129,10 @@ async def test_both_ways_small_and_large(pair: tuple[Peer, Peer]) -> None:
 
 
 @pytest.mark.parametrize("every_ms", [50, 900, 4_500, 60_000])
-async def test_a_peer_that_has_nothing_to_say_is_kept(
+async def test_idle_peer_stays_connected(
     pair: tuple[Peer, Peer], autojump_clock: trio.testing.MockClock, every_ms: int
 ) -> None:
-    """A leader sends on one connection, and on that one only pongs come back."""
+    """A leader sends on one connection and receives only pongs on it."""
     one, two = pair
     one.clock = two.clock = TrioClock()
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
@@ -145,7 +145,7 @@ async def test_a_peer_that_has_nothing_to_say_is_kept(
         assert (one.changes, two.changes) == ([("n2", True)], [("n1", True)])
 
 
-async def test_another_secret_reaches_nobody(pair: tuple[Peer, Peer]) -> None:
+async def test_wrong_secret_cannot_connect(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     two.secret = b"x" * 32
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
@@ -156,7 +156,7 @@ async def test_another_secret_reaches_nobody(pair: tuple[Peer, Peer]) -> None:
         assert one.changes == two.changes == []
 
 
-async def test_a_refusal_is_told_to_who_dialed(pair: tuple[Peer, Peer]) -> None:
+async def test_rejection_is_reported_to_dialer(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     two.judge = lambda ident: Rejection(f"{ident.node_id} has another data directory")
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port):
@@ -165,7 +165,7 @@ async def test_a_refusal_is_told_to_who_dialed(pair: tuple[Peer, Peer]) -> None:
                 await trio.lowlevel.checkpoint()
 
 
-async def test_connections_with_who_is_ruled_out_end_and_nothing_more_is_given_out(pair: tuple[Peer, Peer]) -> None:
+async def test_excluded_peer_is_disconnected(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
         await one.until(lambda: reaches(to_two, "n2"))
@@ -181,8 +181,8 @@ async def test_connections_with_who_is_ruled_out_end_and_nothing_more_is_given_o
         assert one.messages == []
 
 
-async def test_the_last_word_comes_behind_what_is_being_sent() -> None:
-    """One task reads a connection and another one writes it: a refusal may not cut into a message."""
+async def test_rejection_follows_message_in_progress() -> None:
+    """Reading and writing run in separate tasks, and a rejection must not be written into the middle of a message."""
     link = PeerConnection(
         Side.INITIATOR, Ident(None, "n1", None, "n2"), SECRET, lambda _: None, RealClock(), RealRandom()
     )
@@ -205,7 +205,7 @@ async def test_the_last_word_comes_behind_what_is_being_sent() -> None:
     far.close()
 
 
-async def test_a_process_that_ended_is_told_of(pair: tuple[Peer, Peer]) -> None:
+async def test_peer_exit_is_reported(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with one.running(n2=two.port) as to_two:
         async with two.running(n1=one.port) as to_one:
@@ -216,8 +216,8 @@ async def test_a_process_that_ended_is_told_of(pair: tuple[Peer, Peer]) -> None:
     assert set(one.gone) == {"n2"}
 
 
-async def test_who_refuses_calls_and_still_talks_has_not_ended(pair: tuple[Peer, Peer]) -> None:
-    """What it sends is heard, or to be read yet."""
+async def test_peer_with_inbound_traffic_has_not_exited(pair: tuple[Peer, Peer]) -> None:
+    """Its messages are still arriving or waiting to be read."""
     one, two = pair
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))  # and does not listen
@@ -235,7 +235,7 @@ async def test_who_refuses_calls_and_still_talks_has_not_ended(pair: tuple[Peer,
     assert set(one.gone) == {"n2"}
 
 
-async def test_a_connection_that_breaks_is_no_end_of_the_process(pair: tuple[Peer, Peer]) -> None:
+async def test_broken_connection_is_not_peer_exit(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
         await two.until(lambda: reaches(to_one, "n1"))
@@ -247,7 +247,7 @@ async def test_a_connection_that_breaks_is_no_end_of_the_process(pair: tuple[Pee
     assert one.gone == two.gone == []
 
 
-async def test_a_peer_that_comes_back_is_reached_again(pair: tuple[Peer, Peer]) -> None:
+async def test_restarted_peer_is_reconnected(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with one.running(n2=two.port) as to_two:
         async with two.running(n1=one.port):
@@ -260,7 +260,7 @@ async def test_a_peer_that_comes_back_is_reached_again(pair: tuple[Peer, Peer]) 
             await two.until(lambda: two.messages == [("n1", 0, b"again")])
 
 
-async def test_a_peer_that_is_not_where_it_is_said_to_be_is_looked_for_at_its_first_address(
+async def test_unreachable_peer_falls_back_to_original_address(
     pair: tuple[Peer, Peer],
 ) -> None:
     one, two = pair
@@ -273,8 +273,8 @@ async def test_a_peer_that_is_not_where_it_is_said_to_be_is_looked_for_at_its_fi
             await one.until(lambda: reaches(to_two, "n2"))
 
 
-async def test_a_node_that_dials_again_replaces_its_older_connection(pair: tuple[Peer, Peer]) -> None:
-    """Its older one may be half open, and would take a place for ever."""
+async def test_reconnect_replaces_older_connection(pair: tuple[Peer, Peer]) -> None:
+    """The older connection may be half-open and would occupy a slot forever."""
     one, two = pair
     twin = Peer("n1")
     async with two.running(n1=one.port), one.running(n2=two.port):
@@ -285,7 +285,7 @@ async def test_a_node_that_dials_again_replaces_its_older_connection(pair: tuple
     twin.close()
 
 
-async def test_the_oldest_stranger_has_to_go(pair: tuple[Peer, Peer]) -> None:
+async def test_oldest_unauthenticated_connection_is_evicted(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with two.running(n1=one.port):
         strangers = [
@@ -304,7 +304,7 @@ async def test_the_oldest_stranger_has_to_go(pair: tuple[Peer, Peer]) -> None:
             sock.close()
 
 
-async def test_strangers_have_their_share_of_the_processor_and_peers_come_back_all_the_same(
+async def test_peers_reconnect_while_unauthenticated_work_is_throttled(
     pair: tuple[Peer, Peer], autojump_clock: trio.testing.MockClock
 ) -> None:
     one, two = pair
@@ -328,10 +328,8 @@ async def test_strangers_have_their_share_of_the_processor_and_peers_come_back_a
                 stranger.recv(1)
 
 
-async def test_a_peer_that_comes_back_is_dialed_at_once(
-    pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """However long the pause was going to be."""
+async def test_restarted_peer_is_dialed_immediately(pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds regardless of the current backoff."""
     one, two = pair
     monkeypatch.setattr(limits, "PEER_RECONNECT_MS_MIN", 3_600_000)
     monkeypatch.setattr(limits, "PEER_RECONNECT_MS_MAX", 3_600_000)
@@ -345,10 +343,10 @@ async def test_a_peer_that_comes_back_is_dialed_at_once(
             await one.until(lambda: reaches(to_two, "n2"))
 
 
-async def test_a_try_that_nobody_answers_is_made_anew_when_the_peer_calls(
+async def test_stalled_connect_is_retried_on_inbound_connection(
     pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its machine was off when it was called, and will never know."""
+    """The peer's machine was off during the first attempt, so that attempt never gets a response."""
     one, two = pair
     monkeypatch.setattr(limits, "PEER_HANDSHAKE_MS", 3_600_000)
     clock = one.clock = VirtualClock()
