@@ -126,12 +126,12 @@ class Demo:
             files[-1].write_text("print('better late than never')\n")
             self.log("Created the missing file. Retrying only the dead task, which then triggers the sum:")
             work.retry()
-            found = work.result(timeout=SECONDS_MAX)
+            actual = work.result(timeout=SECONDS_MAX)
 
         expected = total([count(str(path)) for path in files])  # calling a task directly runs it in this process
-        self.log(f"    tq          {found}")
+        self.log(f"    tq          {actual}")
         self.log(f"    plain loop  {expected}")
-        if found != expected:
+        if actual != expected:
             raise DemoFailed("the sums differ")
         self.log("The totals match: no file was lost or counted twice.")
 
@@ -149,10 +149,10 @@ class Demo:
                 raise DemoFailed(f"the workflow did not finish within {SECONDS_MAX:g} s")
             pause_while_alive(self.nodes[0])
 
-    def kill_and_restart(self, process: Process, who: str) -> None:
+    def kill_and_restart(self, process: Process, description: str) -> None:
         """Kill a process with SIGKILL and start it again."""
         process.kill()
-        self.log(f"kill -9 {process.pid}: {process.name}, {who}.")
+        self.log(f"kill -9 {process.pid}: {process.name}, {description}.")
         process.start()
 
     def wait_for_leader(self) -> Broker:

@@ -45,8 +45,8 @@ class ProxyState:
 
     def read_routes(self) -> dict[tuple[str, str], str] | None:
         """Return the proxy address for each (source, target) pair, or None if the proxy has not written them yet."""
-        found = self._read().get("ways")
-        return None if found is None else {(source, target): address for source, target, address in found}
+        rows = self._read().get("ways")
+        return None if rows is None else {(source, target): address for source, target, address in rows}
 
     @property
     def targets(self) -> dict[str, str]:
@@ -80,12 +80,12 @@ def run(links: ProxyState) -> None:
         links.publish_routes({pair: proxy.add(*pair, targets[pair[1]]) for pair in pairs})
         cut: frozenset[str] = frozenset()
         while True:
-            wanted = links.partitioned
-            if wanted != cut:
+            requested = links.partitioned
+            if requested != cut:
                 proxy.heal_all()
-                for node in wanted:
+                for node in requested:
                     proxy.isolate(node)
-                cut = wanted
+                cut = requested
             threading.Event().wait(POLL_SECONDS)
 
 

@@ -61,10 +61,10 @@ class ClusterSpec:
 
     def node(self, id: str) -> NodeSpec:
         """Return the node with this id. Raises ConfigError if there is none."""
-        found = next((node for node in self.nodes if node.id == id), None)
-        if found is None:
+        match = next((node for node in self.nodes if node.id == id), None)
+        if match is None:
             raise ConfigError(f"unknown node {id}. The nodes are {', '.join(node.id for node in self.nodes)}")
-        return found
+        return match
 
 
 def read(path: Path) -> ClusterSpec:

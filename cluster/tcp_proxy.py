@@ -130,8 +130,8 @@ class TcpProxy:
 
     # ---- the event loop ----------------------------------------------------------------------------
 
-    def _run_in_loop(self, what: Callable[[], object]) -> None:
-        trio.from_thread.run_sync(what, trio_token=self._token)
+    def _run_in_loop(self, action: Callable[[], object]) -> None:
+        trio.from_thread.run_sync(action, trio_token=self._token)
 
     async def _run(self) -> None:
         self._token = trio.lowlevel.current_trio_token()

@@ -149,10 +149,10 @@ class Cluster:
         """Return the node with this id, or the leader for ``leader``. Raises ConfigError or ClusterError."""
         if name != "leader":
             return next(node for node in self.nodes if node.name == self.spec.node(name).id)
-        found = [node for node in self.nodes if node.pid is not None and node.role() == "leader"]
-        if len(found) != 1:
+        leaders = [node for node in self.nodes if node.pid is not None and node.role() == "leader"]
+        if len(leaders) != 1:
             raise ClusterError("the cluster has no leader at the moment. Specify a node id, or try again")
-        return found[0]
+        return leaders[0]
 
     @property
     def running(self) -> list[Node]:
@@ -189,7 +189,7 @@ class Cluster:
 
     def wait_for_leader(self, started: Sequence[Node]) -> Node:
         """Wait for a leader. Raises ClusterError on a timeout or if one of the started nodes exits."""
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         leader = None
         while True:
             roles = {node.name: node.role() for node in self.nodes}
@@ -197,7 +197,7 @@ class Cluster:
                 if node.pid is None:
                     raise ClusterError(f"{node.name} exited during startup. Log output:\n{node.tail()}")
             leader = next((node for node in self.nodes if roles[node.name] == "leader"), None)
-            passed = time.perf_counter() - begun
+            passed = time.perf_counter() - started_at
             waiting = [node.name for node in self.nodes if roles[node.name] is None]
             if leader is not None and (not waiting or passed > FOLLOWERS_SECONDS_MAX):
                 return leader

@@ -452,7 +452,7 @@ class Jobs(Message):
 
 @attrs.frozen
 class JobsReply(Message):
-    """cursor None: that was all."""
+    """A page of jobs. ``cursor`` is None on the last page."""
 
     TYPE = 0xB2
     rid: Rid

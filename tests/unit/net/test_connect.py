@@ -41,7 +41,7 @@ def test_next_address_is_tried_after_250_ms(deaf: socket.socket, listener: socke
     steps = connect_steps(ConnectionOptions("here"), ADDRESS, [place(deaf), place(listener)])
     wait = next(steps)
     assert (len(wait.writing), wait.timeout_ms) == (1, ATTEMPT_DELAY_MS)
-    wait = steps.send([])  # the time is over
+    wait = steps.send([])  # the timeout has expired
     assert (len(wait.writing), wait.timeout_ms) == (2, None), "the first one goes on"
     taken = wait.writing[1]
     with pytest.raises(StopIteration) as done:
@@ -53,7 +53,7 @@ def test_next_address_is_tried_after_250_ms(deaf: socket.socket, listener: socke
 
 def test_refused_address_causes_no_delay(listener: socket.socket) -> None:
     with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))  # and does not listen
+        closed.bind(("127.0.0.1", 0))  # bound but not listening
         sock, _auth = run_blocking(
             connect_steps(ConnectionOptions("here"), ADDRESS, [place(closed), place(listener)]), ATTEMPT_DELAY_MS // 2
         )

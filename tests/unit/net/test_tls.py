@@ -182,7 +182,7 @@ def test_heartbeats_report_same_tls_error(signer: Signer, tmp_path: Path) -> Non
 def test_peer_port_is_detected(signer: Signer) -> None:
     tls = certified(signer)
     tls.load_verify_locations(signer.ca_file)
-    tls.verify_mode = ssl.CERT_REQUIRED  # as it is among nodes
+    tls.verify_mode = ssl.CERT_REQUIRED  # as between nodes
     ends = socket.socketpair()
     for end in ends:
         end.setblocking(False)
@@ -192,7 +192,7 @@ def test_peer_port_is_detected(signer: Signer) -> None:
         for end in (client, server):
             with pytest.raises(ssl.SSLWantReadError):
                 end.do_handshake()
-        client.do_handshake()  # all is well, it thinks
+        client.do_handshake()  # the client sees no error yet
         with pytest.raises(ssl.SSLError, match="did not return a certificate"):
             server.do_handshake()
         with pytest.raises(ConnectionError, match=r"between brokers.*node.listen"):

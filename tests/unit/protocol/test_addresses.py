@@ -43,7 +43,7 @@ def test_discovered_addresses_are_tried_after_configured_ones() -> None:
     assert addresses.next_address() == ("a", 1)
     addresses.learn(Nodes(["b:2", "c:3", "d:4"]), bytes(16))
     assert [addresses.next_address() for _ in range(5)] == [("b", 2), ("a", 1), ("c", 3), ("d", 4), ("b", 2)]
-    addresses.learn(Nodes(["e:5"]), bytes(16))  # one was good
+    addresses.learn(Nodes(["e:5"]), bytes(16))  # one frame was valid
     addresses.learn(Nodes(["not an address:"]), bytes(16))
     assert [addresses.next_address() for _ in range(4)] == [("a", 1), ("b", 2), ("e", 5), ("a", 1)]
 

@@ -319,7 +319,7 @@ def test_a_broker_may_close_before_hello() -> None:
 
 def test_behavior_after_goaway() -> None:
     pair = Pair()
-    late = pair.client.send(m.Ping(1))  # crosses GOAWAY on its way
+    late = pair.client.send(m.Ping(1))  # sent before the GOAWAY arrived
     pair.tell(GOAWAY)
     pair.broker.receive_data(late)
     refused = pair.broker.next_event()
@@ -368,7 +368,7 @@ def test_state_tables(table: dict[tuple[State, Trigger], State]) -> None:
         assert state is not State.CLOSED or (trigger, following) == (Trigger.END, State.CLOSED)
         if state is State.BROKEN:
             assert following is State.CLOSED
-        # Nothing leads back.
+        # No transition leads to an earlier state.
         assert list(State).index(following) >= list(State).index(state)
     reached = {State.GREETING}
     for _ in State:

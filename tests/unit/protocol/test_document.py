@@ -114,7 +114,7 @@ NOT_SENT = {
     *("BATCH_REFUSED", "WAIT_TIMEOUT", "TASK_FAILED", "TASK_CANCELLED", "TASK_EXPIRED", "TASK_SKIPPED"),  # by clients
     *("NOT_IN_HANDLER", "RESOURCE_FAILED"),  # in workers
     *("CONFIG", "DATA_DAMAGED", "STORAGE_FAILED"),  # by brokers that do not start, or stop
-    "WRONG_HOST",  # by HTTP alone
+    "WRONG_HOST",  # only over HTTP
 }
 
 

@@ -229,7 +229,7 @@ async def test_wait_ignores_earlier_deadline(autojump_clock):
         await settle()
         bell.notify()
     assert trio.current_time() - began == pytest.approx(107.5)
-    await bell.wait(60)  # the alarm of the wait that was rung does not end this one
+    await bell.wait(60)  # the timer of the earlier wait must not end this one
     assert trio.current_time() - began == pytest.approx(167.5)
     with trio.move_on_after(3):
         await bell.wait(10)

@@ -15,504 +15,504 @@ from tq.raft.read_index import ReadResult
 
 
 @pytest.fixture
-def desk() -> ScriptedPeers:
+def harness() -> ScriptedPeers:
     return ScriptedPeers()
 
 
-def appends(desk: ScriptedPeers, peer: str = "n2") -> list[Append]:
-    return [message for to, message in desk.sent_of_type(Append) if to == peer]
+def appends(harness: ScriptedPeers, peer: str = "n2") -> list[Append]:
+    return [message for to, message in harness.sent_of_type(Append) if to == peer]
 
 
-def carrying(desk: ScriptedPeers, peer: str = "n2") -> list[Append]:
-    return [message for message in appends(desk, peer) if message.entries]
+def carrying(harness: ScriptedPeers, peer: str = "n2") -> list[Append]:
+    return [message for message in appends(harness, peer) if message.entries]
 
 
 # ---- commit rules ---------------------------------------------------------------------------------------
 
 
-def test_entries_are_sent_before_local_sync(desk):
-    desk.become_leader()
-    desk.propose(b"a")
-    assert desk.journal.needs_sync
-    [message] = carrying(desk)
+def test_entries_are_sent_before_local_sync(harness):
+    harness.become_leader()
+    harness.propose(b"a")
+    assert harness.journal.needs_sync
+    [message] = carrying(harness)
     assert (message.prev_index, [payload for _, payload in message.entries]) == (2, [b"\x01a"])
 
 
-def test_leader_does_not_count_its_unsynced_entries(desk):
+def test_leader_does_not_count_its_unsynced_entries(harness):
     """H5: one synced follower and an unsynced leader are not a majority of three."""
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.receive("n2", ack(term, 3))
-    desk.tick()
-    assert (desk.node._syncobj.commit_index, desk.node.commit_queue.commit_index) == (2, 2)
-    job = desk.journal.begin_sync()
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.receive("n2", ack(term, 3))
+    harness.tick()
+    assert (harness.node._syncobj.commit_index, harness.node.commit_queue.commit_index) == (2, 2)
+    job = harness.journal.begin_sync()
     job.run()
-    desk.receive("n2", ack(term, 3))
-    desk.tick()
-    assert desk.node._syncobj.commit_index == 2
-    desk.journal.end_sync(job, None)
-    desk.node.on_synced()
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == 3
+    harness.receive("n2", ack(term, 3))
+    harness.tick()
+    assert harness.node._syncobj.commit_index == 2
+    harness.journal.end_sync(job, None)
+    harness.node.on_synced()
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == 3
 
 
 def test_unsynced_entries_do_not_count_in_larger_clusters():
-    desk = ScriptedPeers(size=5)
-    term = desk.become_leader()
-    desk.propose(b"a")
+    harness = ScriptedPeers(size=5)
+    term = harness.become_leader()
+    harness.propose(b"a")
     for peer in ("n2", "n3", "n4"):
-        desk.receive(peer, ack(term, 3))
-    desk.tick()
-    assert desk.node._syncobj.commit_index == 2
+        harness.receive(peer, ack(term, 3))
+    harness.tick()
+    assert harness.node._syncobj.commit_index == 2
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_entry_commits_when_majority_has_synced(size):
-    desk = ScriptedPeers(size=size)
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    for peer in desk.peers[: size // 2 - 1]:
-        desk.receive(peer, *[ack(term, 3)] * 4)
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == 2
-    desk.receive(desk.peers[-1], ack(term, 3))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == 3
+    harness = ScriptedPeers(size=size)
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    for peer in harness.peers[: size // 2 - 1]:
+        harness.receive(peer, *[ack(term, 3)] * 4)
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == 2
+    harness.receive(harness.peers[-1], ack(term, 3))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == 3
 
 
 def test_acknowledgement_from_earlier_term_is_ignored():
     """H3: two of five nodes have the entry, and a stale message must not count as a third."""
-    desk = ScriptedPeers(size=5)
-    first = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
+    harness = ScriptedPeers(size=5)
+    first = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
     late = ack(first, 3)
-    desk.receive("n4", Stale(first + 1))
-    second = desk.become_leader()
+    harness.receive("n4", Stale(first + 1))
+    second = harness.become_leader()
     assert second > first
-    desk.propose(b"b")
-    desk.sync()
-    index = desk.journal.last_index
-    before = desk.node.commit_queue.commit_index
-    desk.receive("n2", ack(second, index))
-    desk.receive("n3", late, ack(first, index))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == before
+    harness.propose(b"b")
+    harness.sync()
+    index = harness.journal.last_index
+    before = harness.node.commit_queue.commit_index
+    harness.receive("n2", ack(second, index))
+    harness.receive("n3", late, ack(first, index))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == before
 
 
-def test_rejection_from_earlier_term_is_ignored(desk):
-    first = desk.become_leader()
-    desk.receive("n3", Stale(first + 1))
-    second = desk.become_leader()
-    desk.propose(b"a")
-    desk.sent()
+def test_rejection_from_earlier_term_is_ignored(harness):
+    first = harness.become_leader()
+    harness.receive("n3", Stale(first + 1))
+    second = harness.become_leader()
+    harness.propose(b"a")
+    harness.sent()
     for term in (first, second - 1):
-        desk.receive("n2", reject(term, 1, sequence=99, prev=99))
-        desk.tick()
-        assert carrying(desk) == []
+        harness.receive("n2", reject(term, 1, sequence=99, prev=99))
+        harness.tick()
+        assert carrying(harness) == []
 
 
 def test_earlier_term_entries_commit_only_with_current_term_entry():
     """Raft 5.4.2."""
-    desk = ScriptedPeers()
-    desk.replicate(1, 1)
-    desk.sync()
-    desk.sent()
-    term = desk.win_election()
-    desk.sync()
-    desk.receive("n2", ack(term, 3))
-    desk.tick()
-    assert (desk.node.commit_queue.commit_index, desk.node.role) == (1, Role.CANDIDATE)
-    desk.receive("n2", ack(term, 4))
-    desk.tick()
-    assert (desk.node.commit_queue.commit_index, desk.node.role) == (4, Role.LEADER)
+    harness = ScriptedPeers()
+    harness.replicate(1, 1)
+    harness.sync()
+    harness.sent()
+    term = harness.win_election()
+    harness.sync()
+    harness.receive("n2", ack(term, 3))
+    harness.tick()
+    assert (harness.node.commit_queue.commit_index, harness.node.role) == (1, Role.CANDIDATE)
+    harness.receive("n2", ack(term, 4))
+    harness.tick()
+    assert (harness.node.commit_queue.commit_index, harness.node.role) == (4, Role.LEADER)
 
 
-def test_leadership_is_reported_after_first_commit(desk):
-    desk.win_election()
+def test_leadership_is_reported_after_first_commit(harness):
+    harness.win_election()
     with pytest.raises(NotLeader):
-        desk.node.propose(b"x")
+        harness.node.propose(b"x")
     with pytest.raises(NotLeader):
-        desk.node.start_read()
+        harness.node.start_read()
 
 
-def test_acknowledgement_beyond_log_end_is_fatal(desk):
-    term = desk.become_leader()
+def test_acknowledgement_beyond_log_end_is_fatal(harness):
+    term = harness.become_leader()
     with pytest.raises(InternalError, match="n2 acknowledged entry 9"):
-        desk.receive("n2", ack(term, 9))
+        harness.receive("n2", ack(term, 9))
 
 
-def test_queued_proposals_are_dropped_on_step_down(desk):
-    term = desk.become_leader()
-    desk.propose(b"in the log")
-    desk.node.propose(b"waiting")
-    desk.receive("n3", Stale(term + 4))
-    desk.sync()
-    desk.tick()
-    assert desk.journal.last_index == 3
+def test_queued_proposals_are_dropped_on_step_down(harness):
+    term = harness.become_leader()
+    harness.propose(b"in the log")
+    harness.node.propose(b"waiting")
+    harness.receive("n3", Stale(term + 4))
+    harness.sync()
+    harness.tick()
+    assert harness.journal.last_index == 3
 
 
 # ---- replication ----------------------------------------------------------------------------------------
 
 
-def test_acknowledgement_does_not_resend_inflight_entries(desk):
+def test_acknowledgement_does_not_resend_inflight_entries(harness):
     """SyncObj moves its next index back on every success (line 1082)."""
-    term = desk.become_leader()
+    term = harness.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
-        desk.propose(data)
-    desk.sync()
-    assert [len(message.entries) for message in carrying(desk)] == [1, 1, 1, 1]
+        harness.propose(data)
+    harness.sync()
+    assert [len(message.entries) for message in carrying(harness)] == [1, 1, 1, 1]
     for matched in (3, 4, 5):
-        desk.receive("n2", ack(term, matched))
-        desk.tick()
-        assert carrying(desk) == []
-    desk.propose(b"e")
-    assert [(message.prev_index, len(message.entries)) for message in carrying(desk)] == [(6, 1)]
+        harness.receive("n2", ack(term, matched))
+        harness.tick()
+        assert carrying(harness) == []
+    harness.propose(b"e")
+    assert [(message.prev_index, len(message.entries)) for message in carrying(harness)] == [(6, 1)]
 
 
-def test_late_local_sync_does_not_resend_inflight_entries(desk):
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.propose(b"b")
-    carrying(desk)
-    desk.receive("n2", ack(term, 3))
-    desk.sync()
-    desk.tick()
-    assert carrying(desk) == []
+def test_late_local_sync_does_not_resend_inflight_entries(harness):
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.propose(b"b")
+    carrying(harness)
+    harness.receive("n2", ack(term, 3))
+    harness.sync()
+    harness.tick()
+    assert carrying(harness) == []
 
 
-def test_rejection_resets_next_index_once(desk):
+def test_rejection_resets_next_index_once(harness):
     """H14: the other in-flight appends are rejected too, and those rejections are ignored."""
-    term = desk.become_leader()
+    term = harness.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
-        desk.propose(data)
-    desk.sync()
-    sequences = [message.sequence for message in carrying(desk)]
+        harness.propose(data)
+    harness.sync()
+    sequences = [message.sequence for message in carrying(harness)]
     for at, sequence in enumerate(sequences[1:]):
-        desk.receive("n2", reject(term, 2, sequence=sequence, prev=3 + at))
-        desk.tick()
-    [again] = carrying(desk)
+        harness.receive("n2", reject(term, 2, sequence=sequence, prev=3 + at))
+        harness.tick()
+    [again] = carrying(harness)
     assert (again.prev_index, len(again.entries)) == (2, 4)
-    desk.receive("n2", *[reject(term, 2, sequence=sequences[-1], prev=5)] * 3)
-    desk.tick()
-    assert carrying(desk) == []
+    harness.receive("n2", *[reject(term, 2, sequence=sequences[-1], prev=5)] * 3)
+    harness.tick()
+    assert carrying(harness) == []
 
 
-def test_rejection_after_reset_is_handled(desk):
+def test_rejection_after_reset_is_handled(harness):
     """There is at most one reset per round trip, and no necessary reset is missed."""
-    desk.replicate(1, 1, 1)
-    term = desk.win_election()
-    desk.sync()
-    [message] = carrying(desk)
+    harness.replicate(1, 1, 1)
+    term = harness.win_election()
+    harness.sync()
+    [message] = carrying(harness)
     assert message.prev_index == 4
     for matched in (3, 2, 1):
-        desk.receive("n2", reject(term, matched, sequence=message.sequence, prev=message.prev_index))
-        desk.tick()
-        [message] = carrying(desk)
+        harness.receive("n2", reject(term, matched, sequence=message.sequence, prev=message.prev_index))
+        harness.tick()
+        [message] = carrying(harness)
         assert (message.prev_index, len(message.entries)) == (matched, 5 - matched)
 
 
-def test_unresponsive_follower_is_not_flooded(desk):
+def test_unresponsive_follower_is_not_flooded(harness):
     """H15."""
-    desk.become_leader()
+    harness.become_leader()
     data = bytes(100_000)
     for _ in range(300):
-        desk.node.propose(data)
-        desk.tick()
-        desk.sync()
-        desk.receive("n3", ack(desk.node.term, desk.journal.last_index))
-        desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
-    sent = appends(desk)
+        harness.node.propose(data)
+        harness.tick()
+        harness.sync()
+        harness.receive("n3", ack(harness.node.term, harness.journal.last_index))
+        harness.wait(limits.COMMIT_NOTIFY_MS / 1000)
+    sent = appends(harness)
     size = sum(len(payload) for message in sent for _, payload in message.entries)
     assert size <= limits.PEER_INFLIGHT_BYTES_MAX + limits.PEER_BATCH_BYTES
     assert len([message for message in sent if message.entries]) <= limits.PEER_INFLIGHT_MESSAGES_MAX
-    assert desk.node.commit_queue.commit_index == desk.journal.last_index
-    desk.receive("n2", ack(desk.node.term, sent[0].prev_index))
-    desk.tick()
-    assert carrying(desk) == []
+    assert harness.node.commit_queue.commit_index == harness.journal.last_index
+    harness.receive("n2", ack(harness.node.term, sent[0].prev_index))
+    harness.tick()
+    assert carrying(harness) == []
     for _ in range(5):
-        desk.wait(0.151)
-        [probe] = appends(desk)
+        harness.wait(0.151)
+        [probe] = appends(harness)
         assert (probe.entries, probe.prev_index) == ((), sent[-1].prev_index)
-        desk.receive("n3", ack(desk.node.term, desk.journal.last_index))
-    desk.receive("n2", reject(desk.node.term, 2, sequence=probe.sequence, prev=probe.prev_index))
-    desk.tick()
-    again = carrying(desk)
+        harness.receive("n3", ack(harness.node.term, harness.journal.last_index))
+    harness.receive("n2", reject(harness.node.term, 2, sequence=probe.sequence, prev=probe.prev_index))
+    harness.tick()
+    again = carrying(harness)
     assert again[0].prev_index == 2
     assert sum(len(payload) for message in again for _, payload in message.entries) <= 9 * limits.MIB
     matched = again[-1].prev_index + len(again[-1].entries)
-    desk.receive("n2", ack(desk.node.term, matched))
-    desk.tick()
-    assert carrying(desk)[0].prev_index == matched
+    harness.receive("n2", ack(harness.node.term, matched))
+    harness.tick()
+    assert carrying(harness)[0].prev_index == matched
 
 
-def test_messages_are_size_limited_but_fit_any_entry(desk):
+def test_messages_are_size_limited_but_fit_any_entry(harness):
     """H12: unmodified PySyncObj fails at 128 KiB."""
-    desk.become_leader()
+    harness.become_leader()
     sizes = [300_000] * 6 + [5_000_000, 10, 10]
     for size in sizes:
-        desk.node.propose(bytes(size))
-    desk.tick()
-    sent = [[len(payload) - 1 for _, payload in message.entries] for message in carrying(desk)]
+        harness.node.propose(bytes(size))
+    harness.tick()
+    sent = [[len(payload) - 1 for _, payload in message.entries] for message in carrying(harness)]
     assert [size for batch in sent for size in batch] == sizes
     assert sent == [[300_000] * 3, [300_000] * 3, [5_000_000], [10, 10]]
 
 
-def test_old_entries_are_sent_from_the_disk(desk):
-    term = desk.become_leader()
+def test_old_entries_are_sent_from_the_disk(harness):
+    term = harness.become_leader()
     for number in range(20):
-        desk.propose(b"%d " % number + bytes(80_000))
-        desk.sync()
-        desk.receive("n3", ack(term, desk.journal.last_index))
-        desk.tick()
-    assert desk.journal.get_cached(4) is None
-    [last, *_] = reversed(appends(desk))
-    desk.receive("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
-    desk.tick()
+        harness.propose(b"%d " % number + bytes(80_000))
+        harness.sync()
+        harness.receive("n3", ack(term, harness.journal.last_index))
+        harness.tick()
+    assert harness.journal.get_cached(4) is None
+    [last, *_] = reversed(appends(harness))
+    harness.receive("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
+    harness.tick()
     payloads: list[bytes] = []
     while len(payloads) < 20:
-        sent = carrying(desk)
-        if desk.journal.get_cached(sent[0].prev_index + 1) is None:
-            assert len(sent) == 1  # what must be read goes a message at a time
+        sent = carrying(harness)
+        if harness.journal.get_cached(sent[0].prev_index + 1) is None:
+            assert len(sent) == 1  # entries read from disk are sent one message at a time
         payloads += [payload for message in sent for _, payload in message.entries]
-        desk.receive("n2", ack(term, sent[-1].prev_index + len(sent[-1].entries)))
-        desk.tick()
+        harness.receive("n2", ack(term, sent[-1].prev_index + len(sent[-1].entries)))
+        harness.tick()
     assert payloads == [b"\x01%d " % number + bytes(80_000) for number in range(20)]
 
 
-def test_heartbeats_are_sent_when_idle(desk):
-    term = desk.become_leader()
-    desk.wait(0.151)
-    beats = desk.sent_of_type(Append)
+def test_heartbeats_are_sent_when_idle(harness):
+    term = harness.become_leader()
+    harness.wait(0.151)
+    beats = harness.sent_of_type(Append)
     assert [(peer, message.prev_index, message.entries) for peer, message in beats] == [("n2", 2, ()), ("n3", 2, ())]
-    desk.wait(0.1)
-    assert desk.sent() == []
-    assert desk.node.next_deadline_s == pytest.approx(desk.now_s + 0.05)
-    desk.propose(b"a")
-    desk.sent()
-    desk.wait(0.06)
-    assert desk.sent() == []
+    harness.wait(0.1)
+    assert harness.sent() == []
+    assert harness.node.next_deadline_s == pytest.approx(harness.now_s + 0.05)
+    harness.propose(b"a")
+    harness.sent()
+    harness.wait(0.06)
+    assert harness.sent() == []
     assert [message.term for message in [beats[0][1]]] == [term]
 
 
-def test_commit_index_is_sent_promptly(desk):
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    desk.sent()
-    desk.receive("n2", ack(term, 3))
-    desk.tick()
-    assert desk.sent() == []
-    assert desk.node.next_deadline_s == pytest.approx(desk.now_s + limits.COMMIT_NOTIFY_MS / 1000)
-    desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
-    assert [message.commit_index for _, message in desk.sent_of_type(Append)] == [3, 3]
-    desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
-    assert desk.sent() == []
+def test_commit_index_is_sent_promptly(harness):
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    harness.sent()
+    harness.receive("n2", ack(term, 3))
+    harness.tick()
+    assert harness.sent() == []
+    assert harness.node.next_deadline_s == pytest.approx(harness.now_s + limits.COMMIT_NOTIFY_MS / 1000)
+    harness.wait(limits.COMMIT_NOTIFY_MS / 1000)
+    assert [message.commit_index for _, message in harness.sent_of_type(Append)] == [3, 3]
+    harness.wait(limits.COMMIT_NOTIFY_MS / 1000)
+    assert harness.sent() == []
 
 
-def test_single_entry_takes_one_tick(desk, monkeypatch):
+def test_single_entry_takes_one_tick(harness, monkeypatch):
     """One tick appends the entry, sends it to both followers and commits earlier acknowledged entries."""
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    desk.receive("n2", ack(term, 3))
-    desk.sent()
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    harness.receive("n2", ack(term, 3))
+    harness.sent()
     ticks = []
     tick = SyncObj.doTick
     monkeypatch.setattr(SyncObj, "doTick", lambda self, wait_s: ticks.append(tick(self, wait_s)))
-    desk.propose(b"b")
+    harness.propose(b"b")
     sent = [
-        (message.commit_index, message.prev_index, len(message.entries)) for _, message in desk.sent_of_type(Append)
+        (message.commit_index, message.prev_index, len(message.entries)) for _, message in harness.sent_of_type(Append)
     ]
     assert sent == [(3, 3, 1)] * 2
     assert len(ticks) == 1
 
 
-def test_commit_index_is_sent_with_next_entry(desk):
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    desk.sent()
-    desk.receive("n2", ack(term, 3))
-    desk.tick()
-    desk.propose(b"b")
-    assert [(message.commit_index, len(message.entries)) for _, message in desk.sent_of_type(Append)] == [
+def test_commit_index_is_sent_with_next_entry(harness):
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    harness.sent()
+    harness.receive("n2", ack(term, 3))
+    harness.tick()
+    harness.propose(b"b")
+    assert [(message.commit_index, len(message.entries)) for _, message in harness.sent_of_type(Append)] == [
         (3, 1),
         (3, 1),
     ]
-    desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
-    assert desk.sent() == []
+    harness.wait(limits.COMMIT_NOTIFY_MS / 1000)
+    assert harness.sent() == []
 
 
-def test_redundant_acknowledgement_needs_no_turn(desk):
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    desk.sent()
-    desk.receive("n2", ack(term, 3))
-    assert not desk.node.is_idle_leader
-    desk.tick()
-    assert desk.node.is_idle_leader
-    desk.receive("n3", ack(term, 3))
-    assert desk.node.is_idle_leader
+def test_redundant_acknowledgement_needs_no_turn(harness):
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    harness.sent()
+    harness.receive("n2", ack(term, 3))
+    assert not harness.node.is_idle_leader
+    harness.tick()
+    assert harness.node.is_idle_leader
+    harness.receive("n3", ack(term, 3))
+    assert harness.node.is_idle_leader
 
 
-def test_a_lost_append_is_found_by_the_next_heartbeat(desk):
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    desk.sent()  # lost
-    desk.wait(0.151)
-    [probe] = appends(desk)
+def test_a_lost_append_is_found_by_the_next_heartbeat(harness):
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    harness.sent()  # lost
+    harness.wait(0.151)
+    [probe] = appends(harness)
     assert (probe.prev_index, probe.prev_term) == (3, term)
 
 
-def test_follower_behind_compacted_log_gets_no_appends(desk):
-    term = desk.become_leader()
+def test_follower_behind_compacted_log_gets_no_appends(harness):
+    term = harness.become_leader()
     for _ in range(40):
-        desk.propose(bytes(100_000))
-        desk.sync()
-        desk.receive("n3", ack(term, desk.journal.last_index))
-        desk.tick()
-    desk.sent()
-    assert desk.journal.compact(desk.journal.last_index)
-    desk.node._leader.on_compacted()
-    desk.wait(0.151)
-    [probe] = appends(desk)
-    desk.receive("n2", reject(term, 2, sequence=probe.sequence, prev=probe.prev_index))
-    desk.receive("n3", ack(term, desk.journal.last_index))
+        harness.propose(bytes(100_000))
+        harness.sync()
+        harness.receive("n3", ack(term, harness.journal.last_index))
+        harness.tick()
+    harness.sent()
+    assert harness.journal.compact(harness.journal.last_index)
+    harness.node._leader.on_compacted()
+    harness.wait(0.151)
+    [probe] = appends(harness)
+    harness.receive("n2", reject(term, 2, sequence=probe.sequence, prev=probe.prev_index))
+    harness.receive("n3", ack(term, harness.journal.last_index))
     for _ in range(3):
-        desk.wait(0.151)
-        [probe] = appends(desk)
+        harness.wait(0.151)
+        [probe] = appends(harness)
         assert probe.entries == ()
-        desk.receive("n3", ack(term, desk.journal.last_index))
-    assert desk.syncobj_role == Role.LEADER
+        harness.receive("n3", ack(term, harness.journal.last_index))
+    assert harness.syncobj_role == Role.LEADER
 
 
 # ---- a member that lost data ------------------------------------------------------------------------------
 
 
-def test_follower_that_lost_entries_is_notified(desk):
+def test_follower_that_lost_entries_is_notified(harness):
     """This happens with a disk that ignores syncs, or with an outdated copy of a data directory."""
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    desk.receive("n2", ack(term, 3))
-    desk.sent()
-    desk.wait(0.151)
-    [probe] = appends(desk)
-    desk.receive("n2", reject(term, 1, sequence=probe.sequence, prev=3))
-    assert desk.sent() == [("n2", Lost(term, 3))]
-    desk.tick()
-    assert carrying(desk) == []
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    harness.receive("n2", ack(term, 3))
+    harness.sent()
+    harness.wait(0.151)
+    [probe] = appends(harness)
+    harness.receive("n2", reject(term, 1, sequence=probe.sequence, prev=3))
+    assert harness.sent() == [("n2", Lost(term, 3))]
+    harness.tick()
+    assert carrying(harness) == []
 
 
-def test_reordered_rejection_is_not_data_loss(desk):
+def test_reordered_rejection_is_not_data_loss(harness):
     """The follower rejected the second append and then accepted the first, and the replies were reordered."""
-    term = desk.become_leader()
-    desk.propose(b"a")
-    desk.propose(b"b")
-    desk.sync()
-    first, second = carrying(desk)
-    desk.receive("n2", ack(term, 3, sequence=first.sequence))
-    desk.receive("n2", reject(term, 2, sequence=second.sequence, prev=3))
-    assert desk.sent_of_type(Lost) == []
-    desk.tick()
-    [again] = carrying(desk)
+    term = harness.become_leader()
+    harness.propose(b"a")
+    harness.propose(b"b")
+    harness.sync()
+    first, second = carrying(harness)
+    harness.receive("n2", ack(term, 3, sequence=first.sequence))
+    harness.receive("n2", reject(term, 2, sequence=second.sequence, prev=3))
+    assert harness.sent_of_type(Lost) == []
+    harness.tick()
+    [again] = carrying(harness)
     assert (again.prev_index, len(again.entries)) == (3, 1)
 
 
 # ---- reads ----------------------------------------------------------------------------------------------
 
 
-def test_read_waits_for_quorum_of_later_round(desk):
+def test_read_waits_for_quorum_of_later_round(harness):
     """H9."""
-    term = desk.become_leader()
-    ticket = desk.node.start_read()
-    desk.receive("n2", ack(term, 2))
-    assert desk.node.reads.take() == []
-    assert desk.node._needs_tick
-    desk.tick()
-    [message] = appends(desk)
-    desk.receive("n3", ack(term, 2, round_=message.round - 1))
-    assert desk.node.reads.take() == []
-    desk.receive("n3", ack(term, 2, round_=message.round))
-    assert desk.node.reads.take() == [ReadResult(ticket, 2)]
-    assert desk.node.reads.take() == []
+    term = harness.become_leader()
+    ticket = harness.node.start_read()
+    harness.receive("n2", ack(term, 2))
+    assert harness.node.reads.take() == []
+    assert harness.node._needs_tick
+    harness.tick()
+    [message] = appends(harness)
+    harness.receive("n3", ack(term, 2, round_=message.round - 1))
+    assert harness.node.reads.take() == []
+    harness.receive("n3", ack(term, 2, round_=message.round))
+    assert harness.node.reads.take() == [ReadResult(ticket, 2)]
+    assert harness.node.reads.take() == []
 
 
-def test_read_ignores_round_in_progress(desk):
-    term = desk.become_leader()
-    first = desk.node.start_read()
-    desk.tick()
-    round_ = appends(desk)[-1].round
-    second = desk.node.start_read()
-    desk.receive("n2", ack(term, 2, round_=round_))
-    assert desk.node.reads.take() == [ReadResult(first, 2)]
-    desk.tick()
-    desk.receive("n2", ack(term, 2, round_=appends(desk)[-1].round))
-    assert desk.node.reads.take() == [ReadResult(second, 2)]
+def test_read_ignores_round_in_progress(harness):
+    term = harness.become_leader()
+    first = harness.node.start_read()
+    harness.tick()
+    round_ = appends(harness)[-1].round
+    second = harness.node.start_read()
+    harness.receive("n2", ack(term, 2, round_=round_))
+    assert harness.node.reads.take() == [ReadResult(first, 2)]
+    harness.tick()
+    harness.receive("n2", ack(term, 2, round_=appends(harness)[-1].round))
+    assert harness.node.reads.take() == [ReadResult(second, 2)]
 
 
 @pytest.mark.parametrize("size", [5, 7])
 def test_a_read_needs_a_majority(size):
-    desk = ScriptedPeers(size=size)
-    term = desk.become_leader()
-    ticket = desk.node.start_read()
-    desk.tick()
-    round_ = appends(desk)[-1].round
-    for peer in desk.peers[: size // 2 - 1]:
-        desk.receive(peer, *[ack(term, 2, round_=round_)] * 5)
-    desk.receive(desk.peers[-1], ack(term - 1, 2, round_=round_))
-    desk.receive("n99", ack(term, 2, round_=round_))
-    assert desk.node.reads.take() == []
-    desk.receive(desk.peers[-2], ack(term, 2, round_=round_))
-    assert desk.node.reads.take() == [ReadResult(ticket, 2)]
+    harness = ScriptedPeers(size=size)
+    term = harness.become_leader()
+    ticket = harness.node.start_read()
+    harness.tick()
+    round_ = appends(harness)[-1].round
+    for peer in harness.peers[: size // 2 - 1]:
+        harness.receive(peer, *[ack(term, 2, round_=round_)] * 5)
+    harness.receive(harness.peers[-1], ack(term - 1, 2, round_=round_))
+    harness.receive("n99", ack(term, 2, round_=round_))
+    assert harness.node.reads.take() == []
+    harness.receive(harness.peers[-2], ack(term, 2, round_=round_))
+    assert harness.node.reads.take() == [ReadResult(ticket, 2)]
 
 
-def test_reads_fail_on_step_down(desk):
-    term = desk.become_leader()
-    ticket = desk.node.start_read()
-    desk.tick()
-    desk.receive("n3", Stale(term + 1))
-    assert desk.node.reads.take() == [ReadResult(ticket, None)]
+def test_reads_fail_on_step_down(harness):
+    term = harness.become_leader()
+    ticket = harness.node.start_read()
+    harness.tick()
+    harness.receive("n3", Stale(term + 1))
+    assert harness.node.reads.take() == [ReadResult(ticket, None)]
 
 
-def test_rounds_from_earlier_term_confirm_no_reads(desk):
-    first = desk.become_leader()
-    desk.node.start_read()
-    desk.tick()
-    old_round = appends(desk)[-1].round
-    desk.receive("n3", Stale(first + 1))
-    desk.node.reads.take()
-    desk.become_leader()
-    desk.node.start_read()
-    desk.tick()
-    desk.receive("n2", ack(first, 2, round_=old_round))
-    assert desk.node.reads.take() == []
+def test_rounds_from_earlier_term_confirm_no_reads(harness):
+    first = harness.become_leader()
+    harness.node.start_read()
+    harness.tick()
+    old_round = appends(harness)[-1].round
+    harness.receive("n3", Stale(first + 1))
+    harness.node.reads.take()
+    harness.become_leader()
+    harness.node.start_read()
+    harness.tick()
+    harness.receive("n2", ack(first, 2, round_=old_round))
+    assert harness.node.reads.take() == []
 
 
 def test_single_node_confirms_reads_immediately():
-    desk = ScriptedPeers(size=1)
-    desk.tick()
-    desk.sync()
-    desk.tick()
-    ticket = desk.node.start_read()
-    assert desk.node.reads.take() == [ReadResult(ticket, 2)]
+    harness = ScriptedPeers(size=1)
+    harness.tick()
+    harness.sync()
+    harness.tick()
+    ticket = harness.node.start_read()
+    assert harness.node.reads.take() == [ReadResult(ticket, 2)]
 
 
-def test_clock_offsets_are_measured(desk):
-    term = desk.become_leader()
-    desk.receive("n2", Ack(term, 1, 0, 9_000_000, 2))
-    assert desk.node._peer_clocks_ms["n2"] == 9_000_000 - round(desk.now_s * 1000)
+def test_clock_offsets_are_measured(harness):
+    term = harness.become_leader()
+    harness.receive("n2", Ack(term, 1, 0, 9_000_000, 2))
+    assert harness.node._peer_clocks_ms["n2"] == 9_000_000 - round(harness.now_s * 1000)
 
 
-def test_duplicate_vote_does_not_restart_leadership(desk):
-    term = desk.become_leader()
-    desk.receive("n2", Vote(term))
-    desk.receive("n3", Vote(term))
-    assert desk.journal.last_index == 2
+def test_duplicate_vote_does_not_restart_leadership(harness):
+    term = harness.become_leader()
+    harness.receive("n2", Vote(term))
+    harness.receive("n3", Vote(term))
+    assert harness.journal.last_index == 2
 
 
 # ---- non-voters -------------------------------------------------------------------------------------------

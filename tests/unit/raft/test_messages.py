@@ -68,7 +68,7 @@ def test_first_field_is_sender_term(message):
 def test_wrong_field_type_is_rejected(message, wrong):
     whole = cbor2.loads(encode(message))
     for at in range(1, len(whole)):
-        if type(whole[at]) is type(wrong) and wrong not in (-1, 1 << 63, [1]):  # a value that may be
+        if type(whole[at]) is type(wrong) and wrong not in (-1, 1 << 63, [1]):  # a valid value
             continue
         values = list(whole)
         values[at] = wrong

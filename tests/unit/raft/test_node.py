@@ -99,7 +99,7 @@ def test_threaded_sync_delays_commit_without_blocking():
     assert late.in_flight
     assert node.role is Role.CANDIDATE
     assert (node.commit_queue.commit_index, node.journal.durable_index, node.last_index) == (1, 1, 2)
-    node.turn()  # nothing to do, and no harm
+    node.turn()  # a harmless no-op
     assert node.wait_ms() > 0
     late.run()
     assert rings == [1]
@@ -112,7 +112,7 @@ def test_threaded_sync_delays_commit_without_blocking():
     assert [entry.data for entry in take_all(node)] == [b"", b""]
     assert (node.last_index, node.journal.durable_index) == (3, 2)
     late.run()
-    assert [entry.data for entry in take_all(node)] == []  # the turn takes note, not the thread
+    assert [entry.data for entry in take_all(node)] == []  # the result is processed in the turn, not in the thread
     node.turn()
     assert [entry.data for entry in take_all(node)] == [b"a"]
     late.run()

@@ -310,120 +310,128 @@ def test_log_cannot_reset_below_commit_index():
 
 
 def follower(disk: SimDisk | None = None) -> tuple[ScriptedPeers, IncomingSnapshot]:
-    desk = ScriptedPeers(disk=disk)
-    return desk, desk.node.incoming_snapshot
+    harness = ScriptedPeers(disk=disk)
+    return harness, harness.node.incoming_snapshot
 
 
 def test_snapshot_is_acknowledged_when_durable():
     """H10."""
-    desk, incoming = follower()
+    harness, incoming = follower()
     snapshot = id_of()
-    desk.receive("n2", part(0, b"", snapshot))
-    assert desk.only_sent(SnapshotAck).offset == 0
-    desk.receive("n2", part(0, DATA[:2000], snapshot))
-    assert (desk.only_sent(SnapshotAck).offset, desk.node.commit_queue.commit_index) == (2000, 1)
-    desk.receive("n2", part(2000, DATA[2000:], snapshot))
-    answer = desk.only_sent(SnapshotAck)
+    harness.receive("n2", part(0, b"", snapshot))
+    assert harness.only_sent(SnapshotAck).offset == 0
+    harness.receive("n2", part(0, DATA[:2000], snapshot))
+    assert (harness.only_sent(SnapshotAck).offset, harness.node.commit_queue.commit_index) == (2000, 1)
+    harness.receive("n2", part(2000, DATA[2000:], snapshot))
+    answer = harness.only_sent(SnapshotAck)
     assert (answer.done, incoming.complete_id) == (True, snapshot)
-    assert (desk.journal.base_index, desk.journal.last_index, desk.node.commit_queue.commit_index) == (50, 50, 50)
-    assert desk.node.leader_id == "n2"
-    desk.receive("n2", append(5, 50, 3, ((5, b"\x01x"),), commit=51))
-    desk.sync()
-    assert desk.node.commit_queue.commit_index == 51
+    assert (harness.journal.base_index, harness.journal.last_index, harness.node.commit_queue.commit_index) == (
+        50,
+        50,
+        50,
+    )
+    assert harness.node.leader_id == "n2"
+    harness.receive("n2", append(5, 50, 3, ((5, b"\x01x"),), commit=51))
+    harness.sync()
+    assert harness.node.commit_queue.commit_index == 51
 
 
 def test_wrong_digest_restarts_transfer():
-    desk, incoming = follower()
+    harness, incoming = follower()
     snapshot = id_of()
-    desk.receive("n2", part(0, b"x" * len(DATA), snapshot))
-    answer = desk.only_sent(SnapshotAck)
-    assert (answer.done, answer.offset, incoming.complete_id, desk.journal.base_index) == (False, 0, None, 1)
-    desk.receive("n2", part(0, DATA, snapshot))
-    assert desk.only_sent(SnapshotAck).done
+    harness.receive("n2", part(0, b"x" * len(DATA), snapshot))
+    answer = harness.only_sent(SnapshotAck)
+    assert (answer.done, answer.offset, incoming.complete_id, harness.journal.base_index) == (False, 0, None, 1)
+    harness.receive("n2", part(0, DATA, snapshot))
+    assert harness.only_sent(SnapshotAck).done
 
 
 def test_snapshot_does_not_commit_unmatched_tail():
     """H1: the log has 60 entries from an earlier leader, and the snapshot ends at index 50 in another term."""
-    desk, _ = follower()
-    desk.replicate(*[1] * 60)
-    desk.sync()
-    desk.sent()
-    desk.receive("n3", part(0, DATA, id_of()))
-    assert (desk.journal.last_index, desk.node.commit_queue.commit_index, desk.journal.last_term) == (50, 50, 3)
+    harness, _ = follower()
+    harness.replicate(*[1] * 60)
+    harness.sync()
+    harness.sent()
+    harness.receive("n3", part(0, DATA, id_of()))
+    assert (harness.journal.last_index, harness.node.commit_queue.commit_index, harness.journal.last_term) == (
+        50,
+        50,
+        3,
+    )
 
 
 def test_redundant_snapshot_is_not_installed():
     """No acknowledged entry is dropped."""
-    desk, incoming = follower()
-    desk.replicate(*[3] * 60, term=5)
-    desk.sync()
-    desk.sent()
-    desk.receive("n2", part(0, DATA, id_of()))
-    assert desk.only_sent(SnapshotAck).done
-    assert (desk.journal.last_index, desk.journal.base_index, incoming.complete_id) == (61, 1, None)
-    desk.receive("n3", part(0, DATA, id_of(), term=6))  # a leader that nothing was matched with yet
-    desk.sync()
-    assert (desk.journal.last_index, desk.journal.base_index, incoming.complete_id) == (61, 1, None)
+    harness, incoming = follower()
+    harness.replicate(*[3] * 60, term=5)
+    harness.sync()
+    harness.sent()
+    harness.receive("n2", part(0, DATA, id_of()))
+    assert harness.only_sent(SnapshotAck).done
+    assert (harness.journal.last_index, harness.journal.base_index, incoming.complete_id) == (61, 1, None)
+    harness.receive("n3", part(0, DATA, id_of(), term=6))  # nothing has been matched with this leader yet
+    harness.sync()
+    assert (harness.journal.last_index, harness.journal.base_index, incoming.complete_id) == (61, 1, None)
 
 
 def test_unsynced_entries_are_not_acknowledged():
-    desk, _ = follower()
-    desk.replicate(*[3] * 60, term=5)
-    desk.sent()
-    desk.receive("n2", part(0, DATA, id_of()))
-    assert desk.sent_of_type(SnapshotAck) == []
-    desk.sync()
-    desk.receive("n2", part(0, DATA, id_of()))
-    assert desk.sent_of_type(SnapshotAck)[-1][1].done
+    harness, _ = follower()
+    harness.replicate(*[3] * 60, term=5)
+    harness.sent()
+    harness.receive("n2", part(0, DATA, id_of()))
+    assert harness.sent_of_type(SnapshotAck) == []
+    harness.sync()
+    harness.receive("n2", part(0, DATA, id_of()))
+    assert harness.sent_of_type(SnapshotAck)[-1][1].done
 
 
 def test_chunks_reset_election_timer():
-    desk, _ = follower()
+    harness, _ = follower()
     snapshot = id_of()
     for at in range(20):
-        desk.receive("n2", part(at * 100, DATA[at * 100 : at * 100 + 100], snapshot))
-        desk.wait(0.5)
-    assert {type(message) for _, message in desk.sent()} == {SnapshotAck}
+        harness.receive("n2", part(at * 100, DATA[at * 100 : at * 100 + 100], snapshot))
+        harness.wait(0.5)
+    assert {type(message) for _, message in harness.sent()} == {SnapshotAck}
 
 
 def test_install_waits_for_running_sync():
-    desk, incoming = follower()
-    desk.replicate(1, 1)
-    job = desk.journal.begin_sync()
-    desk.receive("n2", part(0, DATA, id_of()))
+    harness, incoming = follower()
+    harness.replicate(1, 1)
+    job = harness.journal.begin_sync()
+    harness.receive("n2", part(0, DATA, id_of()))
     assert incoming.complete_id is not None
-    desk.receive("n2", append(5, 3, 1, ((5, b"\x01late"),)))
-    assert (desk.journal.base_index, desk.journal.last_index, desk.sent_of_type(SnapshotAck)) == (1, 3, [])
+    harness.receive("n2", append(5, 3, 1, ((5, b"\x01late"),)))
+    assert (harness.journal.base_index, harness.journal.last_index, harness.sent_of_type(SnapshotAck)) == (1, 3, [])
     job.run()
-    desk.journal.end_sync(job, None)
-    desk.node.on_synced()
-    assert (desk.journal.base_index, desk.journal.last_index) == (50, 50)
-    desk.receive("n2", part(0, b"", id_of()))
-    assert desk.sent_of_type(SnapshotAck)[-1][1].done
+    harness.journal.end_sync(job, None)
+    harness.node.on_synced()
+    assert (harness.journal.base_index, harness.journal.last_index) == (50, 50)
+    harness.receive("n2", part(0, b"", id_of()))
+    assert harness.sent_of_type(SnapshotAck)[-1][1].done
 
 
 def test_snapshot_membership_survives_restart():
-    desk, incoming = follower()
+    harness, incoming = follower()
     snapshot = id_of()
     message = part(0, DATA, snapshot)
-    desk.receive(
+    harness.receive(
         "n2",
         SnapshotPart(
             *[getattr(message, name) for name in PART_FIELDS[:6]], pack(MembershipList(30, ("n1", "n2", "n7"))), 0, DATA
         ),
     )
-    assert desk.node.membership.voters == ("n1", "n2", "n7")
-    assert desk.journal.membership.current == MembershipList(30, ("n1", "n2", "n7"))
+    assert harness.node.membership.voters == ("n1", "n2", "n7")
+    assert harness.journal.membership.current == MembershipList(30, ("n1", "n2", "n7"))
     incoming.on_installed()
-    desk.disk.power_loss(SeededRandom(1))
-    assert ScriptedPeers(disk=desk.disk, floor=50).node.membership.voters == ("n1", "n2", "n7")
+    harness.disk.power_loss(SeededRandom(1))
+    assert ScriptedPeers(disk=harness.disk, floor=50).node.membership.voters == ("n1", "n2", "n7")
 
 
 def test_chunks_from_lower_term_are_dropped():
-    desk, incoming = follower()
-    desk.receive("n2", append(9, 1, 0))
-    desk.receive("n3", part(0, DATA, id_of(), term=8))
-    assert (desk.node.leader_id, incoming.complete_id) == ("n2", None)
+    harness, incoming = follower()
+    harness.receive("n2", append(9, 1, 0))
+    harness.receive("n3", part(0, DATA, id_of(), term=8))
+    assert (harness.node.leader_id, incoming.complete_id) == ("n2", None)
 
 
 # ---- a leader ---------------------------------------------------------------------------------------------
@@ -431,20 +439,20 @@ def test_chunks_from_lower_term_are_dropped():
 
 def leader_of_a_compacted_log() -> tuple[ScriptedPeers, int]:
     """Return a leader whose follower n2 needs compacted entries, while n3 is up to date."""
-    desk = ScriptedPeers(segment_bytes=100_000)
-    term = desk.become_leader()
+    harness = ScriptedPeers(segment_bytes=100_000)
+    term = harness.become_leader()
     for _ in range(8):
-        desk.propose(bytes(50_000))
-        desk.sync()
-        desk.receive("n3", ack(term, desk.journal.last_index))
-        desk.tick()
-    [last, *_] = [message for peer, message in reversed(desk.sent_of_type(Append)) if peer == "n2"]
-    desk.journal.compact(desk.journal.last_index)
-    desk.node._leader.on_compacted()
-    desk.receive("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
-    desk.tick()
-    assert desk.journal.base_index > 2
-    return desk, term
+        harness.propose(bytes(50_000))
+        harness.sync()
+        harness.receive("n3", ack(term, harness.journal.last_index))
+        harness.tick()
+    [last, *_] = [message for peer, message in reversed(harness.sent_of_type(Append)) if peer == "n2"]
+    harness.journal.compact(harness.journal.last_index)
+    harness.node._leader.on_compacted()
+    harness.receive("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
+    harness.tick()
+    assert harness.journal.base_index > 2
+    return harness, term
 
 
 def answer_of(source: Bytes, term: int, offset: int, *, done: bool = False) -> SnapshotAck:
@@ -452,189 +460,189 @@ def answer_of(source: Bytes, term: int, offset: int, *, done: bool = False) -> S
     return SnapshotAck(term, 0, snapshot.index, snapshot.term, snapshot.size, snapshot.digest, offset, done)
 
 
-def parts(desk: ScriptedPeers) -> list[SnapshotPart]:
-    return [message for _, message in desk.sent_of_type(SnapshotPart)]
+def parts(harness: ScriptedPeers) -> list[SnapshotPart]:
+    return [message for _, message in harness.sent_of_type(SnapshotPart)]
 
 
 def test_leader_requests_snapshot_and_sends_chunks():
     """H15: the leader sends only a probe until the follower replies, and then stays a few chunks ahead."""
-    desk, term = leader_of_a_compacted_log()
-    assert desk.node.wants_snapshot
-    desk.sent()
-    source = Bytes(bytes((6 << 20) - 7), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    assert not desk.node.wants_snapshot
+    harness, term = leader_of_a_compacted_log()
+    assert harness.node.wants_snapshot
+    harness.sent()
+    source = Bytes(bytes((6 << 20) - 7), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    assert not harness.node.wants_snapshot
     for _ in range(3):
-        desk.tick()
-    assert [(question.offset, question.data) for question in parts(desk)] == [(0, b"")]
+        harness.tick()
+    assert [(question.offset, question.data) for question in parts(harness)] == [(0, b"")]
     for at, ahead in enumerate(([0, 1, 2, 3], [4], [5], [], [], [])):
         for _ in range(3):
-            desk.receive("n2", answer_of(source, term, at << 20))
-            desk.tick()
-        sent = parts(desk)
+            harness.receive("n2", answer_of(source, term, at << 20))
+            harness.tick()
+        sent = parts(harness)
         assert [message.offset >> 20 for message in sent] == ahead
         assert all(message.data == source.read(message.offset, 1 << 20) for message in sent)
-    desk.receive("n2", answer_of(source, term, source.id.size, done=True))
-    desk.propose(b"next")
-    [message] = [message for peer, message in desk.sent_of_type(Append) if message.entries and peer == "n2"]
+    harness.receive("n2", answer_of(source, term, source.id.size, done=True))
+    harness.propose(b"next")
+    [message] = [message for peer, message in harness.sent_of_type(Append) if message.entries and peer == "n2"]
     assert message.prev_index == source.id.index
 
 
 def test_leader_reports_remaining_bytes():
-    desk, term = leader_of_a_compacted_log()
-    assert desk.node.missing_bytes() == {"n2": None}, "nobody knows before there is a snapshot"
-    source = Bytes(bytes(6 << 20), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
-    desk.receive("n2", answer_of(source, term, 1 << 20))
-    assert desk.node.missing_bytes() == {"n2": 5 << 20}
-    desk.propose(bytes(1_000))
-    desk.sync()
-    behind = desk.journal.bytes_after(source.id.index)
+    harness, term = leader_of_a_compacted_log()
+    assert harness.node.missing_bytes() == {"n2": None}, "nobody knows before there is a snapshot"
+    source = Bytes(bytes(6 << 20), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    harness.receive("n2", answer_of(source, term, 1 << 20))
+    assert harness.node.missing_bytes() == {"n2": 5 << 20}
+    harness.propose(bytes(1_000))
+    harness.sync()
+    behind = harness.journal.bytes_after(source.id.index)
     assert 1_000 < behind < 1_100
-    assert desk.node.missing_bytes() == {"n2": (5 << 20) + behind}
-    desk.receive("n2", answer_of(source, term, source.id.size, done=True))
-    assert desk.node.missing_bytes() == {}, "it has what there was a moment before"
+    assert harness.node.missing_bytes() == {"n2": (5 << 20) + behind}
+    harness.receive("n2", answer_of(source, term, source.id.size, done=True))
+    assert harness.node.missing_bytes() == {}, "it has what there was a moment before"
 
 
 def test_lost_chunks_are_resent_but_late_ones_are_not():
-    desk, term = leader_of_a_compacted_log()
-    source = Bytes(bytes(6 << 20), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
-    desk.receive("n2", answer_of(source, term, 0))
-    desk.tick()
-    desk.sent()
-    desk.wait(0.151)
-    assert [message.data for message in parts(desk)] == [b""], "it is asked, and may have all"
-    desk.receive("n2", answer_of(source, term, 1 << 20))
-    desk.tick()
-    assert [message.offset >> 20 for message in parts(desk)] == [4]
-    desk.wait(0.151)
-    assert [message.data for message in parts(desk)] == [b""]
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(bytes(6 << 20), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    harness.receive("n2", answer_of(source, term, 0))
+    harness.tick()
+    harness.sent()
+    harness.wait(0.151)
+    assert [message.data for message in parts(harness)] == [b""], "it is asked, and may have all"
+    harness.receive("n2", answer_of(source, term, 1 << 20))
+    harness.tick()
+    assert [message.offset >> 20 for message in parts(harness)] == [4]
+    harness.wait(0.151)
+    assert [message.data for message in parts(harness)] == [b""]
     for _ in range(2):
-        desk.receive("n2", answer_of(source, term, 1 << 20))
-        desk.tick()
-    assert [message.offset >> 20 for message in parts(desk)] == [1], "alone, until it is taken"
-    desk.receive("n2", answer_of(source, term, 2 << 20))
-    desk.tick()
-    assert [message.offset >> 20 for message in parts(desk)] == [2, 3, 4, 5]
+        harness.receive("n2", answer_of(source, term, 1 << 20))
+        harness.tick()
+    assert [message.offset >> 20 for message in parts(harness)] == [1], "alone, until it is taken"
+    harness.receive("n2", answer_of(source, term, 2 << 20))
+    harness.tick()
+    assert [message.offset >> 20 for message in parts(harness)] == [2, 3, 4, 5]
 
 
 def test_lost_probe_is_resent_after_heartbeat():
-    desk, term = leader_of_a_compacted_log()
-    source = Bytes(bytes(5_000), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
-    desk.sent()
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(bytes(5_000), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    harness.sent()
     for _ in range(4):
-        desk.wait(0.151)
-        assert len(parts(desk)) == 1
-        desk.receive("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
-        desk.receive("n3", ack(term, desk.journal.last_index))
-        desk.tick()
-        assert parts(desk) == []
+        harness.wait(0.151)
+        assert len(parts(harness)) == 1
+        harness.receive("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
+        harness.receive("n3", ack(term, harness.journal.last_index))
+        harness.tick()
+        assert parts(harness) == []
 
 
 def test_reply_from_earlier_term_commits_nothing():
     """H3."""
-    desk = ScriptedPeers(size=5)
-    first = desk.become_leader()
-    desk.receive("n4", Stale(first + 1))
-    second = desk.become_leader()
-    desk.propose(b"a")
-    desk.sync()
-    source = Bytes(b"x", desk.journal.last_index, second)
-    before = desk.node.commit_queue.commit_index
-    desk.receive("n2", ack(second, desk.journal.last_index))
-    desk.receive("n3", answer_of(source, first, 1, done=True))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == before
+    harness = ScriptedPeers(size=5)
+    first = harness.become_leader()
+    harness.receive("n4", Stale(first + 1))
+    second = harness.become_leader()
+    harness.propose(b"a")
+    harness.sync()
+    source = Bytes(b"x", harness.journal.last_index, second)
+    before = harness.node.commit_queue.commit_index
+    harness.receive("n2", ack(second, harness.journal.last_index))
+    harness.receive("n3", answer_of(source, first, 1, done=True))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == before
 
 
 def test_repeatedly_corrupt_transfer_is_abandoned():
-    desk, term = leader_of_a_compacted_log()
-    source = Bytes(bytes(5_000), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(bytes(5_000), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
     for _ in range(4):
-        desk.receive("n2", answer_of(source, term, 4_000), answer_of(source, term, 0))
-        desk.tick()
-        desk.receive("n2", answer_of(source, term, 0))
-        desk.tick()
-    assert desk.node.wants_snapshot
+        harness.receive("n2", answer_of(source, term, 4_000), answer_of(source, term, 0))
+        harness.tick()
+        harness.receive("n2", answer_of(source, term, 0))
+        harness.tick()
+    assert harness.node.wants_snapshot
 
 
 def test_a_snapshot_below_the_log_is_not_sent():
-    desk, term = leader_of_a_compacted_log()
-    desk.node.offer_snapshot(Bytes(b"old", desk.journal.base_index - 1, term))
-    desk.tick()
-    assert parts(desk) == []
-    assert desk.node.wants_snapshot
+    harness, term = leader_of_a_compacted_log()
+    harness.node.offer_snapshot(Bytes(b"old", harness.journal.base_index - 1, term))
+    harness.tick()
+    assert parts(harness) == []
+    assert harness.node.wants_snapshot
 
 
 def test_log_retention_during_transfer_is_limited():
-    desk, term = leader_of_a_compacted_log()
-    assert desk.node._leader.get_compaction_limit(desk.now_s) is None
-    source = Bytes(bytes(5_000), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
-    assert desk.node._leader.get_compaction_limit(desk.now_s) == source.id.index
-    assert desk.node._leader.get_compaction_limit(desk.now_s + 601) is None
+    harness, term = leader_of_a_compacted_log()
+    assert harness.node._leader.get_compaction_limit(harness.now_s) is None
+    source = Bytes(bytes(5_000), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    assert harness.node._leader.get_compaction_limit(harness.now_s) == source.id.index
+    assert harness.node._leader.get_compaction_limit(harness.now_s + 601) is None
 
 
 def test_log_is_retained_until_follower_catches_up():
-    desk, term = leader_of_a_compacted_log()
-    source = Bytes(bytes(5_000), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
-    desk.propose(b"meanwhile")
-    desk.sync()
-    desk.receive("n2", answer_of(source, term, 5_000, done=True))
-    assert desk.node._leader.get_compaction_limit(desk.now_s) == source.id.index
-    assert desk.node._leader.get_compaction_limit(desk.now_s + 601) is None
-    desk.tick()
-    assert "n2" in [peer for peer, message in desk.sent_of_type(Append) if message.entries]
-    assert desk.node._leader.get_compaction_limit(desk.now_s) is None
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(bytes(5_000), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    harness.propose(b"meanwhile")
+    harness.sync()
+    harness.receive("n2", answer_of(source, term, 5_000, done=True))
+    assert harness.node._leader.get_compaction_limit(harness.now_s) == source.id.index
+    assert harness.node._leader.get_compaction_limit(harness.now_s + 601) is None
+    harness.tick()
+    assert "n2" in [peer for peer, message in harness.sent_of_type(Append) if message.entries]
+    assert harness.node._leader.get_compaction_limit(harness.now_s) is None
 
 
 def test_log_is_retained_while_slow_follower_progresses():
-    desk, term = leader_of_a_compacted_log()
-    source = Bytes(bytes(5_000), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(bytes(5_000), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
     for offset in (0, 1_000, 2_000, 3_000):
-        desk.receive("n2", answer_of(source, term, offset))
-        desk.now_s += 500
-        assert desk.node._leader.get_compaction_limit(desk.now_s) == source.id.index
-    desk.now_s += 101
-    assert desk.node._leader.get_compaction_limit(desk.now_s) is None
+        harness.receive("n2", answer_of(source, term, offset))
+        harness.now_s += 500
+        assert harness.node._leader.get_compaction_limit(harness.now_s) == source.id.index
+    harness.now_s += 101
+    assert harness.node._leader.get_compaction_limit(harness.now_s) is None
 
 
 @pytest.mark.parametrize("has_copy", [False, True])
 def test_log_is_retained_during_brief_disconnect(has_copy):
-    desk, term = leader_of_a_compacted_log()
-    source = Bytes(bytes(5_000), desk.journal.last_index, term)
-    desk.node.offer_snapshot(source)
-    desk.tick()
-    desk.propose(*[bytes(500_000)] * 20)  # more than is sent at once
-    desk.sync()
-    desk.receive("n2", answer_of(source, term, 5_000 if has_copy else 1_000, done=has_copy))
+    harness, term = leader_of_a_compacted_log()
+    source = Bytes(bytes(5_000), harness.journal.last_index, term)
+    harness.node.offer_snapshot(source)
+    harness.tick()
+    harness.propose(*[bytes(500_000)] * 20)  # more than is sent at once
+    harness.sync()
+    harness.receive("n2", answer_of(source, term, 5_000 if has_copy else 1_000, done=has_copy))
     for held_index in (source.id.index, None):
-        desk.now_s += 20
-        desk.receive("n3", ack(term, desk.journal.last_index))
-        desk.tick()
-        assert desk.node._leader.get_compaction_limit(desk.now_s) == held_index
+        harness.now_s += 20
+        harness.receive("n3", ack(term, harness.journal.last_index))
+        harness.tick()
+        assert harness.node._leader.get_compaction_limit(harness.now_s) == held_index
 
 
 def test_unreachable_follower_retains_nothing():
-    desk, term = leader_of_a_compacted_log()
+    harness, term = leader_of_a_compacted_log()
     for _ in range(20):
-        desk.wait(0.151)
-        desk.receive("n3", ack(term, desk.journal.last_index))
-    assert not desk.node.wants_snapshot
-    assert desk.node.role is Role.LEADER
-    desk.receive("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
-    assert desk.node.wants_snapshot
+        harness.wait(0.151)
+        harness.receive("n3", ack(term, harness.journal.last_index))
+    assert not harness.node.wants_snapshot
+    assert harness.node.role is Role.LEADER
+    harness.receive("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
+    assert harness.node.wants_snapshot
 
 
 def test_file_can_be_snapshot_source(disk):
@@ -646,9 +654,9 @@ def test_file_can_be_snapshot_source(disk):
 
 
 def test_a_probe_below_the_log_is_answered(disk):
-    desk, _ = follower()
-    desk.receive("n2", append(5, 40, 3))
-    assert desk.only_sent(Reject).matched_index == 1
+    harness, _ = follower()
+    harness.receive("n2", append(5, 40, 3))
+    assert harness.only_sent(Reject).matched_index == 1
 
 
 # ---- pending installations --------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ def test_prefix_end_bounds_prefix(prefix: bytes, rest: bytes) -> None:
     if end is None:
         assert prefix.strip(b"\xff") == b""
     else:
-        # Nothing between the prefix and its end has another beginning.
+        # Every key between the prefix and its end starts with the prefix.
         assert end[:-1] + bytes((end[-1] - 1,)) + b"\xff" * 9 >= prefix
         assert prefix.startswith(end[:-1])
 
@@ -78,7 +78,7 @@ def test_hashed_long_name_cannot_collide_with_short_name() -> None:
     assert k.number_by_name(b"q", longest) == b"Q" + longest.encode()
     hashed = k.number_by_name(b"q", longest + "n")
     assert len(hashed) == 2 + k.HASH_BYTES
-    assert hashed[1:2] == b"\xff"  # no UTF-8 text begins so
+    assert hashed[1:2] == b"\xff"  # no UTF-8 text starts with this byte
 
 
 @given(ID, st.lists(U32, min_size=2, max_size=2))

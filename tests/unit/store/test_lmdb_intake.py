@@ -114,7 +114,7 @@ def test_install_leaves_no_temporary_files(
     disk, store = open_old()
     half = store.intake()
     half.write(pieces[0][:10])
-    store.adopt(filled(store, pieces))  # which takes the place of the half one
+    store.adopt(filled(store, pieces))  # this replaces the incomplete store
     assert disk.list() == ["store"]
     assert disk.list("store") == ["data.mdb", "lock.mdb"]
     store.close()

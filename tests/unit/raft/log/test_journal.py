@@ -311,7 +311,7 @@ def test_corrupt_last_record_is_truncated_permanently():
 def test_corrupt_synced_record_is_fatal_and_located(which, at):
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=1 << 20)
-    fill(journal, 4)  # the fourth says that the third was synced
+    fill(journal, 4)  # the fourth record proves that the third was synced
     disk.crash()
     path = segment_paths(disk)[0]
     disk.rot(path, HEADER_BYTES + which * RECORD + at)
@@ -510,7 +510,7 @@ def test_reopen_after_failed_sync_rewrites_tail():
     with pytest.raises(StorageFailed):
         journal.sync()
     journal = reopened(disk)
-    assert journal.durable_index == 4  # read from the cache, and now written again
+    assert journal.durable_index == 4  # read from the page cache and rewritten
     disk.power_loss(SeededRandom(3))
     assert stored(open_test_journal(disk)) == expected(2, 4)
 

@@ -105,8 +105,8 @@ def test_auto_mode_uses_thread_while_disk_is_slow():
 @pytest.mark.parametrize(
     ("took_ms", "mode"),
     [
-        ([0] * 98 + [15] * 2, "auto: inline"),  # a stall now and then is no slow disk
-        ([0] * 96 + [30] * 4, "auto: thread"),  # but nobody may wait that long for a sign of life
+        ([0] * 98 + [15] * 2, "auto: inline"),  # an occasional stall does not make a disk slow
+        ([0] * 96 + [30] * 4, "auto: thread"),  # but heartbeats must not be delayed that long
         ([2] * 100, "auto: thread"),
     ],
 )

@@ -59,7 +59,7 @@ def test_one_corrupt_copy_is_tolerated(disk, name, harm):
         file = disk.open(f"raft/{name}")
         file.truncate(0 if harm == "empty" else file.size() - 1)
     assert reopen(disk) == TermVote(1, 7, "n1")
-    for other in FILE_NAMES:  # both are whole again
+    for other in FILE_NAMES:  # both copies are repaired
         assert TermVote.decode(disk.synced(f"raft/{other}") or b"") == TermVote(1, 7, "n1")
 
 
@@ -108,7 +108,7 @@ def test_power_loss_at_every_step_of_write_and_open(disk, seed):
         except PowerLoss:
             pass
         disk.power_loss(random)
-        # the power goes again while the copies are repaired
+        # power fails again during the repair
         disk.stop_at(disk.steps + 1 + random.below(6))
         try:
             store_on(disk)

@@ -116,60 +116,60 @@ def test_corrupt_list_file_is_fatal():
 
 
 @pytest.fixture
-def desk() -> ScriptedPeers:
+def harness() -> ScriptedPeers:
     return ScriptedPeers()
 
 
-def change(desk: ScriptedPeers, *voters: str) -> int:
-    _, index = desk.node.change_voters(list(voters))
-    desk.tick()
+def change(harness: ScriptedPeers, *voters: str) -> int:
+    _, index = harness.node.change_voters(list(voters))
+    harness.tick()
     return index
 
 
-def test_change_takes_effect_on_append(desk):
+def test_change_takes_effect_on_append(harness):
     """H4: four voters immediately need a quorum of three."""
-    term = desk.become_leader()
-    index = change(desk, "n1", "n2", "n3", "n4")
-    assert desk.node.membership.voters == ("n1", "n2", "n3", "n4")
-    assert desk.journal.read_payload(index) == entry_of("n1", "n2", "n3", "n4")
-    assert [peer for peer, message in desk.sent_of_type(Append) if message.entries] == ["n2", "n3", "n4"]
-    desk.sync()
-    desk.receive("n2", ack(term, index))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index - 1
-    desk.receive("n4", ack(term, index))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index
+    term = harness.become_leader()
+    index = change(harness, "n1", "n2", "n3", "n4")
+    assert harness.node.membership.voters == ("n1", "n2", "n3", "n4")
+    assert harness.journal.read_payload(index) == entry_of("n1", "n2", "n3", "n4")
+    assert [peer for peer, message in harness.sent_of_type(Append) if message.entries] == ["n2", "n3", "n4"]
+    harness.sync()
+    harness.receive("n2", ack(term, index))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index - 1
+    harness.receive("n4", ack(term, index))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index
 
 
-def test_nothing_pickled_reaches_the_log(desk):
-    desk.become_leader()
-    change(desk, "n1", "n2", "n3", "n4")
-    change_index = desk.journal.last_index
-    desk.propose(b"x")
-    assert [desk.journal.read_payload(index)[:1] for index in range(2, change_index + 2)] == [b"\x01"] * change_index
+def test_nothing_pickled_reaches_the_log(harness):
+    harness.become_leader()
+    change(harness, "n1", "n2", "n3", "n4")
+    change_index = harness.journal.last_index
+    harness.propose(b"x")
+    assert [harness.journal.read_payload(index)[:1] for index in range(2, change_index + 2)] == [b"\x01"] * change_index
 
 
-def test_a_second_change_waits_for_the_first(desk):
+def test_a_second_change_waits_for_the_first(harness):
     """H4: unmodified PySyncObj never sets its guard variable."""
-    term = desk.become_leader()
-    desk.node.change_voters(["n1", "n2", "n3", "n4"])
+    term = harness.become_leader()
+    harness.node.change_voters(["n1", "n2", "n3", "n4"])
     with pytest.raises(Backpressure, match="not committed yet"):
-        desk.node.change_voters(["n1", "n2"])
-    desk.tick()
+        harness.node.change_voters(["n1", "n2"])
+    harness.tick()
     with pytest.raises(Backpressure):
-        desk.node.change_voters(["n1", "n2", "n3"])
-    desk.sync()
+        harness.node.change_voters(["n1", "n2", "n3"])
+    harness.sync()
     for peer in ("n2", "n3"):
-        desk.receive(peer, ack(term, desk.journal.last_index))
-    desk.tick()
-    desk.node.change_voters(["n1", "n2", "n3"])
+        harness.receive(peer, ack(term, harness.journal.last_index))
+    harness.tick()
+    harness.node.change_voters(["n1", "n2", "n3"])
 
 
-def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(desk):
-    desk.win_election()
+def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(harness):
+    harness.win_election()
     with pytest.raises(NotLeader):
-        desk.node.change_voters(["n1", "n2", "n3", "n4"])
+        harness.node.change_voters(["n1", "n2", "n3", "n4"])
 
 
 @pytest.mark.parametrize(("voters", "why"), [
@@ -177,108 +177,108 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(desk):
     (["n1", "n2", "n3", "n4", "n5"], "exactly one voter"), (["n1", "n2", "n4"], "exactly one voter"),
     (["n1", "n2", "n3", ""], "exactly one voter"), (["n2", "n3"], "n1 is the leader"),
 ])  # fmt: skip
-def test_multi_step_change_is_rejected(desk, voters, why):
+def test_multi_step_change_is_rejected(harness, voters, why):
     """The leader cannot remove itself, because SyncObj silently ignores that (line 1405)."""
-    desk.become_leader()
+    harness.become_leader()
     with pytest.raises(InvalidRequest, match=why):
-        desk.node.change_voters(voters)
+        harness.node.change_voters(voters)
 
 
 def test_a_group_has_at_most_seven_voters():
-    desk = ScriptedPeers(size=7)
-    desk.become_leader()
+    harness = ScriptedPeers(size=7)
+    harness.become_leader()
     with pytest.raises(InvalidRequest, match="at most 7"):
-        desk.node.change_voters([f"n{number}" for number in range(1, 9)])
+        harness.node.change_voters([f"n{number}" for number in range(1, 9)])
 
 
-def test_proposal_cannot_forge_membership_entry(desk):
-    desk.become_leader()
+def test_proposal_cannot_forge_membership_entry(harness):
+    harness.become_leader()
     with pytest.raises(InvalidRequest, match="0xFF"):
-        desk.node.propose(b"\xff\x81\x61a")
+        harness.node.propose(b"\xff\x81\x61a")
 
 
 def test_removed_member_is_notified_after_commit():
-    desk = ScriptedPeers(size=5)
-    term = desk.become_leader()
-    index = change(desk, "n1", "n2", "n3", "n4")
-    desk.sync()
-    desk.receive("n5", *[ack(term, index)] * 3)
-    desk.receive("n2", ack(term, index))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index - 1
-    assert [peer for peer, _ in desk.sent_of_type(Removed)] == []
-    desk.receive("n3", ack(term, index))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index
-    assert desk.sent_of_type(Removed) == [("n5", Removed(term, index))]
-    desk.propose(b"x")
-    assert "n5" not in {peer for peer, _ in desk.sent()}
+    harness = ScriptedPeers(size=5)
+    term = harness.become_leader()
+    index = change(harness, "n1", "n2", "n3", "n4")
+    harness.sync()
+    harness.receive("n5", *[ack(term, index)] * 3)
+    harness.receive("n2", ack(term, index))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index - 1
+    assert [peer for peer, _ in harness.sent_of_type(Removed)] == []
+    harness.receive("n3", ack(term, index))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index
+    assert harness.sent_of_type(Removed) == [("n5", Removed(term, index))]
+    harness.propose(b"x")
+    assert "n5" not in {peer for peer, _ in harness.sent()}
 
 
 def test_single_node_cluster_grows_and_shrinks():
-    desk = ScriptedPeers(size=1)
-    desk.tick()
-    desk.sync()
-    desk.tick()
-    index = change(desk, "n1", "n2")
-    assert not desk.node.can_tick, "the list is sent before it is synced"
-    assert desk.sent() == []
-    desk.sync()
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index - 1
-    assert [peer for peer, message in desk.sent_of_type(Append) if message.entries] == ["n2"]
-    desk.receive("n2", ack(desk.node.term, index))
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index
-    ticket = desk.node.start_read()
-    index = change(desk, "n1")
-    assert [end.ticket for end in desk.node.reads.take()] == [ticket]
-    assert desk.node.commit_queue.commit_index == index - 1
-    assert not desk.node.can_tick
-    desk.sync()
-    desk.tick()
-    assert desk.node.commit_queue.commit_index == index
+    harness = ScriptedPeers(size=1)
+    harness.tick()
+    harness.sync()
+    harness.tick()
+    index = change(harness, "n1", "n2")
+    assert not harness.node.can_tick, "the list is sent before it is synced"
+    assert harness.sent() == []
+    harness.sync()
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index - 1
+    assert [peer for peer, message in harness.sent_of_type(Append) if message.entries] == ["n2"]
+    harness.receive("n2", ack(harness.node.term, index))
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index
+    ticket = harness.node.start_read()
+    index = change(harness, "n1")
+    assert [end.ticket for end in harness.node.reads.take()] == [ticket]
+    assert harness.node.commit_queue.commit_index == index - 1
+    assert not harness.node.can_tick
+    harness.sync()
+    harness.tick()
+    assert harness.node.commit_queue.commit_index == index
 
 
 # ---- a follower -----------------------------------------------------------------------------------------
 
 
-def test_follower_adopts_list_on_append_and_reverts_on_truncation(desk):
+def test_follower_adopts_list_on_append_and_reverts_on_truncation(harness):
     """H4: truncating the tail reverts the change."""
-    desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of(*FIVE)))))
-    assert desk.node.membership.voters == tuple(FIVE)
-    assert desk.node.leader_id == "n2"
-    desk.sync()
-    desk.receive("n3", append(2, 2, 1, ((2, b"\x01b"),)))
-    assert desk.node.membership.voters == ("n1", "n2", "n3")
-    assert desk.node._syncobj.peers == ["n2", "n3"]
+    harness.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of(*FIVE)))))
+    assert harness.node.membership.voters == tuple(FIVE)
+    assert harness.node.leader_id == "n2"
+    harness.sync()
+    harness.receive("n3", append(2, 2, 1, ((2, b"\x01b"),)))
+    assert harness.node.membership.voters == ("n1", "n2", "n3")
+    assert harness.node._syncobj.peers == ["n2", "n3"]
 
 
-def test_candidate_uses_majority_of_latest_list(desk):
-    desk.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
-    desk.sync()
-    desk.sent()
-    desk.wait(1.3)
-    assert [peer for peer, _ in desk.sent_of_type(PreVote)] == FIVE[1:]
+def test_candidate_uses_majority_of_latest_list(harness):
+    harness.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
+    harness.sync()
+    harness.sent()
+    harness.wait(1.3)
+    assert [peer for peer, _ in harness.sent_of_type(PreVote)] == FIVE[1:]
 
 
-def test_uncommitted_list_applies_after_restart(desk):
+def test_uncommitted_list_applies_after_restart(harness):
     """H4: unmodified PySyncObj adopts the list only when it is applied."""
-    desk.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
-    desk.sync()
-    desk.disk.crash()
-    again = ScriptedPeers(disk=desk.disk)
+    harness.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
+    harness.sync()
+    harness.disk.crash()
+    again = ScriptedPeers(disk=harness.disk)
     assert again.node.commit_queue.commit_index == 1
     assert again.node.membership.voters == tuple(FIVE)
     assert again.node._syncobj.peers == FIVE[1:]
 
 
-def test_deposed_leader_drops_uncommitted_change(desk):
-    term = desk.become_leader()
-    change(desk, "n1", "n2", "n3", "n4")
-    desk.sync()
-    desk.receive("n3", append(term + 1, 2, term, ((term + 1, b"\x01"),)))
-    assert (desk.node.membership.voters, desk.node._syncobj.peers) == (("n1", "n2", "n3"), ["n2", "n3"])
+def test_deposed_leader_drops_uncommitted_change(harness):
+    term = harness.become_leader()
+    change(harness, "n1", "n2", "n3", "n4")
+    harness.sync()
+    harness.receive("n3", append(term + 1, 2, term, ((term + 1, b"\x01"),)))
+    assert (harness.node.membership.voters, harness.node._syncobj.peers) == (("n1", "n2", "n3"), ["n2", "n3"])
 
 
 def joiner() -> ScriptedPeers:
@@ -286,50 +286,50 @@ def joiner() -> ScriptedPeers:
 
 
 def test_joiner_never_campaigns_until_promoted():
-    desk = joiner()
+    harness = joiner()
     for _ in range(10):
-        desk.wait(1.3)
-    assert (desk.sent(), desk.node.membership.voters, desk.node.next_deadline_s) == ([], (), float("inf"))
-    desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"),)))
-    assert desk.node.leader_id == "n2"
-    desk.receive("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3")),)))
-    desk.sync()
-    desk.sent()
-    desk.wait(1.3)
-    assert [peer for peer, _ in desk.sent_of_type(PreVote)] == ["n2", "n3"]
+        harness.wait(1.3)
+    assert (harness.sent(), harness.node.membership.voters, harness.node.next_deadline_s) == ([], (), float("inf"))
+    harness.receive("n2", append(1, 1, 0, ((1, b"\x01a"),)))
+    assert harness.node.leader_id == "n2"
+    harness.receive("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3")),)))
+    harness.sync()
+    harness.sent()
+    harness.wait(1.3)
+    assert [peer for peer, _ in harness.sent_of_type(PreVote)] == ["n2", "n3"]
 
 
-def test_removed_member_does_not_campaign_until_readded(desk):
-    desk.replicate(1)
-    desk.sync()
-    desk.receive("n2", Removed(1, 9))
-    desk.sent()
+def test_removed_member_does_not_campaign_until_readded(harness):
+    harness.replicate(1)
+    harness.sync()
+    harness.receive("n2", Removed(1, 9))
+    harness.sent()
     for _ in range(5):
-        desk.wait(1.3)
-    assert (desk.sent(), desk.node.membership.is_removed) == ([], True)
-    desk.receive("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3", "n4")),)))
-    desk.sync()
-    desk.sent()
-    assert not desk.node.membership.is_removed
-    desk.wait(1.3)
-    assert [peer for peer, _ in desk.sent_of_type(PreVote)] == ["n2", "n3", "n4"]
+        harness.wait(1.3)
+    assert (harness.sent(), harness.node.membership.is_removed) == ([], True)
+    harness.receive("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3", "n4")),)))
+    harness.sync()
+    harness.sent()
+    assert not harness.node.membership.is_removed
+    harness.wait(1.3)
+    assert [peer for peer, _ in harness.sent_of_type(PreVote)] == ["n2", "n3", "n4"]
 
 
-def test_stale_removal_notice_is_ignored(desk):
-    desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of("n1", "n2", "n3", "n4")))))
-    desk.receive("n2", Removed(1, 2))
-    assert not desk.node.membership.is_removed
+def test_stale_removal_notice_is_ignored(harness):
+    harness.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of("n1", "n2", "n3", "n4")))))
+    harness.receive("n2", Removed(1, 2))
+    assert not harness.node.membership.is_removed
 
 
-def test_non_voter_does_not_campaign(desk):
-    desk.receive("n2", append(1, 1, 0, ((1, entry_of("n2", "n3")),)))
-    desk.sync()
-    desk.sent()
-    desk.wait(1.3)
-    assert desk.sent() == []
-    desk.receive("n2", Stale(5))
-    desk.wait(1.3)
-    assert (desk.syncobj_role, desk.sent()) == (Role.FOLLOWER, [])
+def test_non_voter_does_not_campaign(harness):
+    harness.receive("n2", append(1, 1, 0, ((1, entry_of("n2", "n3")),)))
+    harness.sync()
+    harness.sent()
+    harness.wait(1.3)
+    assert harness.sent() == []
+    harness.receive("n2", Stale(5))
+    harness.wait(1.3)
+    assert (harness.syncobj_role, harness.sent()) == (Role.FOLLOWER, [])
 
 
 # ---- a simulated cluster --------------------------------------------------------------------------------
@@ -404,20 +404,20 @@ def test_a_follower_that_has_compacted_its_log_can_lead_and_change_voters():
 
 
 def test_last_member_notifies_removed_peer():
-    desk = ScriptedPeers()
-    term = desk.become_leader()
-    index = change(desk, "n1", "n2")
-    desk.sync()
-    desk.receive("n2", ack(term, index))
-    desk.tick()
-    desk.sent()
-    index = change(desk, "n1")
-    desk.sync()
-    desk.tick()
-    assert desk.node.membership.is_only_voter
-    assert desk.sent() == [("n2", Removed(term, index))]
-    desk.propose(b"x")
-    assert desk.sent() == []
+    harness = ScriptedPeers()
+    term = harness.become_leader()
+    index = change(harness, "n1", "n2")
+    harness.sync()
+    harness.receive("n2", ack(term, index))
+    harness.tick()
+    harness.sent()
+    index = change(harness, "n1")
+    harness.sync()
+    harness.tick()
+    assert harness.node.membership.is_only_voter
+    assert harness.sent() == [("n2", Removed(term, index))]
+    harness.propose(b"x")
+    assert harness.sent() == []
 
 
 def test_removed_node_does_not_disrupt_cluster():
@@ -427,7 +427,7 @@ def test_removed_node_does_not_disrupt_cluster():
     gone = next(name for name in group.members if name != leader)
     group.members[gone].paused = True
     change_in(group, [name for name in group.members if name != gone])
-    group.network.drop_all()  # and the word of it is lost
+    group.network.drop_all()  # and the result is lost
     group.members[gone].paused = False
     group.run(20_000)
     assert (group.leader(), len(group.leaders.by_term)) == (leader, 1)

@@ -195,7 +195,7 @@ def test_node_with_lost_log_does_not_start(ids: list[str]) -> None:
     group = Group(ids)
     for one, other in [pair for pair in PAIRS * 3 if set(pair) <= set(ids)]:
         group.meet(one, other)
-    group.restart("n1")  # a stop between the two: it has promised nothing yet
+    group.restart("n1")  # a crash between the two steps, before any promise
     group.nodes["n1"].mark_log_created()
     with pytest.raises(DataDamaged, match=r"raft/ is missing or empty.*tq cluster rebuild.*restore a backup"):
         group.restart("n1")

@@ -159,14 +159,14 @@ def test_restored_cluster_distinguishes_lost_from_rebuilt_directory(journal):
 
 
 def test_replies_from_other_incarnation_are_dropped():
-    desk = ScriptedPeers(founders=OLD)
+    harness = ScriptedPeers(founders=OLD)
     told: list[int] = []
-    desk.node.membership.on_change = lambda: told.append(desk.node.commit_queue.commit_index)
+    harness.node.membership.on_change = lambda: told.append(harness.node.commit_queue.commit_index)
     for answer in (Vote(1), Ack(1, 1, 1, 0, 1), PreVoteReply(1, 1, True)):
-        desk.node.receive("n2", encode(answer), NEW)
-    assert desk.node.ignored_messages == 3
-    desk.node.receive("n2", encode(Vote(1)), OLD["n2"])
-    assert (desk.node.ignored_messages, told) == (3, [])
+        harness.node.receive("n2", encode(answer), NEW)
+    assert harness.node.ignored_messages == 3
+    harness.node.receive("n2", encode(Vote(1)), OLD["n2"])
+    assert (harness.node.ignored_messages, told) == (3, [])
 
 
 def test_last_member_cannot_be_removed(journal):

@@ -45,10 +45,10 @@ def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = 
         ("a", {"b": FOLLOWS, "c": FOLLOWS}, "b c", "", ["a b c x2"]),
         ("a b c", {"d": FOLLOWS}, "d", "", []),  # a spare
         ("a b c", {"d": FOLLOWS, "e": FOLLOWS}, "d e", "", ["a b c d", "a b c d e"]),
-        ("a b c", {"d": FOLLOWS, "e": FOLLOWS}, "d e", "c", []),  # who is away goes first
+        ("a b c", {"d": FOLLOWS, "e": FOLLOWS}, "d e", "c", []),  # unreachable members are removed first
         ("a b c", {"c": LEAVES, "d": FOLLOWS}, "d", "c", ["a b", "a b d"]),
         ("a b c", {"c": LEAVES, "d": FOLLOWS}, "", "", []),
-        ("a b c", {"c": LEAVES, "d": FOLLOWS}, "", "d", []),  # it may only be slow
+        ("a b c", {"c": LEAVES, "d": FOLLOWS}, "", "d", []),  # it may just be slow
         ("a b c", {"c": LEAVES, "d": FOLLOWS}, "d", "", ["a b c d", "a b d"]),
         ("a b c", {"a": LEAVES, "d": FOLLOWS}, "d", "", ["a b c d", "b leads", "b c d"]),
         ("a b c", {"b": LEAVES, "c": LEAVES, "d": FOLLOWS, "e": FOLLOWS}, "", "", []),  # else "a" would decide alone
@@ -57,7 +57,7 @@ def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = 
         ("a b c d e", dict.fromkeys("bcde", LEAVES) | dict.fromkeys("fg", FOLLOWS), "", "", []),
         ("a b c d e", {"d": LEAVES, "e": LEAVES}, "", "", ["a b c e", "a b c"]),
         ("a b c d e", {"d": LEAVES, "e": LEAVES}, "", "e", ["a b c d", "a b c"]),
-        ("a b c", {"d": LEAVES}, "", "", ["a b c"]),  # a follower is let go
+        ("a b c", {"d": LEAVES}, "", "", ["a b c"]),  # a learner is removed
         ("a b", {"b": LEAVES, "c": FOLLOWS, "d": FOLLOWS}, "", "", []),
         ("a b", {"b": LEAVES, "c": FOLLOWS, "d": FOLLOWS}, "c d", "", ["a b c", "a b c d", "a c d"]),
         ("a b", {"c": VOTES}, "", "", ["a b c"]),  # its directory was replaced
@@ -82,7 +82,7 @@ def test_any_target_ends_with_odd_voter_count():
             if len(voters) > 1:
                 assert "a" not in lists, "it would decide alone"
                 if len(staying) < 3:
-                    continue  # nobody can ask for that
+                    continue  # this cannot be requested
             last = [] if not lists else lists[-1].replace(" x2", "").split()
             assert not set(last) - set(staying)
             if lists and len(staying) % 2:

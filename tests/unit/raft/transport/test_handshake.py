@@ -26,7 +26,7 @@ def test_handshake_completes_and_keeps_trailing_bytes(step: int) -> None:
         data = side.data_to_send() + tail
         for at in range(0, len(data), step):
             if other.is_done:
-                other.trailing_data += data[at : at + step]  # as the link does it
+                other.trailing_data += data[at : at + step]  # as the peer connection does
             else:
                 other.receive(data[at : at + step])
     assert dialer.is_done

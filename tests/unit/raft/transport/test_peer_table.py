@@ -126,7 +126,7 @@ def test_unauthenticated_connections_do_not_block_peers(says: bytes) -> None:
     pair.connect(pair.n1, pair.n2)
     assert pair.n1.table.reachable == ["n2"]
     assert pair.n2.stopped == [strangers[0], "n1"]
-    for _ in range(2 * limits.PEER_UNAUTHENTICATED_MAX):  # a peer that is known is no stranger
+    for _ in range(2 * limits.PEER_UNAUTHENTICATED_MAX):  # an authenticated peer is not throttled
         pair.n2.accepted()
     assert pair.n1.table.send("n2", CHANNEL_RAFT, b"still here")
 

@@ -108,7 +108,7 @@ async def test_known_address_is_not_throttled(autojump_clock: object) -> None:
     with trio.fail_after(0.1):
         await visit(strangers, PreauthTicket.on_authenticated)
         await visit(strangers, lambda _visit: None)
-    with pytest.raises(Backpressure):  # it was no client, so the next one is a stranger again
+    with pytest.raises(Backpressure):  # it did not authenticate, so the next connection is throttled again
         await visit(strangers, PreauthTicket.on_authenticated)
 
 
@@ -119,7 +119,7 @@ async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
     one = PreauthTicket(strangers, "192.0.2.1")
 
     async def work() -> str:
-        used_s[0] += 50  # nobody knows yet whether it says anything
+        used_s[0] += 50  # not yet known to be silent
         await one.wait_for_turn()
         used_s[0] += 1
         await trio.sleep(1)

@@ -10,7 +10,7 @@ from tq.sim.random import SeededRandom
 MIN_MS, MAX_MS = limits.PEER_RECONNECT_MS_MIN, limits.PEER_RECONNECT_MS_MAX
 
 
-class Desk:
+class Harness:
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.redial = ReconnectBackoff(self.clock, SeededRandom(1))
@@ -27,12 +27,12 @@ class Desk:
 
 
 def test_first_attempt_is_immediate():
-    assert Desk().pause_ms == 0
+    assert Harness().pause_ms == 0
 
 
 def test_backoff_grows_up_to_limit():
-    desk = Desk()
-    pauses = [desk.fail() for _ in range(30)]
+    harness = Harness()
+    pauses = [harness.fail() for _ in range(30)]
     assert MIN_MS // 2 <= pauses[0] < MIN_MS * 3 // 2
     assert MIN_MS <= pauses[1] < MIN_MS * 3
     assert all(MAX_MS // 2 <= pause < MAX_MS * 3 // 2 for pause in pauses[10:])
@@ -40,67 +40,67 @@ def test_backoff_grows_up_to_limit():
 
 
 def test_healthy_connection_reconnects_immediately():
-    desk = Desk()
+    harness = Harness()
     for _ in range(10):
-        desk.fail()
-    desk.redial.on_established()
-    desk.clock.advance_ms(STABLE_CONNECTION_MS)
-    desk.redial.on_closed()
-    assert desk.pause_ms == 0
-    assert desk.fail() < MIN_MS * 3 // 2, "and if that fails the pauses begin anew"
+        harness.fail()
+    harness.redial.on_established()
+    harness.clock.advance_ms(STABLE_CONNECTION_MS)
+    harness.redial.on_closed()
+    assert harness.pause_ms == 0
+    assert harness.fail() < MIN_MS * 3 // 2, "and if that fails the pauses begin anew"
 
 
 def test_short_lived_connection_is_a_failure():
-    desk = Desk()
+    harness = Harness()
     for _ in range(10):
-        desk.redial.on_established()
-        desk.clock.advance_ms(STABLE_CONNECTION_MS - 1)
-        desk.redial.on_closed()
-    assert desk.pause_ms >= MAX_MS // 2
+        harness.redial.on_established()
+        harness.clock.advance_ms(STABLE_CONNECTION_MS - 1)
+        harness.redial.on_closed()
+    assert harness.pause_ms >= MAX_MS // 2
 
 
 def test_unused_connection_is_a_failure():
-    desk = Desk()
-    desk.redial.on_established()
-    desk.clock.advance_ms(STABLE_CONNECTION_MS)
-    desk.redial.on_closed()
-    desk.clock.advance_ms(10 * STABLE_CONNECTION_MS)  # until the handshake is given up
-    desk.redial.on_closed()
-    assert desk.pause_ms >= MIN_MS // 2
+    harness = Harness()
+    harness.redial.on_established()
+    harness.clock.advance_ms(STABLE_CONNECTION_MS)
+    harness.redial.on_closed()
+    harness.clock.advance_ms(10 * STABLE_CONNECTION_MS)  # until the handshake times out
+    harness.redial.on_closed()
+    assert harness.pause_ms >= MIN_MS // 2
 
 
 def test_inbound_connection_triggers_connect():
-    desk = Desk()
+    harness = Harness()
     for _ in range(10):
-        desk.fail()
-    desk.redial.on_inbound_connection()
-    assert desk.pause_ms == 0
-    assert desk.fail() < MIN_MS * 3 // 2
+        harness.fail()
+    harness.redial.on_inbound_connection()
+    assert harness.pause_ms == 0
+    assert harness.fail() < MIN_MS * 3 // 2
 
 
 def test_inbound_connection_does_not_delay_due_attempt():
-    desk = Desk()
-    desk.clock.advance_ms(500)
-    desk.redial.on_inbound_connection()
-    assert desk.pause_ms == -500
+    harness = Harness()
+    harness.clock.advance_ms(500)
+    harness.redial.on_inbound_connection()
+    assert harness.pause_ms == -500
 
 
 def test_locally_closed_connection_reconnects_soon():
-    desk = Desk()
+    harness = Harness()
     for _ in range(10):
-        desk.fail()
-    desk.redial.reset()
-    desk.redial.on_closed()
-    assert desk.pause_ms < MIN_MS * 3 // 2
+        harness.fail()
+    harness.redial.reset()
+    harness.redial.on_closed()
+    assert harness.pause_ms < MIN_MS * 3 // 2
 
 
 def test_stalled_attempt_is_abandoned_on_inbound_connection():
-    desk = Desk()
-    desk.fail()
-    desk.clock.advance_ms(10_000)
-    desk.redial.on_attempt()
-    assert not desk.redial.on_inbound_connection()
-    desk.clock.advance_ms(STALLED_ATTEMPT_MS)
-    assert desk.redial.on_inbound_connection()
-    desk.redial.on_established()
-    assert not desk.redial.on_inbound_connection(), "that is no try any more"
+    harness = Harness()
+    harness.fail()
+    harness.clock.advance_ms(10_000)
+    harness.redial.on_attempt()
+    assert not harness.redial.on_inbound_connection()
+    harness.clock.advance_ms(STALLED_ATTEMPT_MS)
+    assert harness.redial.on_inbound_connection()
+    harness.redial.on_established()
+    assert not harness.redial.on_inbound_connection(), "that is no try any more"

@@ -164,7 +164,7 @@ async def test_disconnect_during_handshake_is_not_a_tls_error() -> None:
                 sock.recv(65_536)
                 sock.sendall(answer)
 
-        for answer, is_tls in ((b"", False), (b"\x16\x03\x03", True)):  # a record of TLS begins so
+        for answer, is_tls in ((b"", False), (b"\x16\x03\x03", True)):  # the start of a TLS record
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cut_after, answer)
                 with pytest.raises(OSError, match="closed during the TLS handshake") as cut:

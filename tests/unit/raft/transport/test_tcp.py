@@ -211,7 +211,7 @@ async def test_peer_exit_is_reported(pair: tuple[Peer, Peer]) -> None:
         async with two.running(n1=one.port) as to_one:
             await one.until(lambda: reaches(to_two, "n2"))
             await two.until(lambda: reaches(to_one, "n1"))
-            two.close()  # as the kernel does, in one go
+            two.close()  # all at once, as the kernel does
         await one.until(lambda: bool(one.gone))
     assert set(one.gone) == {"n2"}
 
@@ -220,12 +220,12 @@ async def test_peer_with_inbound_traffic_has_not_exited(pair: tuple[Peer, Peer])
     """Its messages are still arriving or waiting to be read."""
     one, two = pair
     with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen
+        nobody.bind(("127.0.0.1", 0))  # bound but not listening
         async with one.running(n2=nobody.getsockname()[1]) as to_two:
             async with two.running(n1=one.port) as to_one:
                 await two.until(lambda: reaches(to_one, "n1"))
                 await one.until(lambda: bool(one.gone) or "refused" in str(to_two.statistics()["n2"]["reason"]))
-                one.gone.clear()  # of the time before the call
+                one.gone.clear()  # from before the inbound connection
                 for number in range(5):
                     to_two.reconnect_outbound()
                     to_one.send("n1", CHANNEL_RAFT, b"%d" % number)
@@ -299,7 +299,7 @@ async def test_oldest_unauthenticated_connection_is_evicted(pair: tuple[Peer, Pe
         strangers[1].setblocking(False)
         with trio.fail_after(30):
             await trio.lowlevel.wait_readable(strangers[1])
-        assert strangers[1].recv(1) == b""  # cut off at once
+        assert strangers[1].recv(1) == b""  # disconnected immediately
         for sock in strangers:
             sock.close()
 
@@ -313,7 +313,7 @@ async def test_peers_reconnect_while_unauthenticated_work_is_throttled(
         await one.until(lambda: one.changes == [("n2", True)])
         await two.until(lambda: two.changes == [("n1", True)])
         assert two.transport is not None
-        two.transport._budget.charge(1)  # more than they get back within a handshake
+        two.transport._budget.charge(1)  # more than the budget recovers during a handshake
         began_s = trio.current_time()
         for connection in to_one._inbound.values():
             connection.stop()
@@ -324,7 +324,7 @@ async def test_peers_reconnect_while_unauthenticated_work_is_throttled(
             stranger.sendall(Handshake(Side.INITIATOR, SECRET, RealRandom()).data_to_send())
             stranger.setblocking(False)
             await trio.lowlevel.wait_readable(stranger)
-            with pytest.raises(ConnectionResetError):  # not a word was read
+            with pytest.raises(ConnectionResetError):  # nothing was read
                 stranger.recv(1)
 
 
