@@ -1,4 +1,4 @@
-"""What type checkers accept, and what they know of it. Checked by test_typing.py, never run."""
+"""Code that type checkers must accept, with the types that they must infer. ``test_typing.py`` checks it."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def takes_a_task(task: Task[[str], list[str]], other: AsyncTask[[str], bytes], a
 
 
 def takes_a_function(function: Callable[[str], list[str]]) -> None:
-    """A task is one."""
+    """A task must be accepted wherever a callable with its signature is."""
 
 
 takes_a_task(with_options, coroutine_with_options, bare)

@@ -1,5 +1,4 @@
-"""What type checkers know of the clients, whose methods are made from the verbs.
-Checked by test_typing.py, never run."""
+"""Correct uses of the clients' generated methods. ``test_typing.py`` checks this file, which is never run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Functions with steps, for type checkers. Never run."""
+"""Correct uses of steps, for type checkers. This file is never run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps that can be undone, for type checkers. Never run."""
+"""Correct uses of steps with compensations, for type checkers. This file is never run."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""mypy and pyright know the signatures of tasks and clients: right*.py is accepted,
-each wrong line of wrong*.py is refused."""
+"""mypy and pyright must accept ``right*.py`` and reject each marked line of ``wrong*.py``."""
 
 from __future__ import annotations
 
@@ -13,22 +12,22 @@ from pathlib import Path
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 FILES = sorted([*HERE.glob("right*.py"), *HERE.glob("wrong*.py")])
-Found = dict[str, dict[int, set[str]]]
-"""File -> line -> codes."""
+ErrorCodes = dict[str, dict[int, set[str]]]
+"""Error codes by file and line."""
 
 
-def wanted(number: int) -> Found:
-    """number: of the checker, in the order of the comments."""
-    found: Found = {path.name: {} for path in FILES}
+def expected_errors(checker_index: int) -> ErrorCodes:
+    """Return the marked errors for one checker: 0 for mypy, 1 for pyright."""
+    found: ErrorCodes = {path.name: {} for path in FILES}
     for path in FILES:
         for line, text in enumerate(path.read_text().splitlines(), 1):
             comment = re.search(r"  # error: (.+?)(?:  #.*)?$", text)
             if comment:
-                found[path.name][line] = set(comment[1].split(", ")[number].split())
+                found[path.name][line] = set(comment[1].split(", ")[checker_index].split())
     return found
 
 
-def by_mypy() -> Found:
+def run_mypy() -> ErrorCodes:
     argv = [
         sys.executable,
         "-m",
@@ -43,7 +42,7 @@ def by_mypy() -> Found:
         cwd=ROOT, capture_output=True, text=True, timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode in (0, 1), done.stdout + done.stderr
-    found: Found = {path.name: {} for path in FILES}
+    found: ErrorCodes = {path.name: {} for path in FILES}
     for path, line, code in re.findall(
         r"^tests/integration/typing/(\w+\.py):(\d+): error: .*\[([\w-]+)\]$", done.stdout, re.MULTILINE
     ):
@@ -51,8 +50,8 @@ def by_mypy() -> Found:
     return found
 
 
-def by_pyright(tmp_path: Path) -> Found:
-    """In a project of its own, as a user has one."""
+def run_pyright(tmp_path: Path) -> ErrorCodes:
+    """Run pyright in a separate project directory, as a user would."""
     for path in FILES:
         shutil.copy(path, tmp_path)
     config = tmp_path / "pyrightconfig.json"
@@ -62,7 +61,7 @@ def by_pyright(tmp_path: Path) -> Found:
         cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode in (0, 1), done.stdout + done.stderr
-    found: Found = {path.name: {} for path in FILES}
+    found: ErrorCodes = {path.name: {} for path in FILES}
     for one in json.loads(done.stdout)["generalDiagnostics"]:
         if one["severity"] == "error":
             line = one["range"]["start"]["line"] + 1
@@ -70,23 +69,23 @@ def by_pyright(tmp_path: Path) -> Found:
     return found
 
 
-def shown(found: Found) -> list[str]:
+def format_errors(errors: ErrorCodes) -> list[str]:
     return [
-        f"{name}:{line}: {' '.join(sorted(codes))}" for name in found for line, codes in sorted(found[name].items())
+        f"{name}:{line}: {' '.join(sorted(codes))}" for name in errors for line, codes in sorted(errors[name].items())
     ]
 
 
 def test_mypy() -> None:
-    assert shown(by_mypy()) == shown(wanted(0))
+    assert format_errors(run_mypy()) == format_errors(expected_errors(0))
 
 
 def test_pyright(tmp_path: Path) -> None:
-    assert shown(by_pyright(tmp_path)) == shown(wanted(1))
+    assert format_errors(run_pyright(tmp_path)) == format_errors(expected_errors(1))
 
 
-def test_each_wrong_line_says_what_is_expected() -> None:
+def test_each_wrong_line_lists_its_expected_errors() -> None:
     for number in (0, 1):
-        lines = {name: len(found) for name, found in wanted(number).items()}
+        lines = {name: len(found) for name, found in expected_errors(number).items()}
         assert lines["right.py"] == lines["right_clients.py"] == 0
         assert lines["wrong.py"] > 20
         assert lines["wrong_clients.py"] > 10

@@ -1,5 +1,7 @@
-"""What type checkers refuse: each line that ends with
-``# error: CODE of mypy, CODE of pyright``, and no other. Never run."""
+"""Code that type checkers must reject. This file is never run.
+
+Exactly the lines that end in ``# error: MYPY_CODE, PYRIGHT_CODE`` must be reported.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What type checkers refuse of the clients; as wrong.py. Never run."""
+"""Uses of the clients that type checkers must reject. See ``wrong.py``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What type checkers refuse of steps. Never run."""
+"""Uses of steps that type checkers must reject. See ``wrong.py``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What type checkers refuse of steps that can be undone. Never run."""
+"""Uses of compensations that type checkers must reject. See ``wrong.py``."""
 
 from __future__ import annotations
 
