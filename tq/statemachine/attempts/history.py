@@ -36,6 +36,10 @@ DEADLINE: Final = "deadline"
 STALE: Final = "stale"
 COMPLETED: Final = "completed"  # Never stored. Views derive this row from the header.
 
+# The indexes of the fields in a row.
+ROW_KIND, ROW_FENCE, ROW_ATTEMPT, ROW_STARTED_MS, ROW_ENDED_MS = range(5)
+ROW_WORKER, ROW_OUTCOME, ROW_ERROR, ROW_TIMES = range(5, 9)
+
 STALE_ROWS_MAX: Final = 8  # Per task. Further stale outcomes are only counted in the header.
 _PAGE_ROWS: Final = 4
 
@@ -51,12 +55,12 @@ def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, o
     task.stale_count = min(task.stale_count + 1, STALE_MAX)
     txn = ctx.txn
     stale_rows = [
-        (number, row) for number, row in enumerate(read_rows(txn, task), count_dropped(task)) if row[0] == STALE
+        (number, row) for number, row in enumerate(read_rows(txn, task), count_dropped(task)) if row[ROW_KIND] == STALE
     ]
     for number, row in stale_rows:
-        if row[1] == fence and row[6] == outcome:
-            row[4] = ctx.time_ms
-            row[8] += 1
+        if row[ROW_FENCE] == fence and row[ROW_OUTCOME] == outcome:
+            row[ROW_ENDED_MS] = ctx.time_ms
+            row[ROW_TIMES] += 1
             txn.put(Table.HISTORY, keys.history(task.id, number), cbor.dumps(row))
             return
     if len(stale_rows) >= STALE_ROWS_MAX:
@@ -69,7 +73,12 @@ def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, o
 def find_report(txn: ReadTxn, task: Task, fence: int, outcome: int) -> list[Any] | None:
     """Return the row of the attempt that reported this outcome under this fence, or None if no such row is kept."""
     return next(
-        (row for row in read_rows(txn, task) if row[1] == fence and row[6] == outcome and row[0] != STALE), None
+        (
+            row
+            for row in read_rows(txn, task)
+            if row[ROW_FENCE] == fence and row[ROW_OUTCOME] == outcome and row[ROW_KIND] != STALE
+        ),
+        None,
     )
 
 

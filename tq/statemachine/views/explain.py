@@ -174,13 +174,13 @@ def _explain_skipped(txn: ReadTxn, task: Task, facts: dict[str, Any], is_visible
 
 def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any]) -> str:
     facts["due_in_ms"] = max(0, task.due_ms - now_ms)
-    rows = [row for row in history.read_rows(txn, task) if row[0] != history.STALE]
+    rows = [row for row in history.read_rows(txn, task) if row[history.ROW_KIND] != history.STALE]
     causes = {
         history.FAILED: f"attempt {task.attempt} of {task.attempts_max} failed and will be retried",
         history.TIMED_OUT: f"attempt {task.attempt} of {task.attempts_max} timed out and will be retried",
         history.SNOOZED: "snoozed by its handler, or postponed for a worker with a different version of the code",
     }
-    cause = causes.get(rows[-1][0]) if rows else None
+    cause = causes.get(rows[-1][history.ROW_KIND]) if rows else None
     due = f"due in {format_duration(facts['due_in_ms'])}" if facts["due_in_ms"] else "due now"
     return f"scheduled: {cause or 'its start was delayed on request'}; {due}"
 

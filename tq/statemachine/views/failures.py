@@ -156,7 +156,7 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     task = t.unpack(id, raw)
     row = find_last_error(txn, task)
     if row is not None:
-        at_ms, error = row[4], stored_text.reword_error(row[7], task.timeout_ms)
+        at_ms, error = row[history.ROW_ENDED_MS], stored_text.reword_error(row[history.ROW_ERROR], task.timeout_ms)
     elif task.state is State.DEAD and format_version.load(txn) >= END_ERRORS_FORMAT:
         at_ms, error = task.ended_ms, t.final_state_error(task)
     else:
@@ -170,7 +170,9 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
 
 def find_last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
     """Return the history row of the last attempt that ended with an error."""
-    return next((row for row, _bytes in history.read_rows_reversed(txn, task) if row[7] is not None), None)
+    return next(
+        (row for row, _bytes in history.read_rows_reversed(txn, task) if row[history.ROW_ERROR] is not None), None
+    )
 
 
 _FAILED_STATES: Final = (State.DEAD, State.SCHEDULED)

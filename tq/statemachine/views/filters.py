@@ -256,14 +256,14 @@ class Matcher:
         if self._worker is None:
             return False
         for row in self._read_history(task):
-            if row[0] != history.STALE:
-                return bool(row[5] == self._worker)
+            if row[history.ROW_KIND] != history.STALE:
+                return bool(row[history.ROW_WORKER] == self._worker)
         return False
 
     def _matches_last_error(self, task: t.Task) -> bool:
         for row in self._read_history(task):
-            if row[7] is not None:
-                return self._matches_error(row[7])
+            if row[history.ROW_ERROR] is not None:
+                return self._matches_error(row[history.ROW_ERROR])
         return (
             self._has_end_errors
             and task.state in STATE_GROUPS["failed"]

@@ -49,9 +49,9 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     task = t.unpack(id, raw)
     rows = [row for row, _size in history.read_rows_reversed(txn, task)]
     is_running = task.state is State.RUNNING and task.fence == fence
-    if not is_running and not any(row[1] == fence and row[0] in _ERRORS for row in rows):
+    if not is_running and not any(row[history.ROW_FENCE] == fence and row[history.ROW_KIND] in _ERRORS for row in rows):
         return {}
-    fences = sorted({task.fence, *(row[1] for row in rows)})
+    fences = sorted({task.fence, *(row[history.ROW_FENCE] for row in rows)})
     return {note_key(id, fence): text.encode(), note_key(id, _FENCES): cbor.dumps(fences)}
 
 
@@ -75,12 +75,12 @@ def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[st
         return error
     last = None
     for row, _size in history.read_rows_reversed(txn, task):
-        if row[7] is not None:
+        if row[history.ROW_ERROR] is not None:
             last = row
             break
-        if last is None and row[0] != history.STALE:
+        if last is None and row[history.ROW_KIND] != history.STALE:
             last = row
-    lines = None if last is None else _read_lines(txn, task.id, last[0], last[1])
+    lines = None if last is None else _read_lines(txn, task.id, last[history.ROW_KIND], last[history.ROW_FENCE])
     return error if lines is None else [*error[:2], lines]
 
 

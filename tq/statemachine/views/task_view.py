@@ -138,7 +138,11 @@ def view_bytes(view: Mapping[str, Any]) -> int:
 def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
     """Return the last attempt's error, or the reason that a task without one ended without completing."""
     last = next(
-        (_display_error(task, row[7]) for row, _size in history.read_rows_reversed(txn, task) if row[7] is not None),
+        (
+            _display_error(task, row[history.ROW_ERROR])
+            for row, _size in history.read_rows_reversed(txn, task)
+            if row[history.ROW_ERROR] is not None
+        ),
         None,
     )
     if last is not None or task.state not in FINAL_STATES or task.state is State.COMPLETED:
