@@ -46,7 +46,7 @@ def test_commands_of_one_entry_see_each_other() -> None:
     assert applied.sessions_opened == [SESSION]
 
 
-def test_a_new_machine_knows_what_the_old_one_knew() -> None:
+def test_restarted_machine_restores_its_indexes() -> None:
     d = Driver()
     d.open_session(types=("x", "y"))
     for n in range(8):
@@ -96,7 +96,7 @@ def test_the_first_cluster_id_wins() -> None:
     assert d.execute(c.ClusterForm(id_of(3), "c")) == id_of(1)
 
 
-def test_settings_in_the_log_count_from_where_they_stand() -> None:
+def test_settings_apply_from_their_log_position() -> None:
     """Not what a node was started with: two nodes with other configurations would have two states."""
     d = Driver()
     session = c.SessionOpen(id_of(90), "w", ["echo"], ["default"])
@@ -112,7 +112,7 @@ def test_settings_in_the_log_count_from_where_they_stand() -> None:
     assert d.machine.settings == Settings(777, 9, *keep)
 
 
-def test_settings_that_cannot_be_are_refused_by_all_alike() -> None:
+def test_invalid_settings_are_rejected_deterministically() -> None:
     d = Driver()
     before = d.machine.settings
     for crashes_max in (0, 1 << 16):
@@ -120,7 +120,7 @@ def test_settings_that_cannot_be_are_refused_by_all_alike() -> None:
     assert d.machine.settings == before
 
 
-def test_counters_are_written_once_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counters_are_written_once_per_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     d = Driver()
     puts = []
     put = d.txn.put
@@ -130,7 +130,7 @@ def test_counters_are_written_once_an_entry(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(counts) == len(set(counts)) == 2
 
 
-def test_settings_are_what_a_header_can_hold() -> None:
+def test_settings_fit_header_fields() -> None:
     with pytest.raises(AssertionError):
         Settings(crashes_max=0)
     assert StateMachine(Driver().txn).settings == Settings()

@@ -82,7 +82,7 @@ values = st.recursive(
 )  # fmt: skip
 
 
-def test_there_is_an_example_of_each() -> None:
+def test_every_command_has_an_example() -> None:
     assert [example.OP for example in EXAMPLES] == list(Op)
 
 
@@ -97,13 +97,13 @@ bodies = st.one_of(
     st.lists(st.tuples(st.binary(min_size=15, max_size=17), st.integers(0, (1 << 63) - 1), bodies), max_size=30),
     st.integers(0, (1 << 32) - 1),
 )
-def test_outcomes_are_written_as_the_library_would(given: list[Any], draw: int) -> None:
+def test_outcome_encoding_matches_cbor_library(given: list[Any], draw: int) -> None:
     items = [[id, fence, *body] for id, fence, body in given]
     assert encode(c.Report(SESSION, items, draw)) == cbor.dumps([int(Op.REPORT), SESSION, items, draw])
 
 
 @pytest.mark.parametrize("command", EXAMPLES, ids=lambda command: type(command).__name__)
-def test_encode_and_decode_are_opposites(command: Command) -> None:
+def test_commands_round_trip(command: Command) -> None:
     assert decode(cbor.loads(encode(command))) == command
 
 
@@ -120,7 +120,7 @@ def test_each_field_is_checked(command: Command) -> None:
 
 
 @pytest.mark.parametrize("array", [None, 5, [], {}, ["SUBMIT"], [True], [None]])
-def test_what_is_no_command(array: Any) -> None:
+def test_malformed_command_is_rejected(array: Any) -> None:
     assert isinstance(decode(array), InvalidRequest)
 
 
@@ -160,7 +160,7 @@ def test_apply_never_raises(arrays: list[Any]) -> None:
             assert d.digest() == before
 
 
-def test_what_a_message_may_nest_an_entry_can_hold() -> None:
+def test_entry_supports_maximum_message_nesting() -> None:
     deep: Any = b""
     for _ in range(limits.CBOR_DEPTH_MAX):
         deep = [deep]
@@ -169,7 +169,7 @@ def test_what_a_message_may_nest_an_entry_can_hold() -> None:
 
 
 @pytest.mark.parametrize("fence", [-1, 1 << 63, -(1 << 64), True])
-def test_a_fence_is_a_number_that_the_history_can_hold(fence: int) -> None:
+def test_fence_must_fit_history_row(fence: int) -> None:
     d = Driver()
     d.submit(1)
     assert isinstance(d.execute(c.Report(SESSION, [[id_of(1), fence, 2, None]], 1)), InvalidRequest)
@@ -177,6 +177,6 @@ def test_a_fence_is_a_number_that_the_history_can_hold(fence: int) -> None:
     d.view(1)
 
 
-def test_another_format_stops_the_node() -> None:
+def test_unknown_entry_format_stops_the_node() -> None:
     with pytest.raises(AssertionError, match="format 99"):
         Driver().machine.apply(9, cbor.dumps([99, 1, []]))

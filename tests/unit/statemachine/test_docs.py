@@ -18,7 +18,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "guarantees.md").read_text()
 
 
-def test_the_picture_is_drawn_from_the_table() -> None:
+def test_diagram_matches_transitions() -> None:
     assert state_diagram.drawn(PAGE) == PAGE, "run `make pages`"
 
 
@@ -46,7 +46,7 @@ def test_every_reason_is_explained() -> None:
         ("dead tasks after 30 days", limits.DEAD_KEEP_MS_DEFAULT == 30 * limits.DAY_MS),
     ],
 )
-def test_numbers_in_the_page_are_the_code_s(text: str, value: bool) -> None:
+def test_documented_numbers_match_code(text: str, value: bool) -> None:
     assert text in " ".join(PAGE.split())
     assert value
 

@@ -5,7 +5,7 @@ from tq.statemachine.event_batch import EventBatch
 A, B, C = b"a" * 16, b"b" * 16, b"c" * 16
 
 
-def test_rows_come_in_order_whatever_they_were_put_in_as() -> None:
+def test_events_keep_insertion_order() -> None:
     events = EventBatch()
     events.add_many(1, [A, B], 5, 6)
     ids, fences = events.start_run(2, 5, 6)
@@ -29,7 +29,7 @@ def test_rows_come_in_order_whatever_they_were_put_in_as() -> None:
     assert singly != events
 
 
-def test_they_are_counted_by_kind_and_queue() -> None:
+def test_events_are_counted_by_kind_and_queue() -> None:
     events = EventBatch()
     events.add_many(1, [A, B], 5, 6)
     events.add(1, C, 5, 9, 0)
@@ -37,7 +37,7 @@ def test_they_are_counted_by_kind_and_queue() -> None:
     assert events.count_by_kind_and_queue() == {(1, 5): 3, (1, 6): 1}
 
 
-def test_nothing_happened() -> None:
+def test_empty_batch_has_no_events() -> None:
     events = EventBatch()
     assert not events
     assert list(events) == []

@@ -27,19 +27,19 @@ def format_in(entry: bytes) -> int:
     return number
 
 
-def test_an_entry_needs_no_more_than_its_commands() -> None:
+def test_entry_uses_lowest_sufficient_format() -> None:
     old = c.Claim(SESSION, 1, [], 1)
     assert format_in(encode_entry(1, [])) == 1
     assert format_in(encode_entry(1, [old])) == 1
     assert format_in(encode_entry(1, [old, QUEUE_SET, old])) == 2
 
 
-def test_a_format_is_there_for_a_command_an_option_or_better_rules() -> None:
+def test_every_format_adds_a_command_option_or_rule() -> None:
     assert (c.QueueSet.SINCE, c.Checkpoint.SINCE, c.NamesForget.SINCE) == (2, 2, 3)
     assert max([*(cls.SINCE for cls in c.Command.__subclasses__()), *task_spec.PREFERRED_FORMAT.values()]) == FORMAT
 
 
-def test_what_makes_workflows_wants_the_rules_made_for_them() -> None:
+def test_workflow_commands_require_workflow_format() -> None:
     plain, chained = (
         c.Submit([task_spec.encode(task_spec.Spec(id_of(1), "t", b"", depends_on=edges))])
         for edges in ((), ((id_of(2), 0),))
@@ -61,7 +61,7 @@ def test_what_makes_workflows_wants_the_rules_made_for_them() -> None:
         )
 
 
-def test_in_an_old_entry_new_commands_do_not_exist() -> None:
+def test_old_format_rejects_new_commands() -> None:
     """As that version answered: the state of an old log stays what it was."""
     d = Driver(format_=None)
     before = d.digest()
@@ -71,7 +71,7 @@ def test_in_an_old_entry_new_commands_do_not_exist() -> None:
     assert d.digest() == before
 
 
-def test_in_an_old_entry_filters_are_short() -> None:
+def test_old_format_rejects_long_filters() -> None:
     d = Driver(format_=None)
     long = c.JobStart(b"operation-------", 1, Filter(worker="w").to_command())
     d.index += 1
@@ -88,7 +88,7 @@ def test_an_unknown_format_stops_the_node(number: object) -> None:
         Driver().machine.apply(9, cbor.dumps([number, START_MS, []]))
 
 
-def test_the_highest_format_stands_in_the_state() -> None:
+def test_state_records_highest_format() -> None:
     d = Driver(format_=None)
     d.submit(1)
     assert d.txn.get(Table.META, keys.FORMAT) is None, "a log without new commands leaves what it always left"
@@ -100,7 +100,7 @@ def test_the_highest_format_stands_in_the_state() -> None:
     assert format_version.load(d.txn) == 2
 
 
-def test_a_state_of_a_later_format_is_not_worked_on() -> None:
+def test_newer_state_format_is_rejected() -> None:
     """A copy of the state, or a store, that a newer version made."""
     d = Driver(format_=None)
     format_version.save(d.txn, FORMAT + 1)
@@ -108,7 +108,7 @@ def test_a_state_of_a_later_format_is_not_worked_on() -> None:
         StateMachine(d.txn)
 
 
-def test_a_log_of_format_1_gives_the_state_it_gave() -> None:
+def test_format_1_log_replays_identically() -> None:
     """Its entries, and the digest of the state behind them, were written by the last version that had no other: they
     are never made anew. There is every command in them but the one that closes a session, and timers of every kind."""
     *log, digest = map(bytes.fromhex, (Path(__file__).parent / "log_of_format_1.txt").read_text().split())
@@ -120,7 +120,7 @@ def test_a_log_of_format_1_gives_the_state_it_gave() -> None:
     assert [d.state(n) for n in (4, 6, 8)] == ["completed"] * 3
 
 
-def test_an_option_has_its_format_however_its_number_is_written() -> None:
+def test_option_format_is_independent_of_number_encoding() -> None:
     fields = cbor.dumps([id_of(1), "t", b"", "default", 150, {}])[:-1]
     for number, format_ in task_spec.FIRST_FORMAT.items():
         head = bytes((number,)) if number < 24 else bytes((0x18, number))

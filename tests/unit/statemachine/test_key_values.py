@@ -5,7 +5,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.commands import NoteAction
 
 
-def test_no_key_is_taken_for_a_member_of_another() -> None:
+def test_key_does_not_collide_with_another_keys_member() -> None:
     driver = Driver()
 
     def change(what: NoteAction, key: str, body: object) -> object:

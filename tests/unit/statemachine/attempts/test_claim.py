@@ -28,7 +28,7 @@ waiting = st.tuples(st.sampled_from("abc"), st.sampled_from("xyz"), st.sampled_f
     st.sets(st.sampled_from("xyz"), min_size=1),
     st.lists(st.integers(1, 7), min_size=1, max_size=6),
 )
-def test_order_over_queues_and_types(
+def test_claim_orders_across_queues_and_types(
     tasks: list[tuple[str, str, int]], queues: list[str], types: set[str], claims: list[int]
 ) -> None:
     d = Driver()
@@ -47,7 +47,7 @@ def test_order_over_queues_and_types(
     )
 
 
-def test_a_long_line_beside_another_is_merged_over_several_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claim_merges_long_lanes_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(claim_module, "_CHUNK_ROWS", 3)
     d = Driver()
     d.open_session(types=("x", "y"))
@@ -57,7 +57,7 @@ def test_a_long_line_beside_another_is_merged_over_several_chunks(monkeypatch: p
     assert [id for id, _ in d.claim(25)] == [id_of(n) for n in range(25, 40)]
 
 
-def test_a_better_task_that_comes_later_is_first_although_the_head_was_known() -> None:
+def test_later_high_priority_task_replaces_cached_head() -> None:
     d = Driver()
     d.open_session(types=("x", "y"))
     d.submit(1, 2, type="x", priority=100)
@@ -68,7 +68,7 @@ def test_a_better_task_that_comes_later_is_first_although_the_head_was_known() -
     assert [id for id, _ in d.claim(3)] == [id_of(5), id_of(3), id_of(4)]
 
 
-def test_nothing_granted_writes_nothing() -> None:
+def test_empty_claim_writes_nothing() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, type="other")
@@ -79,7 +79,7 @@ def test_nothing_granted_writes_nothing() -> None:
     assert len(d.execute(c.Claim(SESSION, 5, [], 10))) == 1
 
 
-def test_the_same_number_gets_what_is_still_held_in_the_order_of_the_grant() -> None:
+def test_repeated_claim_returns_held_leases_in_order() -> None:
     d = Driver()
     d.open_session()
     d.submit(3, 1, 2)
@@ -92,7 +92,7 @@ def test_the_same_number_gets_what_is_still_held_in_the_order_of_the_grant() -> 
     assert d.execute(c.Claim(SESSION, 0, [], 3)) == []
 
 
-def test_a_reply_is_bounded_in_bytes_and_has_one_task_at_least() -> None:
+def test_claim_reply_is_size_limited_but_not_empty() -> None:
     d = Driver()
     d.open_session()
     size = limits.GRANT_BYTES_MAX * 2 // 5
@@ -103,7 +103,7 @@ def test_a_reply_is_bounded_in_bytes_and_has_one_task_at_least() -> None:
     assert len(d.claim(5)) == 1
 
 
-def test_a_session_holds_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_lease_count_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_TASKS_MAX", 3)
     d = Driver()
     d.open_session()
@@ -116,7 +116,7 @@ def test_a_session_holds_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> No
     assert len(d.claim(5)) == 1
 
 
-def test_grants_of_an_entry_are_bounded_and_their_fences_rise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_grants_per_entry_are_limited_and_fences_increase(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_GRANTS_MAX", 4)
     d = Driver()
     d.open_session()
@@ -126,7 +126,7 @@ def test_grants_of_an_entry_are_bounded_and_their_fences_rise(monkeypatch: pytes
     assert [fence for _, fence, _ in applied.granted] == [d.index * limits.FENCE_ORDINALS + n for n in range(4)]
 
 
-def test_refusals() -> None:
+def test_invalid_claims_are_rejected() -> None:
     d = Driver()
     assert isinstance(d.execute(c.Claim(SESSION, 1, [], 1)), SessionLost)
     d.open_session()
@@ -155,7 +155,7 @@ class _Counting:
         return getattr(self._txn, name)
 
 
-def test_a_claim_looks_neither_at_types_it_cannot_run_nor_behind_what_it_takes() -> None:
+def test_claim_reads_only_the_tasks_it_grants() -> None:
     d = Driver()
     d.open_session(types=("x", "y"))
     for type_ in ("x", "y", *(f"other-{n}" for n in range(200))):
@@ -166,7 +166,7 @@ def test_a_claim_looks_neither_at_types_it_cannot_run_nor_behind_what_it_takes()
     assert counting.rows <= 2 + 2 + 2 + 2 + 2  # heads, lines, headers, specs
 
 
-def test_timers_begin_and_end_with_the_lease() -> None:
+def test_timers_follow_the_lease() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, timeout_ms=1_000, expires_in_ms=500, deadline_ms=9_000)
@@ -178,7 +178,7 @@ def test_timers_begin_and_end_with_the_lease() -> None:
     assert d.txn.count(Table.TIMERS) == 0
 
 
-def test_a_lower_number_gets_nothing() -> None:
+def test_outdated_claim_grants_nothing() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2)
@@ -188,7 +188,7 @@ def test_a_lower_number_gets_nothing() -> None:
     assert d.digest() == before
 
 
-def test_what_is_completed_makes_room_in_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_completion_frees_session_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_TASKS_MAX", 2)
     d = Driver()
     d.open_session()
@@ -200,7 +200,7 @@ def test_what_is_completed_makes_room_in_the_session(monkeypatch: pytest.MonkeyP
             d.complete(*grant)
 
 
-def test_a_start_ends_the_expiry() -> None:
+def test_start_clears_expiry() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, expires_in_ms=500)
@@ -208,7 +208,7 @@ def test_a_start_ends_the_expiry() -> None:
     assert d.view(1)["expires_ms"] is None
 
 
-def test_a_claim_looks_once_at_who_has_waited_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claim_checks_aged_tasks_once(monkeypatch: pytest.MonkeyPatch) -> None:
     types = [f"type{n}" for n in range(20)]
     driver = Driver()
     driver.open_session(types=tuple(types))

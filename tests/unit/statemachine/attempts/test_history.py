@@ -16,7 +16,7 @@ from tq.statemachine.attempts.error_text import truncate_error as cut_error
 from tq.store.tables import Table
 
 
-def test_older_rows_are_folded_into_a_count() -> None:
+def test_old_history_rows_become_a_count() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -33,7 +33,7 @@ def test_older_rows_are_folded_into_a_count() -> None:
     assert d.txn.count(Table.HISTORY) == 0
 
 
-def test_a_row_tells_who_when_and_why() -> None:
+def test_history_row_records_worker_time_and_cause() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -54,7 +54,7 @@ def test_a_row_tells_who_when_and_why() -> None:
     ]
 
 
-def test_a_first_attempt_that_completes_writes_no_row() -> None:
+def test_successful_first_attempt_writes_no_row() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -73,7 +73,7 @@ texts = st.text(alphabet=st.sampled_from("a\u00e9\U0001f600"), max_size=10) | st
 
 
 @given(st.lists(texts, min_size=3, max_size=3))
-def test_an_error_fits_its_bound_and_says_where_it_was_cut(error: list[str]) -> None:
+def test_long_error_is_truncated_with_a_marker(error: list[str]) -> None:
     cut = cut_error(error)
     assert sum(len(text.encode()) for text in cut) <= limits.ERROR_TEXT_BYTES_MAX
     if sum(len(text.encode()) for text in error) * 4 <= limits.ERROR_TEXT_BYTES_MAX:
@@ -84,12 +84,12 @@ def test_an_error_fits_its_bound_and_says_where_it_was_cut(error: list[str]) -> 
     assert cut[2] == error[2] or error[2].endswith(cut[2].removeprefix(TRUNCATION_MARK))
 
 
-def test_the_frames_that_matter_stay() -> None:
+def test_truncation_keeps_relevant_frames() -> None:
     traceback = "x" * limits.ERROR_TEXT_BYTES_MAX + "\nZeroDivisionError: division by zero"
     assert cut_error(["ZeroDivisionError", "division by zero", traceback])[2].endswith("division by zero")
 
 
-def test_a_large_error_is_cut_where_it_is_stored() -> None:
+def test_large_error_is_truncated_when_stored() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -98,7 +98,7 @@ def test_a_large_error_is_cut_where_it_is_stored() -> None:
 
 
 @given(st.lists(texts, min_size=3, max_size=3))
-def test_a_message_has_the_room_that_the_others_leave(error: list[str]) -> None:
+def test_error_message_uses_remaining_space(error: list[str]) -> None:
     """And the log finds nothing to cut, as older nodes would."""
     sizes = [len(text.encode()) for text in error]
     written = pack_error(error)
@@ -112,7 +112,7 @@ def test_a_message_has_the_room_that_the_others_leave(error: list[str]) -> None:
     assert len(message.encode()) >= min(sizes[1], limits.ERROR_TEXT_BYTES_MAX // 4 - 10)
 
 
-def test_a_long_message_is_stored_whole() -> None:
+def test_long_error_message_is_stored_in_full() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -126,7 +126,7 @@ def test_a_long_message_is_stored_whole() -> None:
 
 
 @pytest.mark.parametrize("what", ["failed", "released"])
-def test_the_history_outlives_a_completion(what: str) -> None:
+def test_history_survives_completion(what: str) -> None:
     d = Driver()
     d.open_session()
     d.submit(1)

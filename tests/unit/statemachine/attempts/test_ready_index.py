@@ -23,7 +23,7 @@ steps = st.lists(
 
 @settings(max_examples=100)
 @given(steps)
-def test_fronts_follow_what_is_added_and_taken(script: list[tuple[int, int, int, bool, set[int]]]) -> None:
+def test_heads_track_additions_and_removals(script: list[tuple[int, int, int, bool, set[int]]]) -> None:
     txn = Driver().txn
     ready = ReadyIndex(txn, TaskCounts(txn))
     there: dict[tuple[int, int], list[bytes]] = {}
@@ -48,7 +48,7 @@ def test_fronts_follow_what_is_added_and_taken(script: list[tuple[int, int, int,
     assert ready.counts_by_lane == {pair: len(places) for pair, places in there.items() if places}
 
 
-def test_taking_more_than_there_is_stops_the_node() -> None:
+def test_removing_too_many_tasks_stops_the_node() -> None:
     txn = Driver().txn
     ready = ReadyIndex(txn, TaskCounts(txn))
     ready.add((0, 0), 1, keys.READY_POSITION.pack(0, 1, 0))
@@ -56,6 +56,6 @@ def test_taking_more_than_there_is_stops_the_node() -> None:
         ready.remove((0, 0), 2)
 
 
-def test_a_count_below_zero_stops_the_node() -> None:
+def test_negative_count_stops_the_node() -> None:
     with pytest.raises(AssertionError, match="below zero"):
         TaskCounts(Driver().txn).add(keys.COUNT_FINISHED, -1)

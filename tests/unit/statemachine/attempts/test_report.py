@@ -48,7 +48,7 @@ def test_bulk_and_general_paths_agree(tasks: list[dict[str, Any]], named: list[i
     assert bulk.digest() == general.digest()
 
 
-def test_the_second_report_of_the_same_outcome_is_already_and_of_another_one_stale() -> None:
+def test_repeated_outcome_is_already_and_different_outcome_is_stale() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -72,7 +72,7 @@ def test_the_second_report_of_the_same_outcome_is_already_and_of_another_one_sta
         (Outcome.CANCELLED, None),
     ],
 )
-def test_a_past_attempt_is_known_by_its_fence(outcome: Outcome, body: Any) -> None:
+def test_past_attempt_is_identified_by_fence(outcome: Outcome, body: Any) -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -101,7 +101,7 @@ E = ["E", "m", "t"]
         (Outcome.SNOOZE, 5_000, [4_999, 0]),
     ],
 )
-def test_another_outcome_of_the_same_kind_is_stale(outcome: Outcome, said: Any, others: list[Any]) -> None:
+def test_different_outcome_of_same_kind_is_stale(outcome: Outcome, said: Any, others: list[Any]) -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -116,7 +116,7 @@ def test_another_outcome_of_the_same_kind_is_stale(outcome: Outcome, said: Any, 
     assert d.digest() == before
 
 
-def test_what_nothing_speaks_against_any_more_is_the_same() -> None:
+def test_unverifiable_repeat_counts_as_identical() -> None:
     """A late repeat is not refused for what came after it."""
     d = Driver()
     d.open_session()
@@ -134,7 +134,7 @@ def test_what_nothing_speaks_against_any_more_is_the_same() -> None:
     assert d.report(*three, Outcome.SNOOZE, 50) == ReportOutcome.ALREADY
 
 
-def test_what_is_looked_up_for_a_repeat_changes_nothing_for_the_rest_of_its_entry(
+def test_repeat_lookup_does_not_affect_rest_of_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The first release did not look: its nodes must come to the same state."""
@@ -152,7 +152,7 @@ def test_what_is_looked_up_for_a_repeat_changes_nothing_for_the_rest_of_its_entr
     ]
 
 
-def test_a_lease_that_ran_out_and_was_not_taken_back_still_counts() -> None:
+def test_expired_lease_is_valid_until_revoked() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -161,7 +161,7 @@ def test_a_lease_that_ran_out_and_was_not_taken_back_still_counts() -> None:
     assert d.complete(id, fence) == ReportOutcome.APPLIED
 
 
-def test_a_stale_outcome_is_counted_and_shown_and_repeats_do_not_push_the_history_out() -> None:
+def test_stale_outcomes_are_counted_without_evicting_history() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -176,7 +176,7 @@ def test_a_stale_outcome_is_counted_and_shown_and_repeats_do_not_push_the_histor
     assert shown["history"][1]["worker"] == "worker"
 
 
-def test_refused_outcomes_cannot_push_the_attempts_out() -> None:
+def test_rejected_outcomes_do_not_evict_attempts() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -191,7 +191,7 @@ def test_refused_outcomes_cannot_push_the_attempts_out() -> None:
     assert (shown["stale"], shown["history_dropped"]) == (6 * limits.HISTORY_ROWS_MAX, 0)
 
 
-def test_an_answered_cancel_is_no_release() -> None:
+def test_acknowledged_cancel_is_not_a_release() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -201,14 +201,14 @@ def test_an_answered_cancel_is_no_release() -> None:
     assert [kind for kind, *_ in events] == [EventKind.CANCELLED]
 
 
-def test_an_unknown_id_is_stale_and_leaves_nothing() -> None:
+def test_unknown_id_is_stale_and_writes_nothing() -> None:
     d = Driver()
     before = d.digest()
     assert d.complete(id_of(1), 7) == [STALE, None]
     assert d.digest() == before
 
 
-def test_one_malformed_item_refuses_the_batch() -> None:
+def test_malformed_item_rejects_the_batch() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -236,7 +236,7 @@ def test_one_malformed_item_refuses_the_batch() -> None:
     assert d.digest() == before
 
 
-def test_the_snooze_after_the_last_one_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snooze_over_the_limit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SNOOZES_MAX", 2)
     d = Driver()
     d.open_session()
@@ -250,7 +250,7 @@ def test_the_snooze_after_the_last_one_is_a_failure(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("ttl_ms", [5, limits.RESULT_TTL_MS_DEFAULT])
-def test_a_result_goes_when_its_time_is_over(ttl_ms: int) -> None:
+def test_result_expires_after_its_ttl(ttl_ms: int) -> None:
     d = Driver(Settings(finished_keep_ms=2 * limits.RESULT_TTL_MS_DEFAULT))
     d.open_session()
     d.submit(1, result_ttl_ms=ttl_ms)
@@ -264,7 +264,7 @@ def test_a_result_goes_when_its_time_is_over(ttl_ms: int) -> None:
     assert d.advance(c.Timer.RESULT_TTL) == 0
 
 
-def test_a_result_that_lives_as_long_as_its_task_has_no_timer() -> None:
+def test_result_outliving_retention_has_no_timer() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, result_ttl_ms=30 * limits.DAY_MS)

@@ -12,7 +12,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.attempts.retries import backoff_ms, jittered_ms, mix_bits
 
 
-def test_the_default_doubles_from_5_s_to_an_hour() -> None:
+def test_default_backoff_doubles_from_5_s_to_an_hour() -> None:
     waits = [backoff_ms(Retry(), attempt) for attempt in range(1, 13)]
     assert waits == [5_000 * 2**n for n in range(10)] + [3_600_000] * 2
 
@@ -22,7 +22,7 @@ def test_a_fractional_factor_is_exact() -> None:
     assert [backoff_ms(Retry(9, 3, 1_500, 10_000, 0), n) for n in (1, 2, 3, 4)] == [3, 4, 6, 10]
 
 
-def test_a_factor_of_one_and_a_base_of_nothing_stay() -> None:
+def test_backoff_is_constant_for_factor_one_or_base_zero() -> None:
     assert backoff_ms(Retry(9, 700, 1_000, 10_000, 0), 10_000) == 700
     assert backoff_ms(Retry(9, 0, 9_000, 10_000, 0), 10_000) == 0
 
@@ -33,7 +33,7 @@ def test_a_factor_of_one_and_a_base_of_nothing_stay() -> None:
     st.integers(0, limits.DURATION_MS_MAX),
     st.integers(1, 200),
 )
-def test_waits_rise_and_never_pass_the_cap(base: int, factor: int, cap: int, attempt: int) -> None:
+def test_backoff_increases_up_to_the_cap(base: int, factor: int, cap: int, attempt: int) -> None:
     retry = Retry(10_000, base, factor, cap, 0)
     assert backoff_ms(retry, attempt) <= backoff_ms(retry, attempt + 1) <= cap
 
@@ -46,7 +46,7 @@ def test_jitter_stays_in_its_bounds(wait: int, jitter: int, draw: int, place: in
     assert wait - spread <= jittered_ms(wait, jitter, draw, place) <= wait + spread
 
 
-def test_a_batch_that_failed_together_does_not_come_back_together() -> None:
+def test_jitter_spreads_a_failed_batch() -> None:
     waits = [jittered_ms(5_000, 200, 12_345, place) for place in range(1_000)]
     assert len(set(waits)) > 700
     assert min(waits) < 4_100
@@ -54,7 +54,7 @@ def test_a_batch_that_failed_together_does_not_come_back_together() -> None:
     assert 4_900 < sum(waits) / len(waits) < 5_100
 
 
-def test_mixed_values_are_fixed_for_ever() -> None:
+def test_jitter_hash_values_are_stable() -> None:
     """They stand in stored states of all nodes: another function would make old and new nodes differ."""
     assert [mix_bits(0, 0), mix_bits(1, 0), mix_bits(0, 1)] == [
         16294208416658607535,
@@ -63,7 +63,7 @@ def test_mixed_values_are_fixed_for_ever() -> None:
     ]
 
 
-def test_places_of_a_report_have_waits_of_their_own() -> None:
+def test_report_items_get_independent_jitter() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2, 3, 4)
@@ -74,7 +74,7 @@ def test_places_of_a_report_have_waits_of_their_own() -> None:
     assert all(4_000 <= due - d.now_ms <= 6_000 for due in dues)
 
 
-def test_retry_rules_of_the_task_are_used() -> None:
+def test_task_retry_policy_is_used() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, retry=Retry(2, 700, 3_000, 5_000, 0))

@@ -28,7 +28,7 @@ def past(d: Driver, n: int) -> list[str]:
 # ---- sessions ---------------------------------------------------------------------------------------
 
 
-def test_opening_again_is_fine_with_the_same_content_only() -> None:
+def test_reopening_session_requires_same_content() -> None:
     d = Driver()
     d.open_session()
     before = d.digest()
@@ -49,13 +49,13 @@ def test_opening_again_is_fine_with_the_same_content_only() -> None:
         ("n", ["t"], ["q" * 129]),
     ],
 )
-def test_sessions_have_bounds(name: str, types: list[str], queues: list[str]) -> None:
+def test_session_limits_are_enforced(name: str, types: list[str], queues: list[str]) -> None:
     d = Driver()
     assert isinstance(d.execute(c.SessionOpen(SESSION, name, types, queues)), InvalidRequest)
     assert d.txn.count(Table.SESSIONS) == 0
 
 
-def test_a_closed_session_gives_back_without_attempt_or_crash() -> None:
+def test_closing_session_releases_tasks_without_penalty() -> None:
     d = Driver()
     d.open_session()
     d.submit(3, 1)
@@ -70,7 +70,7 @@ def test_a_closed_session_gives_back_without_attempt_or_crash() -> None:
     assert d.apply(c.SessionClose(SESSION)).sessions_ended == []
 
 
-def test_an_ended_session_is_a_crash_of_each_and_may_be_opened_anew() -> None:
+def test_expired_session_counts_crashes_and_can_reopen() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -84,7 +84,7 @@ def test_an_ended_session_is_a_crash_of_each_and_may_be_opened_anew() -> None:
 # ---- leases -----------------------------------------------------------------------------------------
 
 
-def test_the_last_crash_is_poison() -> None:
+def test_crash_limit_marks_task_as_poison() -> None:
     d = Driver(Settings(crashes_max=2))
     d.open_session()
     d.submit(1)
@@ -101,7 +101,7 @@ def test_the_last_crash_is_poison() -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [0, 5])
-def test_what_does_not_run_is_cancelled_at_once(delay_ms: int) -> None:
+def test_queued_task_is_cancelled_immediately(delay_ms: int) -> None:
     d = Driver()
     d.submit(1, delay_ms=delay_ms)
     assert d.execute(c.Cancel([id_of(1), id_of(1)], 5)) == [[5, None], [5, None]]
@@ -125,7 +125,7 @@ def test_what_does_not_run_is_cancelled_at_once(delay_ms: int) -> None:
         (lambda d, g: setattr(d, "now_ms", d.now_ms + 900) or d.advance(Timer.DEADLINE), "dead", "deadline"),
     ],
 )
-def test_a_cancelling_task_ends_in_one_of_these_ways(end: Any, state: str, outcome: str) -> None:
+def test_cancelling_task_final_states(end: Any, state: str, outcome: str) -> None:
     d = Driver()
     d.open_session()
     d.submit(1, timeout_ms=700, deadline_ms=900)
@@ -138,7 +138,7 @@ def test_a_cancelling_task_ends_in_one_of_these_ways(end: Any, state: str, outco
     assert d.view(1)["fence"] == grant[1]
 
 
-def test_a_second_cancel_only_shortens_the_grace() -> None:
+def test_second_cancel_only_shortens_grace_period() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -155,7 +155,7 @@ def test_a_second_cancel_only_shortens_the_grace() -> None:
 # ---- timers -----------------------------------------------------------------------------------------
 
 
-def test_timers_ring_when_due_the_earliest_first_and_in_slices() -> None:
+def test_timers_fire_in_order_and_in_slices() -> None:
     d = Driver()
     d.submit(1, delay_ms=30)
     d.submit(2, delay_ms=10)
@@ -170,7 +170,7 @@ def test_timers_ring_when_due_the_earliest_first_and_in_slices() -> None:
     assert [id for id, _ in d.claim(3)] == [id_of(2), id_of(3), id_of(1)]
 
 
-def test_expiry_is_over_with_the_first_start() -> None:
+def test_expiry_ends_at_first_start() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2, expires_in_ms=10)
@@ -180,7 +180,7 @@ def test_expiry_is_over_with_the_first_start() -> None:
     assert [d.state(1), d.state(2)] == ["pending", "expired"]
 
 
-def test_a_time_out_is_a_failure_with_backoff_and_a_deadline_is_final() -> None:
+def test_timeout_retries_but_deadline_is_final() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, timeout_ms=10, deadline_ms=60_000)
@@ -195,7 +195,7 @@ def test_a_time_out_is_a_failure_with_backoff_and_a_deadline_is_final() -> None:
     assert d.txn.count(Table.TIMERS) == 0
 
 
-def test_what_reads_many_large_tasks_stops_and_goes_on_in_the_next_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_budget_defers_large_tasks_to_next_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 2_500)
     d = Driver()
     d.open_session()
@@ -207,7 +207,7 @@ def test_what_reads_many_large_tasks_stops_and_goes_on_in_the_next_entry(monkeyp
     assert [d.advance(Timer.RETENTION), d.advance(Timer.RETENTION), d.advance(Timer.RETENTION)] == [3, 1, 0]
 
 
-def test_a_lease_of_an_older_fence_is_passed_over() -> None:
+def test_lease_with_old_fence_is_ignored() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -229,7 +229,7 @@ def test_a_shortened_grace_leaves_one_timer() -> None:
     assert d.txn.count(Table.TIMERS) == 1
 
 
-def test_timers_that_read_large_tasks_go_on_in_the_next_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timers_resume_after_read_budget_is_spent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 2_500)
     d = Driver()
     d.open_session()

@@ -42,7 +42,7 @@ def answer(d: Driver, promise: bytes, said: list[Any], by: str = "ana") -> Any:
     return d.execute(c.Settle(promise, said, by))
 
 
-def test_the_first_answer_counts_and_wakes_who_asked() -> None:
+def test_first_promise_result_wins_and_wakes_waiters() -> None:
     d = asked()
     assert (d.claim(), d.view(1)["reason"]) == ([], "unanswered")
     assert answer(d, id_of(1), YES) == [APPLIED, COMPLETED]
@@ -54,7 +54,7 @@ def test_the_first_answer_counts_and_wakes_who_asked() -> None:
     assert d.state(2) == "pending"
 
 
-def test_it_may_fail_and_be_asked_again() -> None:
+def test_failed_promise_can_be_retried() -> None:
     d = asked()
     assert answer(d, id_of(1), BROKEN) == [APPLIED, DEAD]
     assert answer(d, id_of(1), BROKEN) == [ALREADY, DEAD]
@@ -70,7 +70,7 @@ def test_it_may_fail_and_be_asked_again() -> None:
     assert answer(d, id_of(1), YES) == [APPLIED, COMPLETED]
 
 
-def test_an_answer_may_come_before_anybody_asks_and_is_kept() -> None:
+def test_promise_can_be_completed_before_it_is_awaited() -> None:
     d = Driver()
     assert answer(d, spec(1), YES) == [APPLIED, COMPLETED]
     for _ in range(29):
@@ -86,7 +86,7 @@ def test_an_answer_may_come_before_anybody_asks_and_is_kept() -> None:
     assert d.execute(c.Submit([asks]))[0][:2] == [1, COMPLETED]
 
 
-def test_it_expires_after_a_year_unless_it_says_when() -> None:
+def test_promise_expires_after_a_year_by_default() -> None:
     d = Driver()
     d.execute(c.Submit([spec(1), spec(2, expires_in_ms=DAY)]))
     d.now_ms += DAY
@@ -98,7 +98,7 @@ def test_it_expires_after_a_year_unless_it_says_when() -> None:
     assert d.state(1) == "expired"
 
 
-def test_who_waited_takes_his_questions_along() -> None:
+def test_promises_end_with_their_waiter() -> None:
     d = asked()
     d.execute(c.Cancel([id_of(2)], 0))
     assert d.state(1) == "cancelled"
@@ -117,7 +117,7 @@ def test_who_waited_takes_his_questions_along() -> None:
     ],
     ids=["unknown", "a task", "nonsense", "of a task", "of another queue", "full"],
 )
-def test_what_is_refused_changes_nothing(promise: bytes, error: type[Exception]) -> None:
+def test_rejected_promise_completion_changes_nothing(promise: bytes, error: type[Exception]) -> None:
     d = asked()
     d.execute(c.QueueSet(d.new_operation_id(), "full", "ana", [["max_length", 0]]))
     before = d.digest()

@@ -58,7 +58,7 @@ def run(d: Driver) -> list[int]:
     return ran
 
 
-def test_a_new_task_has_the_rows_that_it_takes_over_and_goes_on_behind_them() -> None:
+def test_rerun_continues_after_copied_steps() -> None:
     d = ended("completed", 0, 0, 0, 0, payload=b"p", headers=(("x", "y"),), idempotency_key="k", delay_ms=0)
     old = remembered(d, 1)
     assert again(d, 2, 0, 2) == 2
@@ -73,7 +73,7 @@ def test_a_new_task_has_the_rows_that_it_takes_over_and_goes_on_behind_them() ->
     assert len(remembered(d, 2)) == 3, "the old one may leave"
 
 
-def test_only_workers_that_know_steps_get_it() -> None:
+def test_rerun_needs_worker_with_step_support() -> None:
     d = ended("completed", 0)
     d.open_session(b"old".ljust(16, b"-"))
     again(d, 2, 0)
@@ -82,7 +82,7 @@ def test_only_workers_that_know_steps_get_it() -> None:
     assert [id[-1] for id, _ in d.claim(9)] == [2]
 
 
-def test_the_same_again_makes_no_second_one() -> None:
+def test_repeated_rerun_creates_one_task() -> None:
     d = ended("completed", 0)
     assert again(d, 2, 0) == 2
     assert run(d) == [2]
@@ -91,7 +91,7 @@ def test_the_same_again_makes_no_second_one() -> None:
     assert isinstance(again(d, 1), Conflict), "an id that another task has"
 
 
-def test_who_takes_over_what_can_be_undone_undoes_it_and_nobody_else() -> None:
+def test_successor_alone_runs_inherited_undos() -> None:
     for how in ("completed", "failed"):
         d = ended(how, 10, 0, 11, 0)
         again(d, 2, 0, 1, 2)
@@ -111,7 +111,7 @@ def test_who_takes_over_what_can_be_undone_undoes_it_and_nobody_else() -> None:
         assert again(d, 3) == 2
 
 
-def test_what_completes_has_nothing_undone() -> None:
+def test_completed_rerun_is_not_compensated() -> None:
     d = ended("failed", 10)
     again(d, 2, 0)
     assert run(d) == [2]
@@ -121,7 +121,7 @@ def test_what_completes_has_nothing_undone() -> None:
     assert again(d, 3, 0, of=2) == 2, "and can be run again itself"
 
 
-def test_what_is_done_anew_is_undone_before() -> None:
+def test_repeated_steps_are_compensated_first() -> None:
     d = ended("failed", 0, 10, 11)
     refusal = again(d, 2, 0, 1)
     assert isinstance(refusal, InvalidState)
@@ -134,7 +134,7 @@ def test_what_is_done_anew_is_undone_before() -> None:
     assert run(d) == [11, 10, 2]
 
 
-def test_a_full_queue_of_undos_holds_it_up() -> None:
+def test_full_undo_queue_blocks_rerun() -> None:
     d = ended("for good", 10, deadline_ms=None)
     e = ended("failed", 10)
     e.execute(c.QueueSet(e.new_operation_id(), "default", "ana", [["max_length", 1]]))
@@ -147,7 +147,7 @@ def test_a_full_queue_of_undos_holds_it_up() -> None:
     assert run(d) == [10, 2]
 
 
-def test_it_takes_the_same_results_and_says_if_they_are_gone() -> None:
+def test_rerun_reuses_inputs_or_reports_them_gone() -> None:
     d = Driver()
     d.open_session(types=("echo", *Feature))
     d.submit(5)
@@ -162,7 +162,7 @@ def test_it_takes_the_same_results_and_says_if_they_are_gone() -> None:
     assert id_of(5).hex() in refusal.message
 
 
-def test_keys_of_the_old_one_do_not_stand_in_its_way_but_those_of_others_do() -> None:
+def test_rerun_conflicts_only_with_other_tasks_keys() -> None:
     d = ended("completed", 0, unique=("held", UNIQUE_PENDING), unique_ms=3_600_000)
     assert again(d, 2, 0) == 2
     d = ended("completed", 0, unique=("held", UNIQUE_PENDING))
@@ -175,14 +175,14 @@ def test_keys_of_the_old_one_do_not_stand_in_its_way_but_those_of_others_do() ->
 
 
 @pytest.mark.parametrize("rows", [[1], [0, 0], [0, 5]])
-def test_rows_must_be_there(rows: list[int]) -> None:
+def test_rerun_requires_existing_step_records(rows: list[int]) -> None:
     d = ended("completed", 0)
     before = d.digest()
     assert isinstance(again(d, 2, *rows), InvalidRequest)
     assert d.digest() == before
 
 
-def test_who_has_not_ended_is_no_worker_s_or_is_not_there_cannot() -> None:
+def test_rerun_rejects_unfinished_promise_or_missing_task() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -192,7 +192,7 @@ def test_who_has_not_ended_is_no_worker_s_or_is_not_there_cannot() -> None:
     assert isinstance(again(d, 9, of=3), NotFound)
 
 
-def test_an_entry_copies_as_much_as_one_task_may_remember(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rerun_copying_is_limited_per_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     d = ended("completed", 0)
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
     first, second = d.apply(c.RunAgain(id_of(2), id_of(1), [0]), c.RunAgain(id_of(3), id_of(1), [0])).responses
@@ -200,14 +200,14 @@ def test_an_entry_copies_as_much_as_one_task_may_remember(monkeypatch: pytest.Mo
     assert again(d, 3, 0) == 2
 
 
-def test_nor_does_it_copy_more_of_what_they_were_submitted_with(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rerun_spec_copying_is_limited_per_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     d = ended("completed", payload=bytes(1_000))
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
     answers = d.apply(*[c.RunAgain(id_of(n), id_of(1), []) for n in (2, 3)]).responses
     assert (answers[0], answers[1].__class__) == (2, Backpressure)
 
 
-def test_what_it_does_anew_is_not_undone_later_for_who_ran_it_again_before() -> None:
+def test_earlier_successor_does_not_compensate_repeated_steps() -> None:
     """That one may still fail, or has, and is not undone yet."""
     d = ended("failed", 10)
     again(d, 2, 0)
@@ -227,7 +227,7 @@ def test_what_it_does_anew_is_not_undone_later_for_who_ran_it_again_before() -> 
     assert run(d) == [10, 3]
 
 
-def test_a_function_that_waits_again_counts_its_runs_as_any() -> None:
+def test_resuspended_rerun_counts_attempts_normally() -> None:
     d = ended("failed", 0)
     again(d, 2, 0)
     ((id, fence),) = d.claim()

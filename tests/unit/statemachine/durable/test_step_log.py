@@ -40,7 +40,7 @@ def granted(d: Driver) -> list[Any]:
     return list(grant)
 
 
-def test_at_a_bound_nothing_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_step_log_rejects_appends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STEP_LOG_ROWS_MAX", 5)
     monkeypatch.setattr(limits, "STEP_LOG_BYTES_MAX", 100)
     monkeypatch.setattr(limits, "UNDOS_MAX", 1)
@@ -58,7 +58,7 @@ def test_at_a_bound_nothing_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 
 
-def test_who_asks_is_warned_before_the_bound() -> None:
+def test_explain_warns_near_step_limit() -> None:
     d, fence = running()
     remember(d, fence, 0, *[b"a"] * 999)
     for first in range(999, 7_999, 1_000):
@@ -69,7 +69,7 @@ def test_who_asks_is_warned_before_the_bound() -> None:
     assert all(part in why for part in ("step history", "8,000", "10,000"))
 
 
-def test_an_undo_that_cannot_be_one_is_refused_with_all_that_came_with_it() -> None:
+def test_invalid_undo_rejects_whole_append() -> None:
     d, fence = running()
     for wrong in (b"nonsense", encode(Spec(id_of(90), "undo", b"", debounce=("k", 1, 0)))):
         items: list[list[object]] = [[id_of(1), fence, n, b"", undo, False] for n, undo in enumerate([None, wrong])]
@@ -77,7 +77,7 @@ def test_an_undo_that_cannot_be_one_is_refused_with_all_that_came_with_it() -> N
     assert queries.read_steps(d.txn, id_of(1), b"") == ([], None)
 
 
-def test_what_has_no_room_in_a_grant_is_asked_for() -> None:
+def test_steps_beyond_grant_size_are_paged() -> None:
     d, fence = running()
     rows = [bytes((n,)) * (limits.GRANT_STEP_LOG_BYTES_MAX // 2 - 100) for n in range(12)]
     assert remember(d, fence, 0, *rows) == [APPLIED] * 12
@@ -95,14 +95,14 @@ def test_what_has_no_room_in_a_grant_is_asked_for() -> None:
 
 
 @pytest.mark.parametrize("number", [limits.STEP_LOG_ROWS_MAX, 1 << 30, (1 << 31) - 2, (1 << 31) - 1, (1 << 32) - 1])
-def test_behind_the_last_row_there_is_nothing(number: int) -> None:
+def test_reading_past_last_step_returns_nothing(number: int) -> None:
     d, fence = running()
     assert remember(d, fence, 0, b"a", undo=UNDO) == [APPLIED]
     d.execute(c.Checkpoint([[id_of(1), fence, 1, b"checkpoint"]]))
     assert queries.read_steps(d.txn, id_of(1), number.to_bytes(4)) == ([], None)
 
 
-def test_a_claim_of_tasks_with_large_memories_reads_few_of_them() -> None:
+def test_claim_reads_few_large_step_logs() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.STEPS))
     d.submit(*range(20))
@@ -139,7 +139,7 @@ class Reads:
         return rows
 
 
-def test_a_purge_leaves_nothing_and_stops_at_many_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_deletes_step_log_within_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 10_000)
     d, fence = running()
     remember(d, fence, 0, *[b"row"] * 10, undo=UNDO)
@@ -151,7 +151,7 @@ def test_a_purge_leaves_nothing_and_stops_at_many_rows(monkeypatch: pytest.Monke
     assert not d.txn.count(Table.HISTORY) - 1  # of task 2
 
 
-def test_who_takes_results_and_remembers_needs_a_worker_that_knows_both() -> None:
+def test_task_with_inputs_and_steps_needs_both_features() -> None:
     d = Driver()
     d.open_session(types=("echo", *Feature))
     d.submit(2)

@@ -44,7 +44,7 @@ def rows_at(d: Driver, id: bytes) -> int:
     return found
 
 
-def test_the_first_end_wakes_it_ahead_of_those_that_came_later() -> None:
+def test_first_finished_child_resumes_task_ahead_of_newer_tasks() -> None:
     d, fence = begun()
     d.submit(2, 3, priority=200)
     d.submit(4)
@@ -59,7 +59,7 @@ def test_the_first_end_wakes_it_ahead_of_those_that_came_later() -> None:
     assert (d.state(1), d.view(1)["attempt"]) == ("running", 1)
 
 
-def test_what_the_last_wait_left_behind_does_not_wake_it() -> None:
+def test_stale_wait_rows_do_not_resume_task() -> None:
     d, fence = begun()
     d.submit(2, 3, priority=200)
     wait(d, 1, fence, id_of(2), until_ms=d.now_ms + HOUR)
@@ -75,7 +75,7 @@ def test_what_the_last_wait_left_behind_does_not_wake_it() -> None:
     assert d.state(1) == "pending"
 
 
-def test_time_wakes_it_unless_something_else_has() -> None:
+def test_timer_resumes_task_unless_already_resumed() -> None:
     d, fence = begun()
     d.submit(2, priority=200)
     until_ms = d.now_ms + HOUR
@@ -89,7 +89,7 @@ def test_time_wakes_it_unless_something_else_has() -> None:
 
 
 @pytest.mark.parametrize("how", ["ended", "purged", "unknown", "group"])
-def test_what_is_over_wakes_it_in_the_same_entry(how: str) -> None:
+def test_finished_child_resumes_task_in_same_entry(how: str) -> None:
     d, fence = begun()
     id = id_of(2)
     if how == "group":
@@ -106,7 +106,7 @@ def test_what_is_over_wakes_it_in_the_same_entry(how: str) -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_both_may_be_reported_at_once(first: int) -> None:
+def test_parent_and_child_outcomes_share_a_report(first: int) -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2)
@@ -119,7 +119,7 @@ def test_both_may_be_reported_at_once(first: int) -> None:
     assert d.state(1) == "pending"
 
 
-def test_the_same_again_is_already() -> None:
+def test_repeated_wait_outcome_is_already() -> None:
     d, fence = begun()
     d.submit(2, priority=200)
     wait(d, 1, fence, id_of(2))
@@ -130,7 +130,7 @@ def test_the_same_again_is_already() -> None:
     assert wait(d, 1, fence, id_of(3))[0] == ReportOutcome.STALE
 
 
-def test_a_run_that_comes_no_further_is_an_attempt() -> None:
+def test_run_without_progress_counts_as_attempt() -> None:
     d, fence = begun()
     for attempt in range(1, limits.ATTEMPTS_DEFAULT):
         wait(d, 1, fence, until_ms=d.now_ms, is_further=False)
@@ -141,14 +141,14 @@ def test_a_run_that_comes_no_further_is_an_attempt() -> None:
     assert (shown["state"], shown["reason"], shown["error"][0]) == ("dead", "attempts", "NoProgress")
 
 
-def test_it_does_not_wait_for_itself() -> None:
+def test_task_cannot_await_itself() -> None:
     d, fence = begun()
     wait(d, 1, fence, id_of(1))
     assert d.state(1) == "dead"
 
 
 @pytest.mark.parametrize("is_further", [True, False])
-def test_a_circle_is_refused(is_further: bool) -> None:
+def test_await_cycle_is_rejected(is_further: bool) -> None:
     """For good, also in the last attempt."""
     d, fence = begun(retry=Retry(1))
     d.submit(2, depends_on=((id_of(1), ON_DONE),))
@@ -158,7 +158,7 @@ def test_a_circle_is_refused(is_further: bool) -> None:
 
 
 @pytest.mark.parametrize("ahead", [0, 300])
-def test_a_child_with_its_order_key_is_refused(ahead: int) -> None:
+def test_child_with_parents_order_key_is_rejected(ahead: int) -> None:
     d, fence = begun(order_key="ana")
     ids = list(range(10, 11 + ahead))
     d.submit(*ids[:-1])
@@ -168,7 +168,7 @@ def test_a_child_with_its_order_key_is_refused(ahead: int) -> None:
     assert f"{id_of(ids[-1]).hex()} needs the order key 'ana'" in d.view(1)["error"][1]
 
 
-def test_it_keeps_its_keys_but_takes_no_room() -> None:
+def test_suspended_task_keeps_keys_but_frees_capacity() -> None:
     d, fence = begun(order_key="ana", concurrency_key=("c", 1), unique=("u", 0))
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 1], ["concurrency", 1]]))
     wait(d, 1, fence, until_ms=d.now_ms + HOUR)
@@ -187,7 +187,7 @@ def test_it_keeps_its_keys_but_takes_no_room() -> None:
 
 
 @pytest.mark.parametrize("how", ["cancel", "deadline", "cancelled as it began to wait", "woken, and cancelled"])
-def test_what_is_its_own_ends_with_it(how: str) -> None:
+def test_children_end_with_suspended_task(how: str) -> None:
     d, fence = begun(deadline_ms=HOUR)
     d.submit(*range(2, 8))
     d.submit(8, depends_on=((id_of(4), ON_DONE),))
@@ -213,7 +213,7 @@ def test_what_is_its_own_ends_with_it(how: str) -> None:
     assert queries.next_due_ms(d.txn, Timer.WAKE, d.settings) is None
 
 
-def test_results_stay_until_it_has_run_again() -> None:
+def test_awaited_results_are_retained_until_next_run() -> None:
     d, fence = begun()
     d.submit(2, priority=200, result_ttl_ms=1_000)
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["finished_keep_ms", 1_000]]))
@@ -233,7 +233,7 @@ def test_results_stay_until_it_has_run_again() -> None:
 
 
 @pytest.mark.parametrize("is_group", [False, True])
-def test_what_is_kept_for_it_stays_until_it_has_ended(is_group: bool) -> None:
+def test_kept_for_task_is_retained_until_owner_ends(is_group: bool) -> None:
     """Through any number of waits for others."""
     d, fence = begun()
     child = Spec(id_of(2), "echo", b"", kept_for=id_of(1), priority=200)
@@ -259,7 +259,7 @@ def test_what_is_kept_for_it_stays_until_it_has_ended(is_group: bool) -> None:
 
 @pytest.mark.parametrize("is_group", [False, True])
 @pytest.mark.parametrize("is_own", [False, True])
-def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
+def test_kept_for_task_cannot_be_purged_manually(is_group: bool, is_own: bool) -> None:
     """What the function has submitted until it ends, anything else until it has run again."""
     d, fence = begun()
     children = [Spec(id_of(n), "echo", b"", priority=200) for n in (2, 3)]
@@ -296,7 +296,7 @@ def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
      [[[id_of(2), False]], None, None], [[[id_of(2), False]] * (limits.AWAITED_MAX + 1), None, True],
      [[[id_of(2), False]], None, True, [b"short"]], [[[id_of(2), False]], None, True, [], []]],
 )  # fmt: skip
-def test_a_body_that_makes_no_sense_is_refused(body: Any) -> None:
+def test_malformed_wait_body_is_rejected(body: Any) -> None:
     d, fence = begun()
     before = d.digest()
     assert isinstance(d.execute(c.Report(SESSION, [[id_of(1), fence, int(Outcome.WAIT), body]], 0)), InvalidRequest)
@@ -304,7 +304,7 @@ def test_a_body_that_makes_no_sense_is_refused(body: Any) -> None:
 
 
 @pytest.mark.parametrize("is_asleep", [True, False])
-def test_a_cancel_reaches_more_than_a_thousand(is_asleep: bool) -> None:
+def test_cancel_reaches_over_a_thousand_children(is_asleep: bool) -> None:
     d, fence = begun()
     ids = [id_of(n) for n in range(2, 2 + limits.AWAITED_MAX + 500)]
     for at in range(0, len(ids), 500):

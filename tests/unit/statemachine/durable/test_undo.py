@@ -46,7 +46,7 @@ def run(d: Driver) -> list[int]:
     return ran
 
 
-def test_the_last_step_is_undone_first_and_each_after_the_end_of_the_one_before() -> None:
+def test_undos_run_sequentially_in_reverse_order() -> None:
     d, fence = running(10, 0, 11, 12)
     d.fail(id_of(1), fence, permanent=True)
     assert [d.state(n) for n in (12, 11, 10)] == ["pending", "waiting", "waiting"]
@@ -54,7 +54,7 @@ def test_the_last_step_is_undone_first_and_each_after_the_end_of_the_one_before(
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) is None
 
 
-def test_an_undo_waits_for_what_it_undoes_if_that_still_runs() -> None:
+def test_undo_waits_for_its_running_step() -> None:
     d, fence = running()
     d.submit(2)
     ((_id, other),) = d.claim()
@@ -67,13 +67,13 @@ def test_an_undo_waits_for_what_it_undoes_if_that_still_runs() -> None:
     assert run(d) == [10], "what was never submitted does not hold it up"
 
 
-def test_what_completes_is_not_undone() -> None:
+def test_completed_task_is_not_compensated() -> None:
     d, fence = running(10)
     d.complete(id_of(1), fence)
     assert there(d, 10) == []
 
 
-def test_a_cancel_and_the_deadline_undo_at_once_where_nothing_runs() -> None:
+def test_cancel_and_deadline_compensate_idle_task_immediately() -> None:
     for end in ("cancel", "bulk", "deadline"):
         d, fence = running(10, deadline_ms=50_000)
         d.report(id_of(1), fence, Outcome.RELEASE)
@@ -88,7 +88,7 @@ def test_a_cancel_and_the_deadline_undo_at_once_where_nothing_runs() -> None:
         assert there(d, 10) == [10], end
 
 
-def test_an_attempt_that_was_cut_off_has_a_lease_to_notice() -> None:
+def test_interrupted_attempt_delays_undo_by_one_lease() -> None:
     d, _fence = running(10, deadline_ms=50_000)
     d.now_ms += 50_000
     d.advance(Timer.DEADLINE)
@@ -101,7 +101,7 @@ def test_an_attempt_that_was_cut_off_has_a_lease_to_notice() -> None:
     assert there(d, 10) == [10]
 
 
-def test_so_has_one_that_is_cancelled_when_its_last_attempt_was_timed_out() -> None:
+def test_cancel_after_timeout_delays_undo_by_one_lease() -> None:
     d, _fence = running(10, timeout_ms=5_000, retry=ONCE)
     d.now_ms += 5_000
     d.advance(Timer.TIMEOUT)
@@ -114,7 +114,7 @@ def test_so_has_one_that_is_cancelled_when_its_last_attempt_was_timed_out() -> N
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_so_has_one_that_was_timed_out(is_cancelled: bool) -> None:
+def test_timeout_delays_undo_by_one_lease(is_cancelled: bool) -> None:
     d, _fence = running(10, timeout_ms=5_000, retry=ONCE, undo_after_ms=0)
     if is_cancelled:
         d.execute(c.Cancel([id_of(1)], 10_000))
@@ -126,7 +126,7 @@ def test_so_has_one_that_was_timed_out(is_cancelled: bool) -> None:
     assert there(d, 10) == [10]
 
 
-def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
+def test_exhausted_task_can_be_retried_for_a_day() -> None:
     d, fence = running(10)
     d.make_dead(2)
     d.report(id_of(1), fence, Outcome.FAIL, [["E", "m", "t"], False, 0])
@@ -156,7 +156,7 @@ def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
     assert "`tq run-again`" in refused[1]
 
 
-def test_a_cancel_of_a_dead_task_begins_at_once() -> None:
+def test_cancelling_dead_task_starts_undo() -> None:
     d, fence = running(10, retry=ONCE)
     d.fail(id_of(1), fence)
     assert (d.state(1), there(d, 10)) == ("dead", [])
@@ -168,7 +168,7 @@ def test_a_cancel_of_a_dead_task_begins_at_once() -> None:
     assert run(d) == [10]
 
 
-def test_a_failure_of_what_it_waited_for_leaves_time_to_retry_both() -> None:
+def test_child_failure_leaves_time_to_retry() -> None:
     d, fence = running(10)
     body = [["E", "m", "t"], True, None, True]
     assert d.report(id_of(1), fence, Outcome.FAIL, body) == 0
@@ -180,7 +180,7 @@ def test_a_failure_of_what_it_waited_for_leaves_time_to_retry_both() -> None:
     assert there(d, 10) == [10]
 
 
-def test_a_task_may_say_how_long_it_can_be_retried() -> None:
+def test_undo_delay_is_configurable() -> None:
     for own_ms, at_once in ((0, [10]), (5_000, [])):
         d, fence = running(10, retry=ONCE, undo_after_ms=own_ms)
         d.fail(id_of(1), fence)
@@ -190,7 +190,7 @@ def test_a_task_may_say_how_long_it_can_be_retried() -> None:
         assert there(d, 10) == [10]
 
 
-def test_retention_and_purges_of_many_wait_until_all_is_undone() -> None:
+def test_retention_and_bulk_purge_wait_for_undos() -> None:
     d, fence = running(10, retry=ONCE, queue="default")
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["dead_keep_ms", 1_000]]))
     d.fail(id_of(1), fence)
@@ -212,7 +212,7 @@ def test_retention_and_purges_of_many_wait_until_all_is_undone() -> None:
     assert d.execute(c.JobStep(operation, 500))["done"] == 1
 
 
-def test_a_full_queue_holds_them_up_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_blocks_undos_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     d, fence = running(10, 11, 12)
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 1]]))
     d.fail(id_of(1), fence, permanent=True)
@@ -230,9 +230,7 @@ def test_a_full_queue_holds_them_up_in_their_order(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("slice_", [20, 1_000])
-def test_what_is_refused_for_good_is_told_and_the_next_one_follows(
-    monkeypatch: pytest.MonkeyPatch, slice_: int
-) -> None:
+def test_rejected_undo_is_reported_and_skipped(monkeypatch: pytest.MonkeyPatch, slice_: int) -> None:
     monkeypatch.setattr(limits, "DEPENDENTS_SLICE", slice_)
     d, fence = running(10, 11, 1, 12, 13)  # 1: it would wait for itself
     d.submit(12, type="other")
@@ -248,7 +246,7 @@ def test_what_is_refused_for_good_is_told_and_the_next_one_follows(
     assert {key[:16] for key, _ in d.txn.scan(Table.HISTORY, b"", None, 100)} == set()
 
 
-def test_no_room_for_names_holds_them_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_name_table_blocks_undos(monkeypatch: pytest.MonkeyPatch) -> None:
     d, fence = running(10)
     undo = encode(Spec(id_of(11), "new", b""))
     d.execute(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
@@ -262,7 +260,7 @@ def test_no_room_for_names_holds_them_up(monkeypatch: pytest.MonkeyPatch) -> Non
     assert there(d, 10, 11) == [10, 11]
 
 
-def test_many_are_submitted_in_slices_by_entries_of_any_format(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undos_are_submitted_in_slices_in_any_format(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DEPENDENTS_SLICE", 20)
     d, fence = running(10, 11, 12, 13, 14, 15, 16)
     d.format = None
@@ -273,7 +271,7 @@ def test_many_are_submitted_in_slices_by_entries_of_any_format(monkeypatch: pyte
     assert run(d) == [16, 15, 14, 13, 12, 11, 10]
 
 
-def test_an_undo_takes_the_task_that_it_undoes() -> None:
+def test_undo_receives_its_step_as_input() -> None:
     d, fence = running(10)
     d.fail(id_of(1), fence, permanent=True)
     answer: Any = d.execute(c.Claim(SESSION, d.index, [], 1))
@@ -283,7 +281,7 @@ def test_an_undo_takes_the_task_that_it_undoes() -> None:
     assert queries.read_steps(d.txn, id_of(1), b"")[0]
 
 
-def test_what_it_had_begun_is_cancelled_before_its_undo_waits_for_that(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_children_are_cancelled_before_undo_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """However many they are."""
     monkeypatch.setattr(limits, "DEPENDENTS_SLICE", 2)
     d, fence = running()
@@ -299,7 +297,7 @@ def test_what_it_had_begun_is_cancelled_before_its_undo_waits_for_that(monkeypat
 
 
 @pytest.mark.parametrize("slice_", [10, 1_000])
-def test_an_undo_that_is_another_task_by_its_key_has_its_place(monkeypatch: pytest.MonkeyPatch, slice_: int) -> None:
+def test_deduplicated_undo_keeps_its_position(monkeypatch: pytest.MonkeyPatch, slice_: int) -> None:
     monkeypatch.setattr(limits, "DEPENDENTS_SLICE", slice_)
     d, fence = running(10)
     d.submit(20, unique=("ana", UNIQUE_PENDING), delay_ms=1_000)
@@ -314,7 +312,7 @@ def test_an_undo_that_is_another_task_by_its_key_has_its_place(monkeypatch: pyte
     assert run(d) == [20, 10]
 
 
-def test_an_entry_reads_no_more_of_them_than_it_may(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_submission_respects_read_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1)
     d, fence = running(*range(10, 30))
     txn = d.machine._txn = CountingTxn(d.txn)  # type: ignore[assignment]
@@ -325,7 +323,7 @@ def test_an_entry_reads_no_more_of_them_than_it_may(monkeypatch: pytest.MonkeyPa
     assert run(d) == list(range(29, 9, -1))
 
 
-def test_what_many_were_submitted_with_is_read_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_specs_are_read_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """To know when each is undone."""
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
     d = Driver()
@@ -337,7 +335,7 @@ def test_what_many_were_submitted_with_is_read_in_slices(monkeypatch: pytest.Mon
     assert [d.advance(Timer.TIMEOUT), d.advance(Timer.TIMEOUT)] == [2, 1]
 
 
-def test_a_queue_that_is_full_for_long_is_asked_less_often() -> None:
+def test_undo_backs_off_while_queue_is_full() -> None:
     d, fence = running(10)
     d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 0]]))
     d.fail(id_of(1), fence, permanent=True)

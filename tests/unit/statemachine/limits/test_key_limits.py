@@ -40,7 +40,7 @@ def ring(d: Driver) -> int:
     return entries
 
 
-def test_tasks_behind_a_limit_are_not_looked_at() -> None:
+def test_blocked_tasks_are_not_read() -> None:
     d = opened()
     d.submit(*range(500), concurrency_key=("k", 2))
     assert ready(d) == 1
@@ -52,7 +52,7 @@ def test_tasks_behind_a_limit_are_not_looked_at() -> None:
     assert d.queues()[0]["pending"]["normal"] == 498
 
 
-def test_a_key_with_many_lanes_moves_a_part_of_them_at_a_time() -> None:
+def test_key_with_many_lanes_updates_in_batches() -> None:
     d = opened()
     for n in range(300):
         d.submit(n, concurrency_key=("all", 2), rate_key=(f"customer {n}", "1/h"))
@@ -67,7 +67,7 @@ def test_a_key_with_many_lanes_moves_a_part_of_them_at_a_time() -> None:
     assert [int.from_bytes(id, "big") for id, _ in done] == list(range(300)), "in order, and none was forgotten"
 
 
-def test_many_that_are_held_up_elsewhere_do_not_hide_one_that_may_start() -> None:
+def test_blocked_tasks_do_not_hide_a_ready_task() -> None:
     d = opened()
     for n in range(150):
         d.submit(n, concurrency_key=("all", 1), rate_key=(f"customer {n}", "1/h"))
@@ -81,7 +81,7 @@ def test_many_that_are_held_up_elsewhere_do_not_hide_one_that_may_start() -> Non
     assert [id for id, _ in d.claim(10)] == [id_of(2_000)]
 
 
-def test_a_closed_limit_is_left_alone_however_many_types_wait_behind_it() -> None:
+def test_closed_limit_is_not_visited_per_type() -> None:
     d = Driver()
     types = [f"type{n}" for n in range(limits.KEY_LIMIT_SLICE_TASKS + 1)]
     d.open_session(types=tuple(types))
@@ -92,7 +92,7 @@ def test_a_closed_limit_is_left_alone_however_many_types_wait_behind_it() -> Non
     assert (queries.next_due_ms(d.txn, Timer.KEY_LIMIT, d.machine.settings) or 0) > d.now_ms
 
 
-def test_other_numbers_of_a_queue_reach_all_of_its_keys() -> None:
+def test_queue_limit_change_applies_to_all_keys() -> None:
     d = opened()
     for n in range(250):
         d.submit(2 * n, 2 * n + 1, concurrency_key=(f"k{n}", 0))
@@ -103,7 +103,7 @@ def test_other_numbers_of_a_queue_reach_all_of_its_keys() -> None:
     assert len(d.claim(1_000)) == 250
 
 
-def test_what_holds_a_task_up_is_named() -> None:
+def test_explain_names_the_blocking_limit() -> None:
     d = opened()
     d.submit(1, 2, concurrency_key=("k", 1))
     d.submit(3, 4, order_key="o")
@@ -115,7 +115,7 @@ def test_what_holds_a_task_up_is_named() -> None:
     assert blocking_limit(d, 6) == {"name": "rate_key", "value": "r", "rate": "1/m", "opens_in_ms": 60_000}
 
 
-def test_nothing_is_left_of_keys_that_nobody_has() -> None:
+def test_unused_keys_leave_no_rows() -> None:
     d = opened()
     for n in range(20):
         d.submit(n, concurrency_key=(f"k{n}", n % 2), rate_key=(f"r{n}", "1/s"), order_key=f"o{n}", fair_key=f"f{n}")
@@ -127,7 +127,7 @@ def test_nothing_is_left_of_keys_that_nobody_has() -> None:
     assert left == {keys.fair_mark()[:2], b"fk"}, "of turns, until the name of the queue is forgotten"
 
 
-def test_listed_as_pending() -> None:
+def test_blocked_task_is_listed_as_pending() -> None:
     d = opened()
     d.submit(1, 2, 3, concurrency_key=("k", 1))
     d.claim(1)
@@ -135,7 +135,7 @@ def test_listed_as_pending() -> None:
     assert {task["id"] for task in found} == {id_of(2), id_of(3)}
 
 
-def test_listed_once() -> None:
+def test_limited_task_is_listed_once() -> None:
     d = opened()
     d.submit(1, 2, 3, concurrency_key=("k", 2))
     (id, fence), _ = d.claim(2)
@@ -144,7 +144,7 @@ def test_listed_once() -> None:
     assert [task["id"] for task in found] == [id_of(3), id_of(2), id_of(1)]
 
 
-def test_another_rate_holds_at_once() -> None:
+def test_key_rate_change_applies_immediately() -> None:
     d = opened(key_rate="1/h")
     d.submit(1, 2, rate_key=("of the queue", ""))
     d.submit(3, 4, rate_key=("own", "2/h"))
@@ -157,7 +157,7 @@ def test_another_rate_holds_at_once() -> None:
     assert [id for id, _ in d.claim(4)] == [id_of(2), id_of(4)]
 
 
-def test_one_that_was_in_reach_when_its_limit_closed_steps_back_from_a_claim() -> None:
+def test_claim_hides_head_whose_limit_closed() -> None:
     d = Driver()
     d.open_session(types=("echo", "other"))
     for n in range(6):  # the later ones come first, so all are in reach

@@ -31,7 +31,7 @@ def blocking_limit(d: Driver, n: int) -> Any:
     return queries.explain(d.txn, id_of(n), d.now_ms, None)[1].get("limit")
 
 
-def test_who_waits_is_woken_for_what_may_start() -> None:
+def test_waiters_are_woken_only_for_claimable_tasks() -> None:
     d = opened(concurrency=2)
     spec = [c.Submit([])]
     assert d.apply(*spec).ready == {}
@@ -46,7 +46,7 @@ def test_who_waits_is_woken_for_what_may_start() -> None:
     assert limit(d, concurrency=None) == {(0, 0): 3}
 
 
-def test_nothing_is_written_while_a_limit_holds() -> None:
+def test_blocked_claim_writes_nothing() -> None:
     d = opened(rate="10/s")
     d.submit(1, 2)
     assert len(d.claim(2)) == 1
@@ -65,7 +65,7 @@ def test_nothing_is_written_while_a_limit_holds() -> None:
     assert queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings) is None, "nobody waits"
 
 
-def test_a_queue_without_a_rate_leaves_nothing_behind() -> None:
+def test_queue_without_rate_leaves_no_rows() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2)
@@ -79,14 +79,14 @@ def test_a_queue_without_a_rate_leaves_nothing_behind() -> None:
     assert before != d.digest(), "log time and format"
 
 
-def test_tasks_of_a_limited_queue_do_not_wait_at_a_worker() -> None:
+def test_limited_queue_is_not_prefetched() -> None:
     d = opened(concurrency=5)
     d.submit(1, 2, 3)
     ahead = [len(d.execute(c.ClaimAhead(SESSION, seq, [], 3, slots))) for seq, slots in ((100, 1), (101, 0), (102, 2))]
     assert ahead == [1, 0, 2]
 
 
-def test_another_rate_holds_at_once() -> None:
+def test_queue_rate_change_applies_immediately() -> None:
     d = opened(rate="1/h")
     d.submit(1, 2)
     assert len(d.claim(2)) == 1
@@ -97,7 +97,7 @@ def test_another_rate_holds_at_once() -> None:
     assert len(d.claim(2)) == 1
 
 
-def test_an_entry_looks_only_at_limits_of_queues_that_it_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_entry_checks_only_limits_of_changed_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be one for each customer."""
     d = Driver()
     for n in range(5):

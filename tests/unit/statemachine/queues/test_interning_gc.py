@@ -32,7 +32,7 @@ def come_and_go(d: Driver, *ns: int) -> Any:
     return answer
 
 
-def test_there_is_room_again_when_names_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_collecting_names_frees_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 5)
     d = Driver()
     assert come_and_go(d, *range(5)) == [0] * 5
@@ -46,7 +46,7 @@ def test_there_is_room_again_when_names_are_gone(monkeypatch: pytest.MonkeyPatch
         d.restart()
 
 
-def test_a_type_that_comes_again_is_claimed_by_the_sessions_that_have_it() -> None:
+def test_recreated_type_is_claimable_by_existing_sessions() -> None:
     d = Driver()
     d.open_session(types=("type-1", "echo"), queues=("queue-1", "default"))
     come_and_go(d, 1, 2)
@@ -56,7 +56,7 @@ def test_a_type_that_comes_again_is_claimed_by_the_sessions_that_have_it() -> No
     assert [id for id, _ in d.claim()] == [id_of(3)]
 
 
-def test_events_of_a_forgotten_queue_still_have_its_name() -> None:
+def test_events_keep_name_of_collected_queue() -> None:
     d = Driver()
     come_and_go(d, 1, 2)
     queue, type_ = d.machine.queue_number("queue-1"), d.machine.lane_number("type-1")
@@ -69,7 +69,7 @@ def test_events_of_a_forgotten_queue_still_have_its_name() -> None:
 
 
 @pytest.mark.parametrize("at", range(1, 12))
-def test_a_restart_within_a_sweep_changes_nothing(at: int) -> None:
+def test_restart_during_sweep_changes_nothing(at: int) -> None:
     digests = []
     for is_restarted in (False, True):
         d = Driver()
@@ -91,7 +91,7 @@ def test_a_restart_within_a_sweep_changes_nothing(at: int) -> None:
     assert digests[0] == digests[1]
 
 
-def test_numbers_do_not_end_before_there_are_four_thousand_million() -> None:
+def test_name_numbers_span_32_bits() -> None:
     d = Driver()
     names = NameTable(d.txn, keys.KIND_QUEUE)
     names._last = (1 << 32) - 2

@@ -27,7 +27,7 @@ def change(*changes: list[Any], before: QueueSettings = DEFAULT, by: str = "ana"
     return apply_changes(before, list(changes), by, now_ms)
 
 
-def test_all_of_them_at_once() -> None:
+def test_all_settings_can_be_set_together() -> None:
     settings = change(*ALL)
     assert settings == QueueSettings(Pause("ana", 9, "why"), 5, 1, 2, 0, Retry(3, 1, 2_000, 5, 0), 0, 7)
     shown = settings.to_view()
@@ -37,13 +37,13 @@ def test_all_of_them_at_once() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name, _ in ALL if name != "reason"])
-def test_each_by_itself_and_back(name: str) -> None:
+def test_each_setting_can_be_set_and_reset(name: str) -> None:
     others = change(*[pair for pair in ALL if pair[0] != name and (name != "paused" or pair[0] != "reason")])
     assert change([name, None], before=change(*ALL)) == others
     assert change(*[[n, None] for n, _ in ALL], before=change(*ALL)) == DEFAULT
 
 
-def test_a_pause_is_the_last_one_s_unless_it_says_the_same() -> None:
+def test_new_pause_replaces_old_unless_identical() -> None:
     first = change(["paused", True], ["reason", "why"])
     assert change(["paused", True], ["reason", "why"], before=first, now_ms=50) == first
     assert change(["paused", True], before=first, now_ms=50).pause == Pause("ana", 50, None)
@@ -62,19 +62,19 @@ def test_a_pause_is_the_last_one_s_unless_it_says_the_same() -> None:
         ("dead_keep_ms", 1.5), ("retry", [1]), ("retry", [0, 1, 2_000, 5, 0]), ("retry", 5),
     ],
 )  # fmt: skip
-def test_what_is_out_of_bounds_is_named(name: str, value: Any) -> None:
+def test_out_of_range_setting_is_named(name: str, value: Any) -> None:
     with pytest.raises(InvalidRequest) as error:
         change([name, value])
     assert error.value.detail["field"].split(".")[0] == name
 
 
 @pytest.mark.parametrize("reason", ["", " x", "a\nb", "\x1b[31m", "x" * 501, 5])
-def test_a_reason_can_be_shown(reason: Any) -> None:
+def test_pause_reason_must_be_printable(reason: Any) -> None:
     with pytest.raises(InvalidRequest, match="reason"):
         change(["paused", True], ["reason", reason])
 
 
-def test_a_reason_goes_with_a_pause() -> None:
+def test_reason_requires_pause() -> None:
     for paused in ([], [["paused", False]], [["paused", None]]):
         with pytest.raises(InvalidRequest, match=r"reason is 'why'.*pause"):
             change(*paused, ["reason", "why"])
@@ -82,7 +82,7 @@ def test_a_reason_goes_with_a_pause() -> None:
 
 
 @pytest.mark.parametrize("name", ["rate", "concurrency", "key_rate"])
-def test_what_came_later_is_refused_by_name_in_older_entries(name: str) -> None:
+def test_newer_setting_is_rejected_in_older_format(name: str) -> None:
     with pytest.raises(Unsupported, match=name) as error:
         apply_changes(DEFAULT, [["max_length", 5], [name, None]], "ana", 9, 2)
     assert error.value.detail == {"field": name}
@@ -93,14 +93,14 @@ def test_what_came_later_is_refused_by_name_in_older_entries(name: str) -> None:
 LIMITS = {"concurrency": 8, "key_concurrency": 1, "rate": "100/s", "key_rate": "5/m burst 2", "wait_max_ms": 60_000}
 
 
-def test_limits_are_shown_where_they_are_set() -> None:
+def test_view_includes_only_limits_that_are_set() -> None:
     settings = change(*[list(pair) for pair in LIMITS.items()])
     assert {name: settings.to_view()[name] for name in LIMITS} == LIMITS
     assert not LIMITS.keys() & DEFAULT.to_view().keys()
     assert change(*[[name, None] for name in LIMITS], before=settings) == DEFAULT
 
 
-def test_what_is_unknown_or_said_twice() -> None:
+def test_unknown_or_repeated_setting_is_rejected() -> None:
     with pytest.raises(Unsupported, match="'colour'"):
         change(["colour", "red"])
     with pytest.raises(InvalidRequest, match="once"):
@@ -119,7 +119,7 @@ settings = st.builds(
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), settings), max_size=6))
-def test_what_is_put_is_there_after_a_restart(steps: list[tuple[int, QueueSettings]]) -> None:
+def test_settings_survive_restart(steps: list[tuple[int, QueueSettings]]) -> None:
     d = Driver()
     digest = d.digest()
     rules = QueueSettingsIndex(d.txn)
@@ -147,7 +147,7 @@ def test_what_is_put_is_there_after_a_restart(steps: list[tuple[int, QueueSettin
     }
 
 
-def test_rules_are_where_the_hot_paths_look() -> None:
+def test_settings_index_serves_fast_paths() -> None:
     d = Driver()
     rules = QueueSettingsIndex(d.txn)
     rules.put(d.txn, 1, change(["paused", True]))

@@ -40,7 +40,7 @@ def row(d: Driver, queue: str = "mail") -> dict[str, Any] | None:
 # ---- the command ----------------------------------------------------------------------------------------
 
 
-def test_a_queue_may_be_set_before_its_first_task_and_goes_without_a_trace() -> None:
+def test_empty_queue_can_be_configured_and_reset() -> None:
     d = Driver()
     assert set_queue(d, max_length=None)["max_length"] is None
     assert d.machine.queue_number("mail") is None, "nothing was said: not even the name is kept"
@@ -65,7 +65,7 @@ def test_a_queue_is_listed_while_it_has_tasks_or_settings() -> None:
     assert row(d) is None
 
 
-def test_an_operation_is_done_once() -> None:
+def test_settings_operation_is_idempotent() -> None:
     d = Driver()
     first = command(d, max_length=5)
     answer = d.execute(first)
@@ -82,7 +82,7 @@ def test_an_operation_is_done_once() -> None:
     ("changes", "error"),
     [({"colour": 1}, Unsupported), ({"max_length": -1}, InvalidRequest), ({"paused": True, "max_length": ""}, InvalidRequest)],
 )  # fmt: skip
-def test_what_is_refused_changes_nothing(changes: dict[str, Any], error: type[Exception]) -> None:
+def test_rejected_settings_change_nothing(changes: dict[str, Any], error: type[Exception]) -> None:
     d = Driver()
     set_queue(d, max_length=5)
     digest = d.digest()
@@ -93,14 +93,14 @@ def test_what_is_refused_changes_nothing(changes: dict[str, Any], error: type[Ex
 @pytest.mark.parametrize(
     ("queue", "by"), [("", "ana"), (" mail", "ana"), ("m" * 129, "ana"), ("mail", ""), ("mail", "a\nb")]
 )
-def test_names_are_names(queue: str, by: str) -> None:
+def test_queue_names_are_validated(queue: str, by: str) -> None:
     d = Driver()
     answer = d.execute(command(d, queue, by, max_length=5))
     assert isinstance(answer, InvalidRequest)
     assert answer.detail["field"] in ("queue", "by")
 
 
-def test_there_is_room_for_so_many_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_name_count_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 1)
     d = Driver()
     assert set_queue(d, max_length=5)["max_length"] == 5
@@ -108,7 +108,7 @@ def test_there_is_room_for_so_many_names(monkeypatch: pytest.MonkeyPatch) -> Non
     assert set_queue(d, max_length=6)["max_length"] == 6
 
 
-def test_events_tell_who_did_what() -> None:
+def test_settings_events_name_the_actor() -> None:
     d = Driver()
     told = d.apply(
         command(d, paused=True, reason="deploy", max_length=5),
@@ -164,7 +164,7 @@ def test_what_is_told_at_a_resumption_has_the_same_order_on_every_node() -> None
     assert len(answers[0].ready) == 3
 
 
-def test_the_order_of_queues_in_a_claim_stays_without_the_paused_one() -> None:
+def test_claim_order_skips_paused_queue() -> None:
     d = Driver()
     d.open_session(queues=("a", "b", "c"))
     for n, queue in enumerate("cba"):
@@ -173,7 +173,7 @@ def test_the_order_of_queues_in_a_claim_stays_without_the_paused_one() -> None:
     assert [id for id, _ in d.claim(9)] == [id_of(2), id_of(0)]
 
 
-def test_time_goes_on_in_a_paused_queue() -> None:
+def test_timers_fire_in_paused_queue() -> None:
     d = Driver()
     d.open_session(queues=("mail",))
     d.submit(1, queue="mail", expires_in_ms=5)
@@ -188,7 +188,7 @@ def test_time_goes_on_in_a_paused_queue() -> None:
 # ---- full ---------------------------------------------------------------------------------------------
 
 
-def test_a_full_queue_says_how_full_it_is_and_when_to_come_again() -> None:
+def test_queue_full_error_has_length_and_retry_time() -> None:
     d = Driver()
     set_queue(d, max_length=2)
     assert d.submit(1, 2, queue="mail") == [0, 0]
@@ -199,7 +199,7 @@ def test_a_full_queue_says_how_full_it_is_and_when_to_come_again() -> None:
     assert error[6] == {"queue": "mail", "length": 2, "max_length": 2}
 
 
-def test_a_batch_in_bulk_fits_or_is_looked_at_one_by_one() -> None:
+def test_batch_exceeding_length_uses_general_path() -> None:
     d = Driver()
     set_queue(d, max_length=5)
     specs = [encode(Spec(id_of(n), "echo", b"", ["default", "mail"][n % 2])) for n in range(12)]
@@ -209,7 +209,7 @@ def test_a_batch_in_bulk_fits_or_is_looked_at_one_by_one() -> None:
     assert [item if item == 0 else item[0] for item in answer] == [1] * 10 + [0, SubmitOutcome.QUEUE_FULL]
 
 
-def test_a_refused_atomic_batch_leaves_nothing() -> None:
+def test_rejected_atomic_batch_writes_nothing() -> None:
     d = Driver()
     set_queue(d, max_length=1)
     digest = d.digest()
@@ -219,7 +219,7 @@ def test_a_refused_atomic_batch_leaves_nothing() -> None:
     assert d.submit(1, queue="mail", atomic=True) == [0]
 
 
-def test_what_waits_for_another_try_counts_and_what_runs_does_not() -> None:
+def test_queue_length_counts_retrying_but_not_running_tasks() -> None:
     d = Driver()
     d.open_session(queues=("mail",))
     set_queue(d, max_length=1)
@@ -236,7 +236,7 @@ def test_what_waits_for_another_try_counts_and_what_runs_does_not() -> None:
 # ---- defaults ------------------------------------------------------------------------------------------
 
 
-def test_what_is_written_out_is_said_even_if_it_is_the_built_in_value() -> None:
+def test_explicit_builtin_value_overrides_queue_default() -> None:
     d = Driver()
     d.open_session(queues=("mail",))
     set_queue(d, retry=[1, 0, 1_000, 0, 0], result_ttl_ms=5)
@@ -250,7 +250,7 @@ def test_what_is_written_out_is_said_even_if_it_is_the_built_in_value() -> None:
     assert (d.view(1)["result"], d.view(2)["result"]) == (b"r", None)
 
 
-def test_a_tombstone_remembers_what_was_sent() -> None:
+def test_tombstone_hashes_submitted_spec() -> None:
     d = Driver()
     set_queue(d, timeout_ms=5)
     d.submit(1, queue="mail")
@@ -261,7 +261,7 @@ def test_a_tombstone_remembers_what_was_sent() -> None:
     assert d.submit(1, queue="mail", timeout_ms=5)[0][0] == SubmitOutcome.CONFLICT
 
 
-def test_defaults_go_with_a_task_through_every_state() -> None:
+def test_queue_defaults_persist_across_states() -> None:
     """The tail of its header has unique key, what was given, session and worker, in this order."""
     d = Driver()
     d.open_session(queues=("mail",))
@@ -289,7 +289,7 @@ def ended(d: Driver, *ns: int, queue: str) -> None:
     d.execute(c.Cancel([id_of(n) for n in ns], 0))
 
 
-def test_own_retention_does_not_stand_in_the_way_of_the_common_one() -> None:
+def test_queue_retention_does_not_block_global_retention() -> None:
     """Tasks that are kept longer are walked over once, and then never again."""
     d = Driver()
     set_queue(d, finished_keep_ms=9 * DAY_MS)
@@ -311,7 +311,7 @@ def test_own_retention_does_not_stand_in_the_way_of_the_common_one() -> None:
     assert d.txn.count(Table.TASKS) == 0
 
 
-def test_own_retention_is_not_counted_against_the_number_that_is_kept() -> None:
+def test_queue_retention_is_exempt_from_count_limit() -> None:
     d = Driver(Settings(finished_keep_tasks=2))
     set_queue(d, finished_keep_ms=9 * DAY_MS)
     ended(d, *range(5), queue="mail")
@@ -324,7 +324,7 @@ def test_own_retention_is_not_counted_against_the_number_that_is_kept() -> None:
     assert d.txn.count(Table.TASKS) == 7
 
 
-def test_nothing_is_passed_over_in_the_millisecond_in_which_tasks_end() -> None:
+def test_retention_does_not_skip_within_current_millisecond() -> None:
     """A task that ends then may have a lower id, and would stand before the place that was passed."""
     d = Driver(Settings(finished_keep_tasks=0))
     set_queue(d, finished_keep_ms=DAY_MS)
@@ -344,7 +344,7 @@ def why(d: Driver, n: int) -> tuple[str, dict[str, Any]]:
     return queries.explain(d.txn, id_of(n), d.now_ms, {("mail", "echo")})
 
 
-def test_explain_tells_of_the_pause() -> None:
+def test_explain_reports_pause() -> None:
     d = Driver()
     d.open_session(queues=("mail",))
     set_queue(d, paused=True, reason="deploy of v2")
@@ -362,7 +362,7 @@ def test_explain_tells_of_the_pause() -> None:
     assert "paused" not in why(d, 1)[0]
 
 
-def test_explain_tells_of_a_full_queue() -> None:
+def test_explain_reports_full_queue() -> None:
     d = Driver()
     set_queue(d, max_length=2)
     d.submit(1, 2, queue="mail")
@@ -371,7 +371,7 @@ def test_explain_tells_of_a_full_queue() -> None:
     assert (facts["queue_length"], facts["queue_max_length"]) == (2, 2)
 
 
-def test_settings_are_state() -> None:
+def test_settings_are_part_of_the_state() -> None:
     d = Driver()
     digest = d.digest()
     number = set_queue(d, max_length=5) and d.machine.queue_number("mail")

@@ -9,7 +9,7 @@ from tq.statemachine.schedules import app_declared
 from tq.statemachine.schedules.schedule_spec import NO_ID
 
 
-def test_the_end_of_one_of_many_workers_looks_at_no_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ending_one_of_many_sessions_reads_no_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     """They may all end at once, and have the same ones."""
     driver = Driver()
     plan = {"expression": "@daily", "task": encode(Spec(NO_ID, "echo", b""))}

@@ -36,7 +36,7 @@ def work(d: Driver, operation: bytes, limit: int = 500) -> dict[str, Any]:
     raise AssertionError("it does not end")
 
 
-def test_a_cancel_ends_what_waits_and_asks_what_runs() -> None:
+def test_cancel_job_ends_queued_and_signals_running_tasks() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2, 3, 4, 5)
@@ -50,7 +50,7 @@ def test_a_cancel_ends_what_waits_and_asks_what_runs() -> None:
     assert d.advance(Timer.GRACE) == 1
 
 
-def test_a_cancel_leaves_alone_what_came_later_whatever_its_id() -> None:
+def test_cancel_job_ignores_later_tasks_regardless_of_id() -> None:
     d = Driver()
     d.submit(5)
     operation = begin(d, JOB_CANCEL)
@@ -60,7 +60,7 @@ def test_a_cancel_leaves_alone_what_came_later_whatever_its_id() -> None:
     assert [d.state(n) for n in (4, 5, 6)] == ["pending", "cancelled", "pending"]
 
 
-def test_a_job_may_mean_an_earlier_time() -> None:
+def test_job_accepts_earlier_cutoff() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(2)
@@ -76,7 +76,7 @@ def test_a_job_may_mean_an_earlier_time() -> None:
     assert [d.state(n) for n in (1, 3, 4)] == ["cancelled", "pending", "dead"]
 
 
-def test_a_time_to_come_is_now() -> None:
+def test_future_cutoff_is_clamped_to_now() -> None:
     d = Driver()
     operation = begin(d, JOB_CANCEL, as_of_ms=d.now_ms + 1_000)
     d.now_ms += 500
@@ -84,7 +84,7 @@ def test_a_time_to_come_is_now() -> None:
     assert work(d, operation)["done"] == 0
 
 
-def test_a_cancel_passes_over_much_in_one_slice_and_goes_on_after_a_restart() -> None:
+def test_cancel_job_scans_widely_and_survives_restart() -> None:
     d = Driver()
     d.submit(*range(100))
     d.execute(c.Cancel([id_of(n) for n in range(20, 100)], 0))
@@ -97,7 +97,7 @@ def test_a_cancel_passes_over_much_in_one_slice_and_goes_on_after_a_restart() ->
     assert work(d, operation, 10)["done"] == 20
 
 
-def test_a_limit_ends_a_cancel_with_the_newest() -> None:
+def test_limited_cancel_job_takes_newest_tasks() -> None:
     d = Driver()
     d.submit(1, 2, 3)
     status = work(d, begin(d, JOB_CANCEL, limit=2))
@@ -114,7 +114,7 @@ def test_large_histories_and_specs_make_slices_smaller(monkeypatch: pytest.Monke
     assert work(d, operation)["done"] == 7
 
 
-def test_a_stop_keeps_what_was_done() -> None:
+def test_stopping_job_keeps_its_work() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(*range(5))
@@ -128,7 +128,7 @@ def test_a_stop_keeps_what_was_done() -> None:
     assert isinstance(d.execute(c.JobStop(d.new_operation_id(), "ben")), NotFound)
 
 
-def test_a_stop_ends_what_an_older_node_began() -> None:
+def test_legacy_job_can_be_stopped() -> None:
     d = Driver()
     operation = d.new_operation_id()
     d.execute(c.JobStart(operation, JOB_PURGE, ALL))
@@ -136,7 +136,7 @@ def test_a_stop_ends_what_an_older_node_began() -> None:
     assert d.execute(c.JobBegin(operation, JOB_PURGE, ALL)) == [operation, JOB_PURGE, 0, 0, True]
 
 
-def test_the_same_operation_begins_nothing() -> None:
+def test_repeated_operation_starts_no_job() -> None:
     d = Driver()
     d.submit(1)
     operation = begin(d, JOB_CANCEL)
@@ -147,14 +147,14 @@ def test_the_same_operation_begins_nothing() -> None:
     assert isinstance(d.execute(c.Retry(operation, [id_of(1)])), Conflict)
 
 
-def test_what_a_job_cannot_change_is_refused() -> None:
+def test_job_rejects_inapplicable_states() -> None:
     d = Driver()
     for verb, state in ((JOB_CANCEL, "dead"), (JOB_RETRY, "completed"), (JOB_PURGE, "running")):
         asked = c.JobBegin(d.new_operation_id(), verb, Filter.from_map({"state": state}).to_command())
         assert isinstance(d.execute(asked), InvalidState)
 
 
-def test_jobs_are_listed_and_forgotten_with_the_memory_window() -> None:
+def test_jobs_are_listed_until_deduplication_window_ends() -> None:
     d = Driver()
     d.submit(1)
     over = [begin(d, JOB_CANCEL) for _ in range(3)]
@@ -175,7 +175,7 @@ def test_jobs_are_listed_and_forgotten_with_the_memory_window() -> None:
         bulk_jobs.find(d.txn, over[0])
 
 
-def test_a_dry_run_names_what_the_job_touches_in_its_order() -> None:
+def test_dry_run_matches_job_tasks_and_order() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(4)

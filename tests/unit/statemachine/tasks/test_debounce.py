@@ -29,7 +29,7 @@ class Counting:
         return self.txn.get(table, key)
 
 
-def test_the_last_of_many_is_found_at_once() -> None:
+def test_latest_replacement_is_found_directly() -> None:
     driver = Driver()
     driver.submit(*range(1, 101), debounce=("k", 1_000, 0))
     txn = Counting(driver)
@@ -37,7 +37,7 @@ def test_the_last_of_many_is_found_at_once() -> None:
     assert txn.reads == 2
 
 
-def test_nothing_is_left_of_a_run_when_its_tasks_are_gone() -> None:
+def test_purged_chain_leaves_no_rows() -> None:
     driver = Driver()
     driver.submit(1, 2, 3, debounce=("k", 1_000, 0))
     for n in (1, 2):
@@ -45,7 +45,7 @@ def test_nothing_is_left_of_a_run_when_its_tasks_are_gone() -> None:
     assert driver.txn.scan(Table.KEYS, keys.successor(b""), keys.prefix_end(keys.successor(b"")), 1) == []
 
 
-def test_a_ready_task_is_replaced_by_one_that_is_before_it_in_their_lane() -> None:
+def test_ready_task_is_replaced_by_task_ahead_in_lane() -> None:
     driver = Driver()
     driver.submit(1)
     driver.submit(2, concurrency_key=("c", 2), debounce=("k", 1_000, 0))
@@ -55,7 +55,7 @@ def test_a_ready_task_is_replaced_by_one_that_is_before_it_in_their_lane() -> No
     assert (driver.state(2), driver.state(3)) == ("cancelled", "pending")
 
 
-def test_who_depends_on_a_replaced_task_that_is_gone_at_once_waits_for_the_new_one() -> None:
+def test_dependent_of_purged_task_waits_for_replacement() -> None:
     driver = Driver()
     driver.execute(c.QueueSet(driver.new_operation_id(), "default", "ana", [["finished_keep_ms", 0]]))
     driver.submit(1, debounce=("k", 1_000, 0))
@@ -64,7 +64,7 @@ def test_who_depends_on_a_replaced_task_that_is_gone_at_once_waits_for_the_new_o
     assert (driver.state(2), driver.view(2)["depends_on"]) == ("waiting", [[id_of(3), "success"]])
 
 
-def test_the_new_one_stays_until_all_know_of_it() -> None:
+def test_replacement_is_retained_until_dependents_move() -> None:
     driver = Driver()
     driver.open_session(types=("echo", Feature.INPUTS))
     driver.submit(1)

@@ -30,7 +30,7 @@ def codes(items: list[Any]) -> list[tuple[int | None, str | None]]:
 # ---- by id ------------------------------------------------------------------------------------------
 
 
-def test_a_retry_begins_anew_and_keeps_history_and_fence() -> None:
+def test_retry_resets_attempts_and_keeps_history_and_fence() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, deadline_ms=10_000)
@@ -45,7 +45,7 @@ def test_a_retry_begins_anew_and_keeps_history_and_fence() -> None:
     assert d.claim()[0][1] > fence
 
 
-def test_a_retry_may_wait() -> None:
+def test_retry_accepts_delay() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(1)
@@ -53,7 +53,7 @@ def test_a_retry_may_wait() -> None:
     assert d.view(1)["due_ms"] == d.now_ms + 500
 
 
-def test_what_cannot_be_retried_or_purged_says_why() -> None:
+def test_retry_and_purge_errors_give_reason() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2, 3)
@@ -68,7 +68,7 @@ def test_what_cannot_be_retried_or_purged_says_why() -> None:
     ]  # fmt: skip
 
 
-def test_an_operation_is_done_once_within_the_memory_window() -> None:
+def test_operation_is_idempotent_within_window() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(1)
@@ -87,7 +87,7 @@ def test_an_operation_is_done_once_within_the_memory_window() -> None:
 # ---- tombstones and retention -------------------------------------------------------------------------
 
 
-def test_a_purged_task_leaves_its_tombstone_alone() -> None:
+def test_purge_leaves_only_a_tombstone() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, idempotency_key="k")
@@ -107,7 +107,7 @@ def test_a_purged_task_leaves_its_tombstone_alone() -> None:
     assert d.submit(2, idempotency_key="k") == [0]
 
 
-def test_the_hash_of_a_tombstone_is_of_the_content() -> None:
+def test_tombstone_hash_depends_on_content() -> None:
     spec = Spec(id_of(1), "t", b"p", tags=("a",), headers=(("k", "v"),))
     assert content_hash(spec) == content_hash(spec._replace(id=id_of(2)))
     others = {
@@ -128,7 +128,7 @@ def test_the_hash_of_a_tombstone_is_of_the_content() -> None:
     )
 
 
-def test_finished_tasks_go_by_age_and_by_number_the_oldest_first() -> None:
+def test_retention_purges_oldest_by_age_and_count() -> None:
     d = Driver(Settings(finished_keep_ms=1_000, finished_keep_tasks=3, dead_keep_ms=5_000))
     d.open_session()
     d.make_dead(9)
@@ -162,7 +162,7 @@ def steps(d: Driver, operation: bytes, limit: int) -> list[list[Any]]:
     return found
 
 
-def test_a_job_works_in_slices_and_over_a_restart() -> None:
+def test_job_runs_in_slices_across_restart() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(*range(10))
@@ -187,7 +187,7 @@ def test_a_job_works_in_slices_and_over_a_restart() -> None:
     assert [d.state(n) for n in range(10)] == ["pending"] * 10
 
 
-def test_a_job_leaves_alone_what_ended_after_it_started() -> None:
+def test_job_ignores_tasks_that_end_later() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(1, 2)
@@ -201,7 +201,7 @@ def test_a_job_leaves_alone_what_ended_after_it_started() -> None:
     assert [d.state(n) for n in (1, 2, 3)] == ["dead", "pending", "dead"]
 
 
-def test_a_filter_picks() -> None:
+def test_job_filter_selects_tasks() -> None:
     d = Driver()
     d.open_session(types=("echo", "x"), queues=("default", "q"))
     d.make_dead(1)
@@ -230,7 +230,7 @@ def test_a_filter_picks() -> None:
     assert d.txn.count(Table.TASKS) == 0
 
 
-def test_a_limit_ends_a_job() -> None:
+def test_job_stops_at_limit() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(*range(5))
@@ -250,7 +250,7 @@ def test_large_payloads_make_slices_smaller_not_jobs_shorter(monkeypatch: pytest
     assert [step[2] for step in steps(d, operation, 500)] == [3, 6, 7]
 
 
-def test_jobs_are_refused_with_reason() -> None:
+def test_invalid_jobs_are_rejected() -> None:
     d = Driver()
     assert isinstance(
         d.execute(c.JobStart(d.new_operation_id(), RETRY, Filter.from_map({"state": "completed"}).to_command())),
@@ -272,7 +272,7 @@ def test_jobs_are_refused_with_reason() -> None:
     assert d.txn.count(Table.JOBS) == 0
 
 
-def test_jobs_under_way_are_bounded_and_listed_in_order() -> None:
+def test_running_jobs_are_limited_and_listed_in_order() -> None:
     d = Driver()
     operations = [d.new_operation_id() for _ in range(limits.JOBS_MAX)][::-1]
     for operation in operations:
@@ -281,7 +281,7 @@ def test_jobs_under_way_are_bounded_and_listed_in_order() -> None:
     assert queries.list_unfinished_jobs(d.txn) == operations
 
 
-def test_a_retry_forgets_the_crashes() -> None:
+def test_retry_resets_crash_count() -> None:
     d = Driver(Settings(crashes_max=1))
     d.open_session()
     d.submit(1)
@@ -291,7 +291,7 @@ def test_a_retry_forgets_the_crashes() -> None:
     assert d.view(1)["crashes"] == 0
 
 
-def test_a_job_leaves_alone_what_ended_later_though_never_claimed() -> None:
+def test_job_ignores_unclaimed_task_that_ends_later() -> None:
     d = Driver()
     operation = d.new_operation_id()
     d.execute(c.JobStart(operation, RETRY, ALL))
@@ -301,7 +301,7 @@ def test_a_job_leaves_alone_what_ended_later_though_never_claimed() -> None:
     assert steps(d, operation, 5)[-1][2:] == [0, 0, True]
 
 
-def test_a_job_does_not_retry_twice_what_dies_again_at_once() -> None:
+def test_job_retries_each_task_once() -> None:
     """In the very millisecond in which the job began, behind its cursor."""
     d = Driver()
     d.open_session()

@@ -58,7 +58,7 @@ def _must_not_be_used(*_args: Any) -> Any:
     raise AssertionError("the other path was to be tested")
 
 
-def test_a_refused_atomic_batch_leaves_nothing() -> None:
+def test_rejected_atomic_batch_writes_nothing() -> None:
     d = Driver()
     d.submit(1)
     before = d.digest()
@@ -73,7 +73,7 @@ def test_a_refused_atomic_batch_leaves_nothing() -> None:
     assert d.machine.queue_number("new-queue") is None
 
 
-def test_what_is_wrong_with_one_item_is_its_answer_alone() -> None:
+def test_invalid_item_does_not_affect_others() -> None:
     d = Driver()
     large = encode(Spec(id_of(2), "t", bytes(limits.PAYLOAD_BYTES_MAX + 1)))
     items = d.execute(
@@ -85,7 +85,7 @@ def test_what_is_wrong_with_one_item_is_its_answer_alone() -> None:
     assert d.txn.count(Table.TASKS) == 1
 
 
-def test_equal_content_in_other_bytes_is_the_same_task() -> None:
+def test_differently_encoded_spec_is_a_duplicate() -> None:
     d = Driver()
     short = cbor.dumps([id_of(1), "echo", b"x"])
     long = cbor.dumps([id_of(1), "echo", b"x", "default", 150])
@@ -95,7 +95,7 @@ def test_equal_content_in_other_bytes_is_the_same_task() -> None:
 
 
 @pytest.mark.parametrize("kind", ["queue", "type"])
-def test_names_are_bounded(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_count_is_limited(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 2)
     d = Driver()
     assert d.submit(1, **{kind: "a"}) == [0]
@@ -110,7 +110,7 @@ def test_names_are_bounded(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert d.submit(5, **{kind: "d"})[0][0] == SubmitOutcome.INVALID
 
 
-def test_events_of_a_batch_are_in_its_order() -> None:
+def test_events_follow_batch_order() -> None:
     d = Driver()
     specs = [encode(Spec(id_of(1), "t", b"", delay_ms=5)), encode(Spec(id_of(2), "t", b""))]
     events = [(kind, id) for kind, id, *_ in d.apply(c.Submit(specs)).events]
@@ -121,7 +121,7 @@ def test_events_of_a_batch_are_in_its_order() -> None:
     ]
 
 
-def test_a_delay_that_is_over_is_none() -> None:
+def test_elapsed_delay_makes_task_pending() -> None:
     d = Driver()
     assert d.submit(1, not_before_ms=d.now_ms) == [0]
     assert d.submit(2, not_before_ms=d.now_ms + 1)[0][:2] == [SubmitOutcome.CREATED, 1]
@@ -138,7 +138,7 @@ def test_long_keys_and_names_fit_the_store() -> None:
     assert d.machine.queue_number(name) == 0
 
 
-def test_twins_in_one_batch() -> None:
+def test_duplicates_within_a_batch() -> None:
     d = Driver()
     one, same, other = (encode(Spec(id_of(1), "t", payload)) for payload in (b"x", b"x", b"y"))
     items = d.execute(c.Submit([one, same, other]))
@@ -148,7 +148,7 @@ def test_twins_in_one_batch() -> None:
 
 
 @pytest.mark.parametrize("field", [{"unique": ("k", 0)}, {"idempotency_key": "k"}])
-def test_keys_hold_inside_a_batch(field: dict[str, Any]) -> None:
+def test_keys_apply_within_a_batch(field: dict[str, Any]) -> None:
     d = Driver()
     specs = [encode(Spec(id_of(n), "t", b"", **field)) for n in (1, 2)]
     assert d.execute(c.Submit(specs)) == [0, [SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
@@ -176,7 +176,7 @@ def test_an_id_and_a_key_that_name_different_tasks_conflict_although_the_content
 
 
 @pytest.mark.parametrize(("during", "free_while_running"), [(0, True), (1, False)])
-def test_a_unique_key_is_held_as_long_as_it_says(during: int, free_while_running: bool) -> None:
+def test_unique_key_is_held_for_its_scope(during: int, free_while_running: bool) -> None:
     d = Driver()
     d.open_session()
     d.submit(1, unique=("k", during))
@@ -189,7 +189,7 @@ def test_a_unique_key_is_held_as_long_as_it_says(during: int, free_while_running
     assert d.txn.count(Table.KEYS) == 0
 
 
-def test_the_bulk_path_tells_the_fronts_of_queues() -> None:
+def test_fast_path_updates_ready_index() -> None:
     d = Driver()
     d.open_session(types=("x", "y"))
     d.submit(1, type="x")
@@ -203,7 +203,7 @@ def test_the_bulk_path_tells_the_fronts_of_queues() -> None:
     assert known == list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
 
 
-def test_a_task_costs_the_same_however_many_queues_there_are() -> None:
+def test_submit_cost_is_independent_of_queue_count() -> None:
     driver = Driver()
     driver.submit(1, queue="known")
     names = driver.machine._queues

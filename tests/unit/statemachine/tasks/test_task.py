@@ -68,7 +68,7 @@ def _state(word: str) -> State | None:
     return None if word == "-" else State[word.upper()]
 
 
-def test_the_table_is_the_contracts() -> None:
+def test_transitions_match_specification() -> None:
     wanted = {}
     for line in CONTRACT.strip().splitlines():
         old, event, *new = line.split()
@@ -76,13 +76,13 @@ def test_the_table_is_the_contracts() -> None:
     assert wanted == TRANSITIONS
 
 
-def test_a_completed_task_only_leaves() -> None:
+def test_completed_task_can_only_be_purged() -> None:
     assert {event for state, event in TRANSITIONS if state is State.COMPLETED} == {Event.PURGE}
 
 
 @pytest.mark.parametrize("old", [*State, None])
 @pytest.mark.parametrize("event", Event)
-def test_check_stops_at_what_the_table_lacks(old: State | None, event: Event) -> None:
+def test_unlisted_transition_stops_the_node(old: State | None, event: Event) -> None:
     for new in (*State, None):
         if new in TRANSITIONS.get((old, event), ()):
             check_transition(old, event, new)
@@ -91,7 +91,7 @@ def test_check_stops_at_what_the_table_lacks(old: State | None, event: Event) ->
                 check_transition(old, event, new)
 
 
-def test_every_state_can_end_and_every_end_is_left_by_purge() -> None:
+def test_every_state_leads_to_purge() -> None:
     reach = {state: {new for (old, _), many in TRANSITIONS.items() if old is state for new in many} for state in State}
     for state in State:
         seen, todo = set(), [state]
@@ -153,7 +153,7 @@ def tasks(draw: st.DrawFn) -> Task:
 
 
 @given(tasks())
-def test_a_header_reads_back(task: Task) -> None:
+def test_header_round_trips(task: Task) -> None:
     again = unpack(task.id, task.pack())
     assert {name: getattr(again, name) for name in Task.__slots__} == {
         name: getattr(task, name) for name in Task.__slots__
@@ -162,7 +162,7 @@ def test_a_header_reads_back(task: Task) -> None:
 
 
 @given(tasks())
-def test_front_and_back_meet(task: Task) -> None:
+def test_header_front_and_back_are_contiguous(task: Task) -> None:
     raw = task.pack()
     assert HEADER.unpack_from(raw) == FRONT.unpack_from(raw) + BACK.unpack_from(raw, FRONT_BYTES)
     assert FRONT_BYTES + BACK.size == HEADER_BYTES
@@ -177,5 +177,5 @@ def test_a_header_of_a_later_version_stops_the_node() -> None:
 
 
 @pytest.mark.parametrize(("priority", "band"), [(0, 0), (99, 0), (100, 1), (199, 1), (200, 2), (255, 2)])
-def test_bands(priority: int, band: int) -> None:
+def test_priorities_map_to_bands(priority: int, band: int) -> None:
     assert t.BAND_BY_PRIORITY[priority] == band

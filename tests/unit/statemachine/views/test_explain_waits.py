@@ -15,7 +15,7 @@ def why(d: Driver, n: int) -> str:
     return explain(d.txn, id_of(n), d.now_ms, None)[0]
 
 
-def test_what_a_function_waits_for() -> None:
+def test_explain_names_what_durable_task_awaits() -> None:
     d = Driver()
     d.open_session()
     d.submit(2, 3, type="allowed", queue="support", promise=True)
@@ -39,7 +39,7 @@ def test_what_a_function_waits_for() -> None:
     assert wait(until_ms=d.now_ms + 53 * HOUR) == "waiting: sleeping for another 2 d 4 h"
 
 
-def test_who_has_answered() -> None:
+def test_explain_names_promise_completer() -> None:
     d = Driver()
     d.submit(1, 2, type="allowed", promise=True)
     d.execute(c.Settle(id_of(1), [int(Outcome.COMPLETE), ["", b""]], "ana"))

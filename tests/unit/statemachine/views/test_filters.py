@@ -40,7 +40,7 @@ RETRY, PURGE = 0, 1
         {"ended_since_ms": 1 << 63},
     ],
 )
-def test_a_filter_names_what_is_wrong(fields: dict[str, Any]) -> None:
+def test_invalid_filter_names_the_field(fields: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest) as error:
         Filter.from_map(fields)
     assert error.value.detail["field"] in ("filter", *[f"filter.{name}" for name in fields])
@@ -59,7 +59,7 @@ def test_a_filter_names_what_is_wrong(fields: dict[str, Any]) -> None:
         ({"error": "E", "created_since_ms": 1, "created_before_ms": 2, "ended_since_ms": 3}, 12),
     ],
 )
-def test_a_filter_survives_its_command_which_is_as_old_as_it_can_be(fields: dict[str, Any], size: int) -> None:
+def test_filter_round_trips_in_oldest_format(fields: dict[str, Any], size: int) -> None:
     wanted = Filter.from_map(fields)
     command = wanted.to_command()
     assert len(command) == size
@@ -67,7 +67,7 @@ def test_a_filter_survives_its_command_which_is_as_old_as_it_can_be(fields: dict
     assert c.JobStart(bytes(16), RETRY, command).format == (1 if size == 5 else 2)
 
 
-def test_a_filter_with_a_payload_is_of_a_later_format() -> None:
+def test_payload_filter_needs_newer_format() -> None:
     wanted = Filter.from_map({"payload": "ana", "queue": "q"})
     command = wanted.to_command()
     assert Filter.from_command(command) == wanted
@@ -92,7 +92,7 @@ def test_a_filter_with_a_payload_is_of_a_later_format() -> None:
         [None] * 11 + ["x"],
     ],
 )
-def test_a_command_that_is_no_filter_is_refused(fields: list[Any]) -> None:
+def test_malformed_command_filter_is_rejected(fields: list[Any]) -> None:
     with pytest.raises(InvalidRequest):
         Filter.from_command(fields)
     d = Driver()
@@ -100,7 +100,7 @@ def test_a_command_that_is_no_filter_is_refused(fields: list[Any]) -> None:
     assert d.txn.count(Table.JOBS) == 0
 
 
-def test_groups_are_states() -> None:
+def test_state_groups_expand_to_states() -> None:
     ends = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
     assert Filter.from_map({"state": "ended"}).states == ends
     assert Filter.from_map({"state": ["failed", "running"]}).states == (State.RUNNING, *ends[1:])
@@ -108,7 +108,7 @@ def test_groups_are_states() -> None:
     assert Filter.from_map({"state": "live"}).states == (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)
 
 
-def test_a_session_that_is_over_is_known_by_what_completed_in_it() -> None:
+def test_closed_session_matches_its_completed_tasks() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -156,7 +156,7 @@ def test_jobs_take_the_same_filters() -> None:
     assert [d.state(n) for n in (1, 2, 3)] == ["pending"] * 3
 
 
-def test_a_job_over_states_that_do_not_fit_is_refused() -> None:
+def test_job_rejects_inapplicable_states() -> None:
     d = Driver()
     for verb, states in (
         (RETRY, "ended"),

@@ -160,9 +160,7 @@ def drawn(tasks: list[dict[str, Any]], rng: random.Random) -> dict[str, Any]:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("gathered_max", [0, listing.GATHERED_MAX])
-def test_a_list_is_what_a_walk_over_all_tasks_finds(
-    seed: int, gathered_max: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_listing_matches_full_scan(seed: int, gathered_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing, "GATHERED_MAX", gathered_max)
     monkeypatch.setattr(listing, "_CHUNK", 7)
     rng = random.Random(seed)
@@ -178,7 +176,7 @@ def test_a_list_is_what_a_walk_over_all_tasks_finds(
     assert sum(size > 0 for size in sizes) > 40, f"seed {seed}: the filters hit nothing"
 
 
-def test_live_tasks_are_found_without_a_walk_over_those_that_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listing_unfinished_tasks_skips_finished_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each live state has an index; looking at one header more than there are such tasks is too many."""
     d = Driver()
     d.open_session()
@@ -200,7 +198,7 @@ def test_live_tasks_are_found_without_a_walk_over_those_that_ended(monkeypatch: 
         assert (len(page), cursor) == (n, None), fields
 
 
-def test_many_live_tasks_are_not_sorted_for_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_unfinished_set_is_not_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
     d = Driver()
     d.submit(*range(20))
     monkeypatch.setattr(listing, "GATHERED_MAX", 19)
@@ -212,7 +210,7 @@ def test_many_live_tasks_are_not_sorted_for_a_page(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("oldest_first", [False, True])
-def test_what_stays_as_it_is_is_seen_once_while_others_change(oldest_first: bool) -> None:
+def test_unchanged_tasks_are_listed_once_during_changes(oldest_first: bool) -> None:
     rng = random.Random(5)
     d = Driver()
     d.open_session()
@@ -249,7 +247,7 @@ def test_a_page_does_a_bounded_amount_of_work(monkeypatch: pytest.MonkeyPatch) -
     assert cursor is not None
 
 
-def test_headers_that_are_read_one_by_one_are_twice_the_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_individual_header_reads_cost_double(monkeypatch: pytest.MonkeyPatch) -> None:
     d = Driver()
     d.open_session()
     d.make_dead(*range(20))
@@ -266,7 +264,7 @@ def test_headers_that_are_read_one_by_one_are_twice_the_work(monkeypatch: pytest
         assert count == requests, fields
 
 
-def test_long_histories_are_work_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_histories_count_as_work(monkeypatch: pytest.MonkeyPatch) -> None:
     d = Driver()
     d.open_session()
     d.make_dead(2)
@@ -302,24 +300,24 @@ def test_a_cursor_belongs_to_an_order() -> None:
     "cursor", [b"", b"x", b"\x02", b"\x07abc", bytes(1) + b"k" * 500, b"\x40" + b"k" * 500, b"\x42"]
 )
 @pytest.mark.parametrize("state", ["pending", "dead"])
-def test_a_foreign_cursor_is_refused(cursor: bytes, state: str) -> None:
+def test_invalid_cursor_is_rejected(cursor: bytes, state: str) -> None:
     with pytest.raises(InvalidRequest, match="cursor"):
         queries.list_tasks(Driver().txn, {"state": state}, 5, cursor)
 
 
 @pytest.mark.parametrize("limit", [0, limits.LIST_TASKS_MAX + 1])
-def test_a_page_has_a_size(limit: int) -> None:
+def test_page_size_is_limited(limit: int) -> None:
     with pytest.raises(InvalidRequest, match="limit"):
         queries.list_tasks(Driver().txn, {}, limit, None)
 
 
-def test_no_state_is_left_where_live_ones_are_asked_for_by_their_end() -> None:
+def test_end_time_filter_excludes_unfinished_states() -> None:
     d = Driver()
     d.submit(1)
     assert queries.list_tasks(d.txn, {"state": "pending", "ended_since_ms": 0}, 5, None) == ([], None)
 
 
-def test_a_cursor_tells_how_far_a_list_has_got() -> None:
+def test_cursor_reports_listing_progress() -> None:
     d = crowd(1)
     for fields, name in (({"state": "ended"}, "ended_ms"), ({"ended_since_ms": 0}, "ended_ms")):
         for oldest_first in (False, True):
@@ -334,7 +332,7 @@ def test_a_cursor_tells_how_far_a_list_has_got() -> None:
     assert cursors.reached_ms(cursor) == born_ms
 
 
-def test_a_text_is_found_in_payloads_as_programs_write_them() -> None:
+def test_payload_search_matches_escaped_text() -> None:
     d = Driver()
     texts = ["ana", 'Müller & "Söhne"', "ana in the type alone"]
     once = [json.dumps({"to": text}) for text in texts[:2]]
@@ -358,7 +356,7 @@ def test_a_text_is_found_in_payloads_as_programs_write_them() -> None:
     assert found("ana", QueueScope(("another",))) == []
 
 
-def test_lists_have_the_beginning_of_payloads_if_they_are_asked_for() -> None:
+def test_listing_includes_payload_prefix_on_request() -> None:
     d = Driver()
     d.submit(1, payload=b"0123456789")
     assert "payload_start" not in queries.list_tasks(d.txn, {}, 1, None)[0][0]

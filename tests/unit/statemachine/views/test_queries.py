@@ -44,7 +44,7 @@ def mixed() -> Driver:
 # ---- one task ---------------------------------------------------------------------------------------
 
 
-def test_a_task_shows_all_its_fields_and_only_the_parts_asked_for() -> None:
+def test_task_view_has_all_fields_and_requested_parts() -> None:
     d = mixed()
     for n in range(9):
         assert set(d.view(n, 7)) == set(queries.TASK_FIELDS)
@@ -56,7 +56,7 @@ def test_a_task_shows_all_its_fields_and_only_the_parts_asked_for() -> None:
         d.view(99)
 
 
-def test_what_was_sent_is_shown() -> None:
+def test_task_view_shows_submitted_options() -> None:
     d = Driver()
     sent: dict[str, Any] = {
         "payload": b"p", "content_type": "text/plain", "tags": ("a", "b"), "headers": (("h", "v"),), "timeout_ms": 5,
@@ -71,7 +71,7 @@ def test_what_was_sent_is_shown() -> None:
     assert (shown["expires_ms"], shown["deadline_ms"]) == (d.now_ms + 6, d.now_ms + 7)
 
 
-def test_the_id_stands_in_the_spec() -> None:
+def test_id_is_read_from_spec() -> None:
     assert queries.id_of_spec(encode(Spec(id_of(3), "t", b"p"))) == id_of(3)
 
 
@@ -99,7 +99,7 @@ def test_explanations(n: int, words: str) -> None:
     assert facts["id"] == id_of(n)
 
 
-def test_explanations_of_what_failed_snoozed_and_is_being_cancelled() -> None:
+def test_explain_describes_failed_snoozed_and_cancelling_tasks() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, 2, 3)
@@ -113,7 +113,7 @@ def test_explanations_of_what_failed_snoozed_and_is_being_cancelled() -> None:
     assert all(part in said[2] for part in ("grace period", "2.5 s"))
 
 
-def test_explanations_of_ends_say_how_far_it_had_come() -> None:
+def test_explain_reports_progress_of_finished_tasks() -> None:
     d = Driver()
     d.open_session()
     once = Retry(attempts_max=1)
@@ -149,7 +149,7 @@ def test_explanations_of_ends_say_how_far_it_had_come() -> None:
         (150_000, "2 min 30 s"), (3_600_000, "1 h"), (3_661_000, "1 h 1 min"), (86_400_000, "1 d"), (97_200_000, "1 d 3 h"),
     ],
 )  # fmt: skip
-def test_lengths_of_time_are_said_as_people_say_them(ms: int, said: str) -> None:
+def test_durations_are_readable(ms: int, said: str) -> None:
     d = Driver()
     d.submit(1, delay_ms=ms or 1)
     d.now_ms += 0 if ms else 1
@@ -157,13 +157,13 @@ def test_lengths_of_time_are_said_as_people_say_them(ms: int, said: str) -> None
     assert why.endswith(f"; due in {said}" if ms else "; due now")
 
 
-def test_the_place_in_a_line_counts_all_before_it() -> None:
+def test_queue_position_counts_all_tasks_ahead() -> None:
     d = Driver()
     d.submit(*range(4))
     assert [queries.explain(d.txn, id_of(n), d.now_ms, None)[1]["ahead"] for n in range(4)] == [0, 1, 2, 3]
 
 
-def test_explaining_what_is_not_there() -> None:
+def test_explain_rejects_unknown_task() -> None:
     with pytest.raises(NotFound):
         queries.explain(Driver().txn, id_of(1), 0, None)
 
@@ -196,7 +196,7 @@ def test_counts_and_queues() -> None:
     }
 
 
-def test_the_oldest_ready_task_may_have_any_priority_and_waits_anew_after_a_release() -> None:
+def test_oldest_ready_age_ignores_priority_and_resets_on_release() -> None:
     d = Driver()
     d.open_session()
     d.submit(1, priority=0)
@@ -226,7 +226,7 @@ class Counting:
         return getattr(self._txn, name)
 
 
-def test_a_page_of_queues_is_little_work_whatever_there_is() -> None:
+def test_queue_page_work_is_bounded() -> None:
     """Many queues, and one queue with many types and priorities."""
     d = Driver()
     for start in range(0, 2_000, 1_000):
@@ -258,7 +258,7 @@ def test_entries_may_be_applied_between_two_pages_of_queues() -> None:
     assert len(rest) == len(set(rest))
 
 
-def test_whether_a_task_has_a_worker_is_looked_up_for_that_task_alone() -> None:
+def test_worker_coverage_is_looked_up_lazily() -> None:
     d = mixed()
     d.open_session(b"another".ljust(16), types=("a",), queues=("q",))
     workers = queries.worker_coverage(d.txn)
@@ -272,7 +272,7 @@ def test_whether_a_task_has_a_worker_is_looked_up_for_that_task_alone() -> None:
     assert txn.reads == 0
 
 
-def test_the_machine_knows_how_many_tasks_are_in_each_state() -> None:
+def test_machine_counts_tasks_by_state() -> None:
     d = mixed()
     assert d.machine.task_counts == queries.count_tasks(d.txn)
     d.restart()

@@ -30,7 +30,7 @@ def followed(d: Driver) -> None:
     assert (d.state(1), d.view(1)["attempt"]) == ("waiting", 0)
 
 
-def test_it_runs_again_with_their_result_alone() -> None:
+def test_delegator_resumes_with_only_delegate_result() -> None:
     d = Driver()
     followed(d)
     why, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
@@ -46,7 +46,7 @@ def test_it_runs_again_with_their_result_alone() -> None:
     assert d.view(1)["attempt"] == 1
 
 
-def test_its_result_does_not_wait_behind_all_that_came_since() -> None:
+def test_resumed_delegator_runs_before_newer_tasks() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2)
@@ -58,7 +58,7 @@ def test_its_result_does_not_wait_behind_all_that_came_since() -> None:
     assert [id for id, _ in d.claim(9)] == [id_of(n) for n in (2, 1, 4, 5)]
 
 
-def test_one_that_ended_before_and_one_that_is_gone() -> None:
+def test_delegation_to_finished_or_missing_task() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2, 3)
@@ -70,7 +70,7 @@ def test_one_that_ended_before_and_one_that_is_gone() -> None:
     assert (d.state(3), d.view(3)["reason"]) == ("dead", "permanent")
 
 
-def test_in_older_states_a_retry_begins_from_the_beginning() -> None:
+def test_retry_reruns_handler_in_old_format() -> None:
     d = Driver(format_=None)
     followed(d)
     d.execute(c.Cancel([id_of(1), id_of(2)], 0))
@@ -81,7 +81,7 @@ def test_in_older_states_a_retry_begins_from_the_beginning() -> None:
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1] is None
 
 
-def test_who_took_the_place_of_the_other_one_is_followed_too() -> None:
+def test_delegation_follows_replacement() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
@@ -101,7 +101,7 @@ def test_who_took_the_place_of_the_other_one_is_followed_too() -> None:
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_both_may_be_reported_at_once(first: int) -> None:
+def test_delegator_and_delegate_share_a_report(first: int) -> None:
     """By one worker, which has run what the handler had submitted meanwhile."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
@@ -116,7 +116,7 @@ def test_both_may_be_reported_at_once(first: int) -> None:
 
 
 @pytest.mark.parametrize("how", ["cancel", "deadline"])
-def test_what_it_was_left_to_ends_with_it(how: str) -> None:
+def test_delegates_end_with_delegator(how: str) -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)  # others know of it
@@ -144,7 +144,7 @@ def test_what_it_was_left_to_ends_with_it(how: str) -> None:
     assert (d.state(1), d.state(6), d.state(8)) == ("pending", "pending", "pending"), "awaited, older, or for this"
 
 
-def test_a_job_retries_it_with_what_it_was_left_to() -> None:
+def test_bulk_retry_includes_delegates() -> None:
     d = Driver()
     followed(d)
     d.execute(c.Cancel([id_of(1)], 0))
@@ -154,7 +154,7 @@ def test_a_job_retries_it_with_what_it_was_left_to() -> None:
     assert (d.state(1), d.state(2)) == ("waiting", "pending")
 
 
-def test_a_long_line_of_those_that_went_on_as_others_ends_at_once() -> None:
+def test_long_delegation_chain_ends_promptly() -> None:
     """As a handler that returns itself, to look again later."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
@@ -172,7 +172,7 @@ def test_a_long_line_of_those_that_went_on_as_others_ends_at_once() -> None:
     assert d.state(1_999) == "cancelled"
 
 
-def test_it_does_not_wait_for_who_took_the_place_of_the_other_one_and_needs_its_turn() -> None:
+def test_replacement_needing_order_key_is_not_awaited() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
@@ -188,7 +188,7 @@ def test_it_does_not_wait_for_who_took_the_place_of_the_other_one_and_needs_its_
     assert [id for id, _ in d.claim()] == [id_of(3)]
 
 
-def test_an_order_to_end_comes_first() -> None:
+def test_cancel_takes_precedence_over_delegation() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2, deadline_ms=5_000)
@@ -207,7 +207,7 @@ def test_an_order_to_end_comes_first() -> None:
 @pytest.mark.parametrize(
     ("overlap", "becomes", "last"), [("queue", "waiting", "waiting"), ("cancel", "pending", "cancelled")]
 )
-def test_the_run_of_a_schedule_has_not_ended_while_it_waits_for_others(overlap: str, becomes: str, last: str) -> None:
+def test_delegating_schedule_run_is_unfinished(overlap: str, becomes: str, last: str) -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     task = encode(Spec(id=NO_ID, type="echo", payload=b""))
@@ -232,7 +232,7 @@ def left_to(d: Driver, id: bytes, fence: int, other: bytes) -> str:
     return error[1] if error else ""
 
 
-def test_it_cannot_wait_for_its_own_turn() -> None:
+def test_delegate_cannot_need_delegators_order_key() -> None:
     """The order key is its own until it has ended, so what it is left to must not need it."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
@@ -244,7 +244,7 @@ def test_it_cannot_wait_for_its_own_turn() -> None:
     assert (d.state(1), d.state(2)) == ("dead", "pending")
 
 
-def test_two_cannot_each_need_the_turn_of_the_other() -> None:
+def test_mutual_order_key_deadlock_is_rejected() -> None:
     """As transfers between two accounts, there and back."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
@@ -259,7 +259,7 @@ def test_two_cannot_each_need_the_turn_of_the_other() -> None:
     assert [id for id, _ in d.claim()] == [id_of(1)]
 
 
-def test_it_is_found_who_needs_its_turn_in_a_large_group() -> None:
+def test_order_key_deadlock_is_found_in_large_group() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
@@ -272,7 +272,7 @@ def test_it_is_found_who_needs_its_turn_in_a_large_group() -> None:
     assert f"{ids[150].hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
 
 
-def test_a_member_cannot_need_the_turn_of_who_waits_for_its_group() -> None:
+def test_member_cannot_need_order_key_of_group_waiter() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
@@ -286,7 +286,7 @@ def test_a_member_cannot_need_the_turn_of_who_waits_for_its_group() -> None:
         assert (answer[1][0][3] is not None) is is_refused
 
 
-def test_it_cannot_wait_for_who_waits_for_it() -> None:
+def test_delegation_to_a_dependent_is_rejected() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
@@ -299,7 +299,7 @@ def test_it_cannot_wait_for_who_waits_for_it() -> None:
     assert "already waiting" in left_to(d, id, fence, id_of(4))
 
 
-def test_the_turn_of_one_that_waits_for_it_counts_too() -> None:
+def test_waiters_order_key_counts_toward_deadlock() -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
@@ -320,7 +320,7 @@ def claimed(d: Driver) -> dict[bytes, list[Any]]:
 
 
 @pytest.mark.parametrize("how", ["retry", "job", "parts before"])
-def test_a_retry_goes_on_and_what_has_completed_does_not_run_again(how: str) -> None:
+def test_retry_does_not_rerun_completed_delegates(how: str) -> None:
     """The handler of 1 has left it to 9, which takes what the group of 2 to 5 returns; two of these fail."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
@@ -360,7 +360,7 @@ def test_a_retry_goes_on_and_what_has_completed_does_not_run_again(how: str) -> 
     assert d.state(20) == "pending"
 
 
-def test_the_handler_is_called_again_where_the_others_are_gone() -> None:
+def test_retry_reruns_handler_if_delegates_are_purged() -> None:
     d = Driver()
     followed(d)
     d.submit(3, depends_on=((id_of(2), ON_SUCCESS),))

@@ -32,7 +32,7 @@ def settle(d: Driver) -> int:
     return steps
 
 
-def test_a_task_with_many_children_tells_them_in_slices_and_in_order() -> None:
+def test_children_are_notified_in_ordered_slices() -> None:
     d = Driver()
     d.submit(1)
     for start in range(2, 2_502, 500):
@@ -53,7 +53,7 @@ def test_a_task_with_many_children_tells_them_in_slices_and_in_order() -> None:
     }
 
 
-def test_slices_of_any_size_lead_to_the_same_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slice_size_does_not_affect_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(5)
     batch = [
         child(
@@ -87,7 +87,7 @@ def test_a_chain_of_ten_thousand_is_skipped_in_as_many_steps(monkeypatch: pytest
     assert d.machine.task_counts["skipped"] == 10_000
 
 
-def test_too_many_edges_in_a_request_are_refused() -> None:
+def test_too_many_edges_in_a_request_are_rejected() -> None:
     d = Driver()
     d.execute(Submit([encode(Spec(id_of(n), "echo", b"")) for n in range(1, 1_001)]))
     batch = [child(5_000 + n, *range(1, 1_001)) for n in range(11)]
@@ -102,7 +102,7 @@ def test_a_cycle_is_named() -> None:
     assert first[3][1].endswith(f"cycle: {cycle}")
 
 
-def test_the_order_of_a_batch() -> None:
+def test_batch_is_sorted_by_dependencies() -> None:
     a, b, c, d, e = (bytes((n,)) for n in b"abcde")
     assert sort_topologically({a: [c], b: [], c: [e], d: [d]}) == ([c, a, b, d], {d: [d]})
     assert sort_topologically({a: [b], b: [a], c: [a]}) == ([b, a, c], {a: [a, b], b: [a, b]})
@@ -111,7 +111,7 @@ def test_the_order_of_a_batch() -> None:
     )
 
 
-def test_what_is_explained() -> None:
+def test_explain_describes_dependencies() -> None:
     d = Driver()
     d.submit(1)
     d.execute(Submit([child(2, 1), child(3, 1, 2), child(4, 3, on=ON_FAILURE)]))

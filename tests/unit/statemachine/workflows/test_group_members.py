@@ -23,7 +23,7 @@ def state(d: Driver) -> str:
     return found
 
 
-def test_a_member_that_was_replaced_is_not_needed() -> None:
+def test_replaced_member_counts_as_unneeded() -> None:
     d = Driver()
     d.open_session()
     grouped(d, Spec(id_of(1), "echo", b"", debounce=("k", 1_000, 0)), Spec(id_of(2), "echo", b""))
@@ -40,7 +40,7 @@ def test_a_member_that_was_replaced_is_not_needed() -> None:
     assert state(d) == "completed"
 
 
-def test_the_one_is_named_that_failed_not_one_that_was_skipped_because_of_it() -> None:
+def test_failed_member_is_reported_instead_of_skipped_one() -> None:
     d = Driver()
     d.open_session()
     d.submit(9, type="other")

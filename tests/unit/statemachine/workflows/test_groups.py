@@ -41,7 +41,7 @@ def counts(d: Driver, id: bytes = GROUP) -> dict[str, int]:
     return members
 
 
-def test_what_is_done_to_all_is_done_in_slices() -> None:
+def test_group_operations_run_in_slices() -> None:
     d = Driver()
     grown(d, GROUP, range(2_200))
     assert d.execute(c.Cancel([GROUP], 0)) == [[State.RUNNING, None]]
@@ -56,7 +56,7 @@ def test_what_is_done_to_all_is_done_in_slices() -> None:
 
 
 @pytest.mark.parametrize("failed", [0, 1_999])
-def test_a_retried_group_goes_on_at_once_wherever_its_failed_member_stands(failed: int) -> None:
+def test_retried_group_resumes_immediately(failed: int) -> None:
     """Who waits for it, or for what follows it, must not be told of the old end."""
     d = Driver()
     d.open_session()
@@ -76,7 +76,7 @@ def test_a_retried_group_goes_on_at_once_wherever_its_failed_member_stands(faile
     assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["completed", "pending"]
 
 
-def test_nobody_waits_for_a_large_group() -> None:
+def test_large_group_does_not_block_other_work() -> None:
     """Neither another one, nor who depends on what has ended."""
     d = Driver()
     d.open_session()
@@ -94,7 +94,7 @@ def test_nobody_waits_for_a_large_group() -> None:
     assert counts(d)["pending"]
 
 
-def test_a_large_group_ends_with_its_last_member_and_leaves_whole() -> None:
+def test_large_group_ends_with_last_member_and_is_purged_whole() -> None:
     d = Driver()
     d.open_session()
     grown(d, GROUP, range(2_000))
@@ -209,7 +209,7 @@ def handed(d: Driver, taker: int) -> list[tuple[bytes, str]]:
     return [(row[1], row[2]) for row in grant[INPUTS_INDEX][1]]
 
 
-def test_each_call_has_its_place() -> None:
+def test_each_call_has_a_position() -> None:
     """Also where two calls are one task, one was replaced, or one was purged."""
     d = Driver()
     d.open_session()
@@ -238,7 +238,7 @@ def test_each_call_has_its_place() -> None:
     assert not group.read_members(d.txn, GROUP, b"", 10)
 
 
-def test_the_reason_is_said_first_and_not_what_followed_from_it() -> None:
+def test_rejection_reports_root_cause() -> None:
     """One task is in the group of others: so this group cannot be made, nor what waits for it."""
     d = Driver()
     once = [Spec(id_of(n), "echo", b"", unique=("logo", 1)) for n in (1, 2)]
@@ -263,7 +263,7 @@ def test_the_reason_is_said_first_and_not_what_followed_from_it() -> None:
     assert refused[1] in refused[0], "the reason stands in what followed from it, if that is answered, too"
 
 
-def test_why_a_group_has_failed_costs_a_look_at_its_members() -> None:
+def test_explaining_failed_group_scans_members_once() -> None:
     """Not at those of another one, because of which it was skipped, for each of them."""
     size = 300
     d = Driver()

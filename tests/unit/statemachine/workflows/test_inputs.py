@@ -34,7 +34,7 @@ def granted(d: Driver) -> list[Any]:
     return grant  # type: ignore[no-any-return]
 
 
-def test_all_members_are_handed_over_in_order() -> None:
+def test_group_results_are_delivered_in_order() -> None:
     d = Driver()
     fan_in(d, 3)
     for id, fence in reversed(d.claim(3)):
@@ -44,7 +44,7 @@ def test_all_members_are_handed_over_in_order() -> None:
     assert [(row[0], row[1], row[4]) for row in rows] == [(0, id_of(n), b"%d" % n) for n in (1, 2, 3)]
 
 
-def test_what_has_no_room_comes_when_it_is_asked_for() -> None:
+def test_inputs_beyond_grant_size_are_paged() -> None:
     d = Driver()
     fan_in(d, 5)
     for id, fence in d.claim(5):
@@ -58,7 +58,7 @@ def test_what_has_no_room_comes_when_it_is_asked_for() -> None:
     assert queries.read_more_inputs(d.txn, id_of(50), grant[3] + 1, b"") == (None, None)
 
 
-def test_old_workers_do_not_get_it_and_explain_says_so() -> None:
+def test_inputs_require_worker_support() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -77,7 +77,7 @@ def test_old_workers_do_not_get_it_and_explain_says_so() -> None:
     assert [id for id, _fence in d.claim(9, session=b"n" * 16)] == [id_of(2), id_of(4), id_of(5)]
 
 
-def test_members_stay_until_their_results_were_taken() -> None:
+def test_members_are_retained_until_results_are_consumed() -> None:
     d = Driver()
     fan_in(d, 2)
     for id, fence in d.claim(2):
@@ -96,7 +96,7 @@ def test_members_stay_until_their_results_were_taken() -> None:
     assert d.machine.task_counts["completed"] == 0
 
 
-def test_whatever_ended_a_task_it_has_an_error() -> None:
+def test_every_unsuccessful_parent_has_an_error() -> None:
     """Killed, too late, expired, cancelled: its handler could not raise one."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
@@ -133,7 +133,7 @@ def test_whatever_ended_a_task_it_has_an_error() -> None:
         assert d.state(n) == "pending"
 
 
-def test_a_group_says_that_it_is_one() -> None:
+def test_group_input_is_marked_as_group() -> None:
     """Whoever names a parameter without a mark gets a list, too: also of a group of one."""
     for on, mark in ((ON_SUCCESS, "*"), (ON_DONE, "+")):
         d = Driver()

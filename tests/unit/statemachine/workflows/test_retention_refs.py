@@ -66,7 +66,7 @@ def run(d: Driver, *failing: int) -> None:
 
 
 @pytest.mark.parametrize("takes", [False, True])
-def test_a_retry_after_the_weekend_takes_along_what_follows(d: Driver, takes: bool) -> None:
+def test_late_retry_restores_dependents(d: Driver, takes: bool) -> None:
     chain(d, 1, 2, 3, 4, takes=takes)
     run(d, 2)
     wait(d, 20)
@@ -78,14 +78,14 @@ def test_a_retry_after_the_weekend_takes_along_what_follows(d: Driver, takes: bo
     assert left(d) == {}, "and it leaves as a whole"
 
 
-def test_what_nobody_retries_leaves_in_the_end(d: Driver) -> None:
+def test_unretried_workflow_is_eventually_purged(d: Driver) -> None:
     chain(d, 1, 2, 3, 4, takes=True)
     run(d, 2)
     wait(d, 34)
     assert left(d) == {}
 
 
-def test_steps_stay_while_a_later_one_has_not_ended(d: Driver) -> None:
+def test_steps_are_retained_while_later_step_is_unfinished(d: Driver) -> None:
     chain(d, 1, 2, 3)
     d.complete(*d.claim()[0])
     d.complete(*d.claim()[0])
@@ -94,7 +94,7 @@ def test_steps_stay_while_a_later_one_has_not_ended(d: Driver) -> None:
     assert d.view(1)["result"] == b"r"
 
 
-def test_a_chain_without_an_end_is_not_kept_for_ever(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_chain_is_not_retained_forever(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tq.statemachine.workflows.retention_refs.VISITS_MAX", 10)
     d.submit(1)
     for n in range(1, 200):
@@ -104,7 +104,7 @@ def test_a_chain_without_an_end_is_not_kept_for_ever(d: Driver, monkeypatch: pyt
     assert len(left(d)) < 40
 
 
-def test_a_group_that_takes_days_has_all_results(d: Driver) -> None:
+def test_long_running_group_keeps_all_results(d: Driver) -> None:
     ids = [id_of(n) for n in range(1, 6)]
     short = Spec(ids[0], "echo", b"", result_ttl_ms=5_000)
     specs = [encode(short), *[encode(Spec(id, "echo", b"")) for id in ids[1:]]]
@@ -121,7 +121,7 @@ def test_a_group_that_takes_days_has_all_results(d: Driver) -> None:
     assert queries.count_tasks(d.txn)["completed"] == 0
 
 
-def test_a_failed_group_is_whole_when_it_is_retried(d: Driver) -> None:
+def test_failed_group_is_intact_when_retried(d: Driver) -> None:
     ids = [id_of(n) for n in range(1, 5)]
     total = Spec(id_of(9), "echo", b"", depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*"),))
     d.execute(
@@ -150,7 +150,7 @@ def test_a_queue_with_a_longer_retention_keeps_the_group(d: Driver) -> None:
     assert left(d) == {}
 
 
-def test_two_that_ask_for_each_other_do_not_keep_each_other(d: Driver) -> None:
+def test_reference_cycle_is_not_retained(d: Driver) -> None:
     """3 was skipped because of 2, and depends on the failure of 1; 4 the other way round."""
     d.submit(1, 2)
     both = (id_of(1), id_of(2))
@@ -161,7 +161,7 @@ def test_two_that_ask_for_each_other_do_not_keep_each_other(d: Driver) -> None:
     assert left(d) == {}
 
 
-def test_more_than_are_to_be_kept_leave_as_wholes() -> None:
+def test_excess_workflows_are_purged_whole() -> None:
     """What runs stays whole; what has ended leaves, the oldest first, and takes nobody else's place."""
     d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
     d.open_session(types=("echo", Feature.INPUTS))
@@ -184,7 +184,7 @@ def test_more_than_are_to_be_kept_leave_as_wholes() -> None:
     assert len(left(d)) <= 10
 
 
-def test_what_died_may_be_purged_by_hand_though_a_step_waits_for_its_retry(d: Driver) -> None:
+def test_dead_task_with_skipped_dependent_can_be_purged(d: Driver) -> None:
     chain(d, 1, 2, 3, takes=True)
     run(d, 2)
     purged = d.execute(c.Purge(d.new_operation_id(), [id_of(2), id_of(1)]))
@@ -195,7 +195,7 @@ def test_what_died_may_be_purged_by_hand_though_a_step_waits_for_its_retry(d: Dr
     assert left(d) == {}
 
 
-def test_what_is_there_when_the_rules_change_is_kept_as_far_as_it_is_known() -> None:
+def test_format_upgrade_retains_known_references() -> None:
     d = Driver(format_=None)
     d.open_session(types=("echo", Feature.INPUTS))
     chain(d, 1, 2, 3, takes=True)
@@ -220,7 +220,7 @@ def test_what_is_there_when_the_rules_change_is_kept_as_far_as_it_is_known() -> 
     assert left(d) == {}
 
 
-def test_groups_that_are_more_than_is_kept_leave_when_others_end() -> None:
+def test_excess_groups_are_evicted_when_others_end() -> None:
     d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
     d.open_session()
     for n in range(1, 9):
@@ -232,7 +232,7 @@ def test_groups_that_are_more_than_is_kept_leave_when_others_end() -> None:
         assert len(left(d)) <= 24
 
 
-def test_a_long_workflow_is_looked_at_once(d: Driver) -> None:
+def test_long_workflow_is_searched_once(d: Driver) -> None:
     """Not for each of its steps."""
     size = 500
     chain(d, *range(1, size + 1))
