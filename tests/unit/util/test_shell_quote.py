@@ -35,8 +35,8 @@ def test_any_name_is_one_shell_word(name: str) -> None:
 
 
 SAFE_EXPRESSIONS = {
-    "job.operation", "first[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes",
-    "node.file", "child.name", "options", "addresses", "_addresses(places)", "me",
+    "job.operation", "members[0][0]", "facts['skipped_by'][0]", "heir", "question", "seed", "runs", "nodes",
+    "node.file", "process.name", "options", "addresses", "_join_addresses(nodes)", "me",
 }  # fmt: skip
 """Expressions whose values need no quoting: numbers, validated addresses, and names of files and nodes."""
 COMMANDS = "|".join(sorted(get_command(new_app()).commands))  # type: ignore[attr-defined]
@@ -63,4 +63,4 @@ def test_values_in_suggested_commands_are_quoted() -> None:
                 if SUGGESTED_COMMAND.search(text) and not is_safe(ast.unparse(part.value)):
                     wrong.append(f"{path.relative_to(TQ)}:{node.lineno}: {text[-40:]}{{{ast.unparse(part.value)}}}")
                 text += "X"
-    assert wrong == []
+    assert not wrong, "\n".join(wrong)
