@@ -18,9 +18,9 @@ from tq.statemachine.commands import FORMAT
 ADDED = {
     "model/task_options.py": [
         ("    FAIR_KEY = 16\n", f"    MADE_UP = {made_up.NUMBER}\n"),
-        ("SINCE: Final[dict[int, int]] = {", f"Option.MADE_UP: {FORMAT + 1},"),
+        ("FIRST_FORMAT: Final[dict[int, int]] = {", f"Option.MADE_UP: {FORMAT + 1},"),
         ("    result_ttl_ms: int = limits.RESULT_TTL_MS_DEFAULT\n", "    made_up: str | None = None\n"),
-        ("FIELDS: Final = (\n", '    Field("made_up", "TEXT", "", Text(), is_carried=IS_CARRIED),\n'),
+        ("FIELDS: Final = (\n", '    Field("made_up", "TEXT", "", Text(), is_opaque=IS_CARRIED),\n'),
     ],
     "client/task_records.py": [
         ("    rate: str | None = None\n", "    made_up: str | None = None\n"),
