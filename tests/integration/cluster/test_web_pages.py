@@ -274,7 +274,7 @@ def test_bulk_retry_runs_after_a_preview(page: Page, web: WebServer, queue: str)
     ids = [web.submit("t", queue) for _ in range(3)]
     web.request("POST", "/tasks/cancel", {"queue": queue})
     page.goto(f"/tasks?queue={queue}&state=cancelled")
-    page.get_by_role("link", name="Retry").click()
+    page.get_by_role("link", name="Retry matching").click()
     assert "Retry 3 tasks?" in page.inner_text("h1")
     assert f"tq retry --queue {queue} --state cancelled" in page.inner_text("main")
     page.get_by_role("button", name="Retry 3").click()
