@@ -488,7 +488,8 @@ class WorkerCore:
             if status.__class__ is list:
                 self._discard_stale_outcome(item)
             else:
-                forget_lease(item[1])
+                _id, fence, _kind, _body = item
+                forget_lease(fence)
 
     def on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply) -> None:
         """Apply the lost leases, cancellations and drain request that a heartbeat reply contains."""
@@ -674,9 +675,10 @@ class WorkerCore:
             self._discard_stale_outcome(item)
 
     def _discard_stale_outcome(self, item: OutcomeItem) -> None:
-        self.attempts.forget_lease(item[1])
+        id, fence, _kind, _body = item
+        self.attempts.forget_lease(fence)
         self.statistics.stale += 1
-        self._log_event("outcome discarded because the lease was lost", {"id": item[0].hex(), "fence": item[1]})
+        self._log_event("outcome discarded because the lease was lost", {"id": id.hex(), "fence": fence})
 
     def _log_event(self, event: str, fields: dict[str, Any]) -> None:
         self.log_events.append((event, fields))

@@ -203,8 +203,8 @@ class Worker:
             items = attempts.take_prefetched(self._clock.monotonic_ms() - PREFETCH_STUCK_MS)
             if items:
                 self._heartbeats.release(items)
-                for item in items:
-                    attempts.forget_lease(item[1])
+                for _id, fence, _kind, _body in items:
+                    attempts.forget_lease(fence)
 
     def _restart_if_stuck(self) -> None:
         if self._core is not None and self._stuck_slots.poll(list(self._core.attempts.running.values())):

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 Rows = list[list[Any]]
 INPUT_PARAMETER, INPUT_ID, INPUT_STATE = range(3)  # Positions in an input row.
+INPUT_DEPTH = 6  # The position of the optional depth within nested groups.
 Page = tuple[Rows | None, bytes | None]
 """The rows and the next cursor of a GET_INPUTS reply. The rows are None if the attempt has ended."""
 PageCallback = Callable[[Page | TqError], None]
@@ -89,7 +90,7 @@ class GroupAssembler:
     def add(self, rows: Rows) -> Iterator[Any]:
         """Consume a page of rows, and yield the top-level values that are complete."""
         for row in rows:
-            depth = row[6] if len(row) > 6 else 0
+            depth = row[INPUT_DEPTH] if len(row) > INPUT_DEPTH else 0
             if not depth:
                 yield from self.finish()
             del self._open_groups[depth:]

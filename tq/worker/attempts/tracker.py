@@ -50,6 +50,11 @@ STOP_GRACE_MS: Final = 2_000  # How long a handler may take to stop after a time
 MISMATCH_TIMEOUT_MS: Final = 300_000  # How long a task waits for a worker with a matching version of the app.
 MISMATCH_SNOOZE_MS_MIN: Final = 1_000
 MISMATCHES_MAX: Final = 10_000
+# Positions in a grant. ``_create_attempt`` lists all of its fields.
+GRANT_SPEC: Final = 0
+GRANT_FENCE: Final = 3
+GRANT_TIMEOUT_MS: Final = 5
+GRANT_DEADLINE_MS: Final = 6
 GRACE_TIMER: Final = 0  # Timer kinds.
 TIMEOUT_TIMER: Final = 1
 DEADLINE_TIMER: Final = 2
@@ -203,15 +208,15 @@ class AttemptTracker:
         now_ms = self._clock.monotonic_ms()
         if not running:
             self._prefetch.record_idle(self._idle_since_ms, now_ms)
-        for spec, grant in zip(parse_each([grant[0] for grant in grants]), grants, strict=True):
-            fence = grant[3]
+        for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
+            fence = grant[GRANT_FENCE]
             if fence in leased:
                 continue
             attempt = self._create_attempt(spec, grant)
             if attempt is None:
                 continue
             leased[fence] = attempt
-            timeout_ms, deadline_ms = grant[5], grant[6]
+            timeout_ms, deadline_ms = grant[GRANT_TIMEOUT_MS], grant[GRANT_DEADLINE_MS]
             attempt.timeout_ms = timeout_ms
             if len(running) < self._slots:
                 attempt.started_ms = now_ms
@@ -225,7 +230,7 @@ class AttemptTracker:
 
     def release_grants(self, grants: list[Any]) -> None:
         """Release granted tasks without running them."""
-        for spec, grant in zip(parse_each([grant[0] for grant in grants]), grants, strict=True):
+        for spec, grant in zip(parse_each([grant[GRANT_SPEC] for grant in grants]), grants, strict=True):
             attempt = self._create_attempt(spec, grant)
             if attempt is not None:
                 self._reports.add([attempt.id, attempt.fence, RELEASE, None])
@@ -301,9 +306,9 @@ class AttemptTracker:
                 self.to_start.append(successor)
         elif not self.running:
             self._idle_since_ms = now_ms
-        if outcome[0] == MISMATCHED:
-            outcome = self._postpone_mismatch(attempt, outcome[1])
-        kind = outcome[0]
+        kind, body = outcome
+        if kind == MISMATCHED:
+            kind, body = self._postpone_mismatch(attempt, body)
         if attempt.stop_reason is not None:
             self._notify_if_overdue(attempt)
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
@@ -317,47 +322,48 @@ class AttemptTracker:
             self._statistics.stopped += 1
             step_log = attempt.context.step_log
             if attempt.stop_reason is StopReason.CANCEL:
-                children = outcome[1] or (None if step_log is None else step_log.waits.children_to_cancel())
-                outcome = (WAIT, children) if children else (CANCELLED, None)
+                children = body or (None if step_log is None else step_log.waits.children_to_cancel())
+                kind, body = (WAIT, children) if children else (CANCELLED, None)
             elif attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
-                outcome = (WAIT, step_log.waits.suspension)
+                kind, body = (WAIT, step_log.waits.suspension)
             elif attempt.stop_reason is StopReason.QUIT:
-                outcome = (RELEASE, None)
+                kind, body = RELEASE, None
             elif attempt.stop_reason is None:
-                outcome = build_failure(
+                kind, body = build_failure(
                     "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
                 )
-                self.notify_failed(attempt, outcome[1])
+                self.notify_failed(attempt, body)
             else:  # The broker records timeouts, deadlines and lost leases itself.
                 self.leased.pop(fence, None)
                 return
         elif kind == UNSTARTED and not self.supports_prefetch:
-            outcome = (RELEASE, None)
+            kind, body = RELEASE, None
         elif kind == CRASHED:
             # Stop renewing the lease. When it expires, the broker counts a crash for this attempt only.
             self._statistics.failed += 1
             self.leased.pop(fence, None)
-            fields = {"id": attempt.context.id, "type": attempt.context.type, "error": outcome[1][1]}
+            error_type, message, _trace = body
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "error": message}
             self._log_event("task process crashed", fields)
-            self._notify(attempt, outcome[1][0], outcome[1][1], will_retry=None)
+            self._notify(attempt, error_type, message, will_retry=None)
             return
         elif kind == FAIL:
             self._statistics.failed += 1
-            context, error = attempt.context, outcome[1][0]
+            context, (error_type, message, trace) = attempt.context, body[0]
             fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
-            fields["error"] = f"{error[0]}: {error[1][:200]}"
-            _lines, trace = split_log(error[2])  # The captured lines are already in the worker's log.
+            fields["error"] = f"{error_type}: {message[:200]}"
+            _lines, trace = split_log(trace)  # The captured lines are already in the worker's log.
             if trace:
                 fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
             self._log_event("attempt failed", fields)
             if attempt.stop_reason is None:
-                self.notify_failed(attempt, outcome[1])
-        self._reports.add([attempt.id, fence, outcome[0], outcome[1]])
+                self.notify_failed(attempt, body)
+        self._reports.add([attempt.id, fence, kind, body])
 
     def notify_failed(self, attempt: RunningAttempt, body: Any) -> None:
         """Pass the body of a FAIL outcome to ``on_failure``."""
-        error, is_permanent = body[:2]
-        self._notify(attempt, error[0], error[1], will_retry=not (is_permanent or is_last_attempt(attempt.context)))
+        (error_type, message, _trace), is_permanent = body[:2]
+        self._notify(attempt, error_type, message, will_retry=not (is_permanent or is_last_attempt(attempt.context)))
 
     def _notify_if_overdue(self, attempt: RunningAttempt) -> None:
         """Pass a timeout or missed deadline to ``on_failure``."""
@@ -384,7 +390,8 @@ class AttemptTracker:
             del self._mismatched_since_ms[attempt.id]
             return (FAIL, failure)
         if not waited_ms:
-            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": failure[0][1][:200]}
+            _error_type, message, _trace = failure[0]
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": message[:200]}
             self._log_event("task released for a worker with another version of the app", fields)
             if len(self._mismatched_since_ms) > MISMATCHES_MAX:
                 del self._mismatched_since_ms[next(iter(self._mismatched_since_ms))]

@@ -54,7 +54,8 @@ class StepLog:
         """``fields`` is the grant's ``[log time, rows, cursor]``, or None if the task has no history yet."""
         self.context = context
         self.grant_fields = fields
-        self.cursor = None if fields is None else fields[2]
+        self.cursor: bytes | None
+        log_ms, _rows, self.cursor = fields or (0, None, None)
         self.running_steps = 0
         self.is_closed = False
         self.has_progressed = False
@@ -71,7 +72,7 @@ class StepLog:
         self._pending_errors: list[PendingError] = []
         # A first attempt has no count to reset.
         self._is_attempt_count_settled = context.attempt == 1 and not context.crashes
-        self._log_ms, self._synced_at_ms = fields[0] if fields else 0, self.now_ms
+        self._log_ms, self._synced_at_ms = log_ms, self.now_ms
 
     # ---- replay ---------------------------------------------------------------------------------------
 

@@ -287,8 +287,10 @@ class ProcessExecutor:
         error = None if frame is None else frame[1]
         if error is not None:
             await self._reap(child, EXIT_TIMEOUT_S)
-            message = f"the child process could not load the app: {error[1]}"
-            self._finish(attempt, build_failure(error[0], message, error[2]))
+            error_type, message, trace = error
+            self._finish(
+                attempt, build_failure(error_type, f"the child process could not load the app: {message}", trace)
+            )
             return False
         child.is_ready = frame is not None
         is_stopped = child.import_scope.cancel_called

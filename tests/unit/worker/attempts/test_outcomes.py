@@ -83,7 +83,7 @@ def test_exception_class_is_qualified_by_its_module() -> None:
     class Odd(Exception):
         pass
 
-    assert caught(Odd())[1][0][0].endswith("test_outcomes.test_a_class_of_a_module_is_named_with_it.<locals>.Odd")
+    assert caught(Odd())[1][0][0].endswith("test_outcomes.test_exception_class_is_qualified_by_its_module.<locals>.Odd")
 
 
 def test_verdicts_map_to_outcomes() -> None:
