@@ -172,7 +172,7 @@ class Channel(virtual.Channel):
         if is_transient and kind != "fanout":
             self.connection.publisher.publish((exchange, routing_key, dumps(message).encode()))
             return
-        queues = self.connection.bindings.queues(exchange, routing_key) if exchange else [routing_key]
+        queues = self.connection.bindings.find_queues(exchange, routing_key) if exchange else [routing_key]
         if kind == "fanout":
             revoke_waiting(self.connection.tq, exchange, message)
             self._broadcast(exchange, routing_key, message)
