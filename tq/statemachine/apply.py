@@ -267,6 +267,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.Retry: retry_purge.retry,
     c.RetryAlone: retry_purge.retry_alone,
     c.DependentsStep: dependencies.request_delivery,
+    c.FormatRaise: lambda _ctx, _command: None,
     c.Purge: retry_purge.purge,
     c.JobStart: bulk_jobs.start_job,
     c.JobBegin: bulk_jobs.start_job,

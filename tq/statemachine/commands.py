@@ -24,14 +24,19 @@ from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as format_of_settings
 
-FORMAT = 4
+FORMAT = 5
 """The newest entry format.
 
 1. The original commands.
 2. QUEUE_SET, CHECKPOINT, and longer filters in JOB_START.
 3. NAMES_FORGET, API keys, the audit log, schedules, task dependencies, groups and prefetching.
 4. (Release 0.3.0.) New workflow rules, ranked notes, payload filters, REMEMBER, SETTLE, RUN_AGAIN and WAIT outcomes.
+5. (Release 0.4.0.) FORMAT_RAISE, and the commands, outcomes and rules of durable tasks.
 """
+MEMBERSHIP_FORMAT: Final = 4
+"""The format that all nodes must support before the cluster's members or their addresses can change."""
+DURABLE_FORMAT: Final = 5
+"""The format of checked replay, paused tasks and signals."""
 WORKFLOW_RULES_FORMAT: Final = 4
 """Once the state has this format, workflows are retained as a whole, and every call in a group keeps its position."""
 END_ERRORS_FORMAT: Final = 4
@@ -89,6 +94,7 @@ class Op(enum.IntEnum):
     REMEMBER = 80
     SETTLE = 81
     RUN_AGAIN = 82
+    FORMAT_RAISE = 83
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -467,6 +473,14 @@ class DependentsStep(Command):
     OP = Op.DEPENDENTS_STEP
     SINCE = 3
     preferred_format = WORKFLOW_RULES_FORMAT
+
+
+@attrs.frozen
+class FormatRaise(Command):
+    """Raise the state to the newest format, and change nothing else. The response is None."""
+
+    OP = Op.FORMAT_RAISE
+    SINCE = DURABLE_FORMAT
 
 
 @attrs.frozen

@@ -294,6 +294,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.RETRY: [number_id(2), [number_id(1)], 0],
         Op.PURGE: [number_id(3), [number_id(1)]],
         Op.DEPENDENTS_STEP: [],
+        Op.FORMAT_RAISE: [],
         Op.RETRY_ALONE: [number_id(2), [number_id(1)], 0],
         Op.JOB_START: [number_id(4), 0, [None, None, None, None, None], None, 0],
         Op.JOB_STEP: [number_id(4), 1],

@@ -71,6 +71,7 @@ EXAMPLES: list[Command] = [
     c.Remember([[id_of(1), 5, 0, b"row", None, False], [id_of(1), 5, 1, b"row", b"task", True]]),
     c.Settle(id_of(1), [0, ["text/plain", b"yes"]], "ana"),
     c.RunAgain(id_of(2), id_of(1), [0, 2]),
+    c.FormatRaise(),
     c.NotesChange([[0, "a", b"value", 5], [1, "a", None, 0], [2, "a", None, 7], [3, "all", "one", 7]]),
     c.NotesExpire(500),
 ]

@@ -16,7 +16,7 @@ from tq.broker.cluster.status_fanout import PeerReport, StatusFanout
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_STATUS
-from tq.statemachine.commands import FORMAT, KeyCreate
+from tq.statemachine.commands import MEMBERSHIP_FORMAT, KeyCreate
 from tq.statemachine.format_version import load
 
 
@@ -49,7 +49,7 @@ class RemoteNodes:
         self.format_gate = FormatGate(
             context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status
         )  # fmt: skip
-        self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(FORMAT))
+        self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(MEMBERSHIP_FORMAT))
 
     def peers_with_history(self) -> list[str]:
         """Return the peers whose version supports history queries, which were introduced together with API keys."""

@@ -39,7 +39,7 @@ from tq.broker.replica.replica import Replica
 from tq.errors import NotLeader
 from tq.model.enums import EventKind
 from tq.statemachine import commands
-from tq.statemachine.commands import FORMAT
+from tq.statemachine.commands import MEMBERSHIP_FORMAT
 from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 
@@ -113,7 +113,7 @@ class Leadership:
             node, context.id, context.cluster_id, router.reachable, context.wake, log
         )
         self.membership = MembershipManager(
-            context, self.node_replacement, lambda: format_gate.format_error(FORMAT, node.is_unavailable)
+            context, self.node_replacement, lambda: format_gate.format_error(MEMBERSHIP_FORMAT, node.is_unavailable)
         )  # A dead node must not block its own replacement.
 
     def on_elected(self) -> None:

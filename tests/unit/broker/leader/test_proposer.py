@@ -322,7 +322,7 @@ def test_format_supported_by_all_nodes_is_written(rig):
 
 def test_preferred_format_is_used_once_all_nodes_support_it(rig):
     """A workflow command is accepted if all nodes support workflows, and uses the newest rules if it can."""
-    for supported, written in ((3, 3), (FORMAT, FORMAT)):
+    for supported, written in ((3, 3), (FORMAT, SubmitGroups.preferred_format)):
         rig.gate.supported = supported
         rig.proposer.propose(SubmitGroups([], []), 1, 10, lambda *answer: None)
         rig.give(0)

@@ -13,7 +13,15 @@ from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader, TqError
 from tq.statemachine import key_values
 from tq.statemachine.apply import StateMachine
-from tq.statemachine.commands import FORMAT, Command, DependentsStep, JobStep, NotesExpire
+from tq.statemachine.commands import (
+    FORMAT,
+    WORKFLOW_RULES_FORMAT,
+    Command,
+    DependentsStep,
+    FormatRaise,
+    JobStep,
+    NotesExpire,
+)
 from tq.statemachine.views import queries
 from tq.statemachine.views.job_slices import slice_limit
 from tq.store.txn import ReadTxn
@@ -80,18 +88,19 @@ def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> NotesExpire | None:
 
 def next_format_upgrade(
     machine: StateMachine, txn: ReadTxn, format_error: Callable[[int], TqError | None]
-) -> DependentsStep | None:
-    """Return a command that raises the log to the newest format, if that has no drawback for this cluster.
+) -> Command | None:
+    """Return a command that raises the log's format, if that has no drawback for this cluster.
 
     An upgraded cluster normally keeps its format until a feature needs a newer one, because raising it prevents a
-    downgrade. Two kinds of clusters do not need to wait. One that has never had a task has nothing to preserve. One
-    that uses workflows should get their improved rules as soon as all voters support them.
+    downgrade. Two kinds of clusters do not need to wait. One that has never had a task has nothing to preserve, and
+    gets the newest format. One that uses workflows gets their improved rules as soon as all voters support them.
 
     Args:
         format_error: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
     """
-    if machine.format >= FORMAT or (any(machine.name_counts.values()) and not queries.has_workflows(txn)):
-        return None
-    return (
-        DependentsStep() if format_error(FORMAT) is None else None
-    )  # This harmless command prefers the newest format.
+    is_unused = not any(machine.name_counts.values())
+    if is_unused and machine.format < FORMAT and format_error(FORMAT) is None:
+        return FormatRaise()
+    if machine.format < WORKFLOW_RULES_FORMAT and (is_unused or queries.has_workflows(txn)):
+        return DependentsStep() if format_error(WORKFLOW_RULES_FORMAT) is None else None
+    return None

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq.broker.leader.services import incremental
 from tq.statemachine import format_version
-from tq.statemachine.commands import FORMAT
+from tq.statemachine.commands import FORMAT, WORKFLOW_RULES_FORMAT
 
 
 def test_new_cluster_starts_with_the_newest_format() -> None:
@@ -24,7 +24,7 @@ def test_upgraded_cluster_can_still_be_downgraded(monkeypatch: pytest.MonkeyPatc
     assert rig.broker.replica.applier.machine.format == 1
 
 
-def test_cluster_with_workflows_gets_the_newest_format(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_with_workflows_gets_the_workflow_rules(monkeypatch: pytest.MonkeyPatch) -> None:
     """The workflows were submitted to the previous version, and may need the newer rules from now on."""
     with monkeypatch.context() as before:
         before.setattr(incremental, "next_format_upgrade", lambda *_: None)
@@ -35,4 +35,4 @@ def test_cluster_with_workflows_gets_the_newest_format(monkeypatch: pytest.Monke
         client.submit(task(2, depends_on=((task_id(1), 0),)))
         assert rig.broker.replica.applier.machine.format == 3
     rig.advance_ms(1_000)
-    assert rig.broker.replica.applier.machine.format == FORMAT
+    assert rig.broker.replica.applier.machine.format == WORKFLOW_RULES_FORMAT
