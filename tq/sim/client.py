@@ -83,8 +83,8 @@ class SimClient:
         self.fatal: TqError | None = None
         self.reads = True
         self.rid = 0
-        self.asked: dict[int, m.Message] = {}
-        self.asked_ms: dict[int, int] = {}  # when that was noticed, for a checker
+        self.pending_requests: dict[int, m.Message] = {}
+        self.pending_since_ms: dict[int, int] = {}  # when that was noticed, for a checker
         self._was_paused = False  # requests were read and wait, because the broker's answers are unread
         self.connection = Connection(self.socket, "client", broker.unflushed, broker.release_undelivered)
         broker.connections[self.connection] = None
@@ -96,7 +96,7 @@ class SimClient:
         self.rid += 1
         message = kind(self.rid, *fields, **more)  # type: ignore[call-arg]  # every request begins with its id
         self.socket.to_broker += self.protocol.send(message)
-        self.asked[self.rid] = message
+        self.pending_requests[self.rid] = message
         return self.rid
 
     def take(self) -> bool:
@@ -121,8 +121,8 @@ class SimClient:
             else:
                 assert rid not in self.answers, f"request {rid} is answered twice"
                 self.answers[rid] = event
-                self.asked.pop(rid, None)
-                self.asked_ms.pop(rid, None)
+                self.pending_requests.pop(rid, None)
+                self.pending_since_ms.pop(rid, None)
 
     def close(self) -> None:
         """An orderly end: the broker reads the end of the stream."""
@@ -141,7 +141,7 @@ class SimClient:
     # ---- what the broker's shell does for one connection ---------------------------------------------
 
     @property
-    def has_news(self) -> bool:
+    def has_broker_input(self) -> bool:
         """The broker has something to read."""
         socket = self.socket
         if self.connection.is_closed:

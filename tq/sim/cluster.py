@@ -13,16 +13,16 @@ from tq import config
 from tq.broker.broker import Broker
 from tq.errors import TqError
 from tq.raft.commit_queue import Entry
-from tq.sim.checkers.effects import Effects
-from tq.sim.checkers.raft_committed import RaftCommitted
-from tq.sim.checkers.raft_leaders import RaftLeaders
-from tq.sim.checkers.raft_logs import RaftLogs
+from tq.sim.checkers.effects import DeterminismChecker
+from tq.sim.checkers.raft_committed import CommitChecker
+from tq.sim.checkers.raft_leaders import ElectionChecker
+from tq.sim.checkers.raft_logs import LogMatchingChecker
 from tq.sim.checkers.unanswered_requests import check_answered
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import PowerLoss
-from tq.sim.event_loop import TimeLoop
+from tq.sim.event_loop import EventLoop
 from tq.sim.host import ELECTION_MS, Host
-from tq.sim.network import SimStreams
+from tq.sim.network import SimNetwork
 from tq.sim.random import SeededRandom
 from tq.statemachine.views import queries
 
@@ -31,7 +31,7 @@ STOP_MS = 2_000  # for what is in flight
 LEASES = config.LeasesSection(lease_ms=3_000, heartbeat_ms=1_000, session_ms=4_000)
 
 
-class SimCluster(TimeLoop):
+class SimCluster(EventLoop):
     """
     Args:
         expected: errors that may stop a node; any other ends the run.
@@ -48,17 +48,17 @@ class SimCluster(TimeLoop):
         super().__init__()
         self.seed = seed
         self.random = SeededRandom(seed)
-        self.streams = SimStreams(self.random.fork())
+        self.streams = SimNetwork(self.random.fork())
         self._leases = leases
         names = [f"n{number}" for number in range(1, size + 1)]
         self._founders = tuple(names)
         self.hosts = {
             name: Host(name, names, leases, self.random.fork(), self.streams, lambda: self.now_ms) for name in names
         }
-        self.leaders = RaftLeaders()
-        self.logs = RaftLogs()
-        self.committed = RaftCommitted()
-        self.effects = Effects()
+        self.leaders = ElectionChecker()
+        self.logs = LogMatchingChecker()
+        self.committed = CommitChecker()
+        self.effects = DeterminismChecker()
         self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
         self.installations = 0
         self._installed: dict[str, int] = {}  # by life
@@ -76,7 +76,7 @@ class SimCluster(TimeLoop):
         """Of the last entry that any node applied."""
         return max(queries.log_time_ms(host.store.txn) for host in self.live())
 
-    def arrive(self, name: str, *listed: str) -> Host:
+    def add_host(self, name: str, *listed: str) -> Host:
         """A machine with an empty disk is there. listed: nodes in its configuration; none: all that there are.
         One that is not listed there joins by itself."""
         names = list(listed) or [*self.hosts, name]
@@ -205,13 +205,13 @@ class SimCluster(TimeLoop):
         node = host.node
         if node is None:
             return
-        if host.installed != self._installed.get(host.life, 0):
-            self._installed[host.life] = host.installed
+        if host.installed != self._installed.get(host.process_name, 0):
+            self._installed[host.process_name] = host.installed
             self.installations += 1
             self.logs.forget(host.name)
-        self.logs.look(host.name, node.journal)
-        if node.leader_term and self.leaders.leads(host.name, node.leader_term):
-            self.committed.new_leader(host.name, node.leader_term, node.journal)
+        self.logs.check_log(host.name, node.journal)
+        if node.leader_term and self.leaders.record_leader(host.name, node.leader_term):
+            self.committed.check_new_leader(host.name, node.leader_term, node.journal)
         check_answered(host.clients, host.running_ms)
 
     # ---- the watch ------------------------------------------------------------------------------------
@@ -220,26 +220,27 @@ class SimCluster(TimeLoop):
         assert host.identity is not None
         self._cluster_id = self._cluster_id or host.identity.cluster_id
         if host.identity.cluster_id != self._cluster_id:
-            raise Breach(f"{host.name} has formed a second cluster")
+            raise InvariantViolation(f"{host.name} has formed a second cluster")
         self.logs.forget(host.name)
-        self.effects.watch(host.life, broker)
+        self.effects.watch(host.process_name, broker)
         self.on_broker(host, broker)
 
     def _watch_entries(self, host: Host, entries: list[Entry]) -> None:
         assert host.node is not None
-        host.platter.note(host.node.journal)
+        host.synced_entries.update(host.node.journal)
         for entry in entries:
-            first = self.committed.handed_out(host.name, entry)
+            first = self.committed.record_commit(host.name, entry)
             if first and entry.index > 1:
-                self.committed.on_majority(entry, *self._holders(host, entry))
+                self.committed.check_quorum(entry, *self._find_holders(host, entry))
 
-    def _holders(self, host: Host, entry: Entry) -> tuple[list[str], int]:
+    def _find_holders(self, host: Host, entry: Entry) -> tuple[list[str], int]:
         """Those who vote and have it, and how many vote: by the list in which it stands, or by the one in force."""
         assert host.node is not None
         listed = host.node.journal.membership.at(entry.index)
         lists = [host.node.membership.voters, self._founders if listed is None else listed.voters]
         found = [
-            ([id for id in ids if id in self.hosts and self.hosts[id].platter.has(entry)], len(ids)) for ids in lists
+            ([id for id in ids if id in self.hosts and self.hosts[id].synced_entries.has(entry)], len(ids))
+            for ids in lists
         ]
         return max(found, key=lambda holders: len(holders[0]) / holders[1])
 
@@ -251,8 +252,8 @@ class SimCluster(TimeLoop):
         self.streams.delay_ms = (1, 3)
         for host in self.hosts.values():
             host.is_paused = False
-            host.disk.mend()
-            host.trouble.loss = host.trouble.duplicate = host.trouble.late = 0
+            host.disk.clear_faults()
+            host.message_faults.loss = host.message_faults.duplicate = host.message_faults.late = 0
             while not host.is_up:
                 self.start(host.name)
 

@@ -8,7 +8,7 @@ from tq.errors import InternalError
 from tq.raft.log.sync import Job, SyncResult, SyncStatistics
 
 
-class LateSync:
+class DelayedSync:
     """A job waits from ``start`` until ``run``; ``close`` runs what waits, as a thread would before it ends."""
 
     def __init__(self) -> None:

@@ -46,18 +46,18 @@ class _Inode:
     def write(self, at: int, data: bytes) -> None:
         if data:  # a file does not grow for nothing
             self.queue.append((at, data))
-            _play(self.live, at, data)
+            _apply_write(self.live, at, data)
 
     def truncate(self, size: int) -> None:
         self.queue.append((size, None))
-        _cut(self.live, size)
+        _resize(self.live, size)
 
     def sync(self) -> None:
         for at, data in self.queue:
-            _play(self.durable, at, data)
+            _apply_write(self.durable, at, data)
         self.queue.clear()
 
-    def doom(self) -> None:
+    def drop_dirty_pages(self) -> None:
         """A sync failed: the pages count as clean now, so their bytes will never be written by a later sync. What was
         there before stays; a file that was to grow has zeros."""
         size = len(self.durable)
@@ -68,7 +68,7 @@ class _Inode:
                 self.queue.append((end, None))
                 size = end
 
-    def lose(self, random: Random) -> None:
+    def apply_power_loss(self, random: Random) -> None:
         """Settle what the power loss left."""
         kept = self.queue[: random.below(len(self.queue) + 1)]
         before = bytes(self.durable)
@@ -77,7 +77,7 @@ class _Inode:
             assert data is not None
             kept[-1] = at, data[: random.below(len(data) + 1)]
         for at, data in kept:
-            _play(self.durable, at, data)
+            _apply_write(self.durable, at, data)
         if kept and random.below(4) == 0:
             self._lose_blocks(before, min(at for at, _ in kept), random)
         self.queue.clear()
@@ -91,19 +91,19 @@ class _Inode:
                 self.durable[begin:end] = before[begin:end].ljust(end - begin, b"\0")
 
 
-def _cut(content: bytearray, size: int) -> None:
+def _resize(content: bytearray, size: int) -> None:
     if size <= len(content):
         del content[size:]
     else:
         content.extend(bytes(size - len(content)))
 
 
-def _play(content: bytearray, at: int, data: bytes | None) -> None:
+def _apply_write(content: bytearray, at: int, data: bytes | None) -> None:
     if data is None:
-        _cut(content, at)
+        _resize(content, at)
     else:
         if len(content) < at:
-            _cut(content, at)
+            _resize(content, at)
         content[at : at + len(data)] = data
 
 
@@ -117,31 +117,31 @@ class _Directory:
 
     def change(self, *step: tuple[str, _Node | None]) -> None:
         self.queue.append(list(step))
-        _name(self.live, self.queue[-1])
+        _apply_name_changes(self.live, self.queue[-1])
 
     def sync(self) -> None:
         for step in self.queue:
-            _name(self.durable, step)
+            _apply_name_changes(self.durable, step)
         self.queue.clear()
 
-    def lose(self, random: Random) -> None:
+    def apply_power_loss(self, random: Random) -> None:
         """Settle this directory and all below it."""
         if random.below(2):
             kept = self.queue[: random.below(len(self.queue) + 1)]
         else:
             kept = [step for step in self.queue if random.below(2)]
         for step in kept:
-            _name(self.durable, step)
+            _apply_name_changes(self.durable, step)
         self.queue.clear()
         self.live = dict(self.durable)
         for name in sorted(self.live):
-            self.live[name].lose(random)
+            self.live[name].apply_power_loss(random)
 
 
 _Node = _Inode | _Directory
 
 
-def _name(names: dict[str, _Node], step: list[tuple[str, _Node | None]]) -> None:
+def _apply_name_changes(names: dict[str, _Node], step: list[tuple[str, _Node | None]]) -> None:
     for name, node in step:
         if node is None:
             names.pop(name, None)
@@ -156,11 +156,11 @@ class SimFile:
         self.path = path
         self._disk = disk
         self._inode = inode
-        self._life = disk.life
+        self._generation = disk.generation
         self._open = True
 
     def _check(self) -> None:
-        if not self._open or self._life != self._disk.life:
+        if not self._open or self._generation != self._disk.generation:
             raise OSError(errno.EBADF, "file is closed", self.path)
 
     def append(self, data: bytes) -> None:
@@ -195,10 +195,10 @@ class SimFile:
     def sync(self) -> None:
         self._check()
         self._disk.step()
-        if self._disk.sync_fails():
-            self._inode.doom()
+        if self._disk.should_fail_sync():
+            self._inode.drop_dirty_pages()
             raise OSError(errno.EIO, "input/output error", self.path)
-        if not self._disk.sync_lies():
+        if not self._disk.should_skip_sync():
             self._inode.sync()
 
     def close(self) -> None:
@@ -217,14 +217,14 @@ class SimDisk:
     def __init__(self) -> None:
         self.steps = 0
         self.syncs = 0
-        self.life = 0
+        self.generation = 0
         self._root = _Directory()
         self._locked = False
         self._off = False
         self._stop_at: int | None = None
         self._free_bytes = FREE_BYTES
         self._syncs_until_failure: int | None = None
-        self._lie: Callable[[], bool] | None = None
+        self._should_skip_sync: Callable[[], bool] | None = None
 
     # ---- what world.Disk has ----------------------------------------------------------------------
 
@@ -288,7 +288,7 @@ class SimDisk:
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", new)
         if isinstance(replaced, _Directory) and replaced.live:
             raise OSError(errno.ENOTEMPTY, "directory not empty", new)
-        self._forget(replaced)
+        self._release_space(replaced)
         if old_parent is new_parent:
             old_parent.change((old_name, None), (new_name, node))
         else:
@@ -304,7 +304,7 @@ class SimDisk:
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
         if isinstance(node, _Directory) and node.live:
             raise OSError(errno.ENOTEMPTY, "directory not empty", path)
-        self._forget(node)
+        self._release_space(node)
         parent.change((name, None))
         self.step()
 
@@ -316,9 +316,9 @@ class SimDisk:
         if isinstance(node, _Inode):
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", path)
         self.step()
-        if self.sync_fails():
+        if self.should_fail_sync():
             raise OSError(errno.EIO, "input/output error", path)
-        if not self.sync_lies():
+        if not self.should_skip_sync():
             node.sync()
 
     def free_bytes(self) -> int:
@@ -338,13 +338,13 @@ class SimDisk:
 
     def crash(self) -> None:
         """The process dies, the machine lives: handles close, the lock is free, every write is still there."""
-        self.life += 1
+        self.generation += 1
         self._locked = False
 
     def power_loss(self, random: Random) -> None:
         """The machine dies and comes back: what was not synced is kept, torn or gone, as ``random`` has it."""
         self.crash()
-        self._root.lose(random)
+        self._root.apply_power_loss(random)
         self._off = False
         self._stop_at = None
         self._syncs_until_failure = None
@@ -362,16 +362,16 @@ class SimDisk:
         """The next sync fails with EIO, or the one after ``after`` good ones."""
         self._syncs_until_failure = after
 
-    def mend(self) -> None:
+    def clear_faults(self) -> None:
         """None of these faults is on its way any more, and there is room."""
         self._stop_at = self._syncs_until_failure = None
         self._free_bytes = FREE_BYTES
 
-    def lie(self, whether: Callable[[], bool] | None) -> None:
+    def skip_syncs_when(self, whether: Callable[[], bool] | None) -> None:
         """Ask ``whether`` at each sync; when it says so the sync reports success and does nothing."""
-        self._lie = whether
+        self._should_skip_sync = whether
 
-    def rot(self, path: str, offset: int, bit: int = 0) -> None:
+    def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
         """Flip one bit of a file, on the platter and for readers."""
         node = self._find(path)
         if not isinstance(node, _Inode):
@@ -409,7 +409,7 @@ class SimDisk:
             self._off = True
             raise PowerLoss
 
-    def sync_fails(self) -> bool:
+    def should_fail_sync(self) -> bool:
         self.syncs += 1
         if self._syncs_until_failure is None:
             return False
@@ -419,8 +419,8 @@ class SimDisk:
         self._syncs_until_failure = None
         return True
 
-    def sync_lies(self) -> bool:
-        return self._lie is not None and self._lie()
+    def should_skip_sync(self) -> bool:
+        return self._should_skip_sync is not None and self._should_skip_sync()
 
     def take_bytes(self, count: int) -> int:
         self.check_power()
@@ -455,6 +455,6 @@ class SimDisk:
             raise FileNotFoundError(errno.ENOENT, "no such directory", above)
         return parent, name
 
-    def _forget(self, node: _Node | None) -> None:
+    def _release_space(self, node: _Node | None) -> None:
         if isinstance(node, _Inode):
             self.give_bytes(len(node.live))

@@ -5,12 +5,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 
 IDLE_MS = 10  # how far time jumps where nothing is going to happen
 
 
-class TimeLoop(ABC):
+class EventLoop(ABC):
     """
     Attributes:
         now_ms: the true time.
@@ -48,7 +48,7 @@ class TimeLoop(ABC):
         self.step()
         while not condition():
             if self.now_ms - start_ms > within_ms:
-                raise Breach(f"not within {within_ms} ms: {what}")
+                raise InvariantViolation(f"not within {within_ms} ms: {what}")
             self._advance(None)
             self.step()
         return self.now_ms - start_ms

@@ -32,23 +32,23 @@ from tq.raft.transport.frames import CHANNEL_RAFT
 from tq.raft.transport.peer_connection import Ident
 from tq.sim.client import KERNEL_BYTES, SimClient
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import SimDisk
-from tq.sim.network import Arrival, SimStreams
+from tq.sim.network import Arrival, SimNetwork
 from tq.sim.peers import SimPeers
 from tq.sim.random import SeededRandom
-from tq.sim.synced_entries import Platter
+from tq.sim.synced_entries import SyncedEntries
 from tq.store.memory import MemoryStore
 
 ELECTION_MS = (200, 400)
 HEARTBEAT_MS = 50
 PART_BYTES = 4 << 10  # of a snapshot
-PASSES_AT_ONCE = 50  # a node that always has something to do would stop the time
+PASSES_PER_SERVE_MAX = 50  # a node that always has something to do would stop the time
 PEER_PORT = 8000
 CLIENT_PORT = 9000
 
 
-class Trouble:
+class MessageFaults:
     """What happens to messages of Raft between link and node: worse than TCP does. All in permille."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ class Host:
     """
 
     def __init__(self, name: str, names: list[str], leases: config.LeasesSection, random: SeededRandom,
-                 streams: SimStreams, true_ms: Callable[[], int]) -> None:  # fmt: skip
+                 streams: SimNetwork, true_ms: Callable[[], int]) -> None:  # fmt: skip
         self.name = name
         self.random = random
         self.disk = SimDisk()
@@ -94,11 +94,11 @@ class Host:
         self.heartbeat_ms = HEARTBEAT_MS
         self.ready_ms = limits.FOLLOWER_READY_MS
         self.bootstrap_wait_ms = 0
-        self.trouble = Trouble()
+        self.message_faults = MessageFaults()
         self.is_paused = False
         self.running_ms = 0
-        self.lives = 0
-        self.platter = Platter()
+        self.start_count = 0
+        self.synced_entries = SyncedEntries()
         self.admin_keys: tuple[ApiKey, ...] = ()
         self.failures: list[TqError] = []
         self.identity: Identity | None = None
@@ -109,16 +109,16 @@ class Host:
         self.clients: list[SimClient] = []
         self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
         self.on_entries: Callable[[Host, list[Entry]], None] = lambda host, entries: None
-        self.wake_ms = self.look_ms = self.sync_due_ms = 0  # true time
-        self._looks_at: dict[str, set[str]] = {}  # where it looks for each other one
-        self._streams = streams
+        self.wake_ms = self.tick_ms = self.sync_due_ms = 0  # true time
+        self._peer_addresses: dict[str, set[str]] = {}  # where it looks for each other one
+        self._network = streams
         self._true_ms = true_ms
         self._passed = 0
         self._mailbox: list[Arrival] = []
-        self._late: list[tuple[int, Ident, bytes]] = []  # due, who sent it, message
+        self._delayed: list[tuple[int, Ident, bytes]] = []  # due, who sent it, message
         self._sync: SyncStrategy | None = None
         self._passes: PassRunner | None = None
-        self._is_rung = False
+        self._is_woken = False
         self._bootstrap_due_ms = 0  # true time
         self._peers_due_ms = 0  # true time at which the connections to the others have something to do
 
@@ -136,8 +136,8 @@ class Host:
         return self.peers.table.reachable if self.peers is not None else []
 
     @property
-    def life(self) -> str:
-        return f"{self.name}/{self.lives}"
+    def process_name(self) -> str:
+        return f"{self.name}/{self.start_count}"
 
     def pass_time(self, true_ms: int) -> None:
         before_ms, self._passed = self._passed // 1000, self._passed + true_ms * self.rate_permille
@@ -150,8 +150,8 @@ class Host:
     def start(self) -> None:
         """A new process on what is there. The power may go, a fault of the disk may stop it."""
         assert not self.is_up
-        self.lives += 1
-        self._streams.powered.add(self.name)
+        self.start_count += 1
+        self._network.powered.add(self.name)
         self.disk.lock()
         others = [entry.id for entry in self.config.cluster.peers if entry.id != self.name]
         rebuild.resume(self.disk, self.random)
@@ -163,21 +163,21 @@ class Host:
         if self.identity.is_waiting_to_join:
             self.store = MemoryStore(self.disk.step, self.clock)  # what it had is put aside
         self.peers = SimPeers(
-            others, self.identity, self.clock, self.random.fork(), self._streams, self._true_ms,
-            self._on_message, self._on_change, self._on_gone, self._finds,
+            others, self.identity, self.clock, self.random.fork(), self._network, self._true_ms,
+            self._on_message, self._on_change, self._on_gone, self._has_address_of,
         )  # fmt: skip
-        self._applicant = JoinClient(self.config, self.identity, self.peers.table, self._connect)
-        self._streams.listening.add(self.name)
-        self._looks_at = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
-        self._streams.addresses[self.name] = self.config.peer_entry.peer
-        self.wake_ms = self.look_ms = self._peers_due_ms = self._true_ms()
+        self._join_client = JoinClient(self.config, self.identity, self.peers.table, self._connect)
+        self._network.listening.add(self.name)
+        self._peer_addresses = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
+        self._network.addresses[self.name] = self.config.peer_entry.peer
+        self.wake_ms = self.tick_ms = self._peers_due_ms = self._true_ms()
         self._attach_if_formed()
 
     def _attach_if_formed(self) -> None:
         if self.node is not None or self.identity is None or self.peers is None or not self.identity.is_formed:
             return
         assert self.identity.cluster_id is not None
-        self._sync = InlineSync(self.clock) if self.sync_ms is None else LateSync()
+        self._sync = InlineSync(self.clock) if self.sync_ms is None else DelayedSync()
         self.sync_due_ms = 0
         finish_installation(self.disk, self.store)
         node = new_node(
@@ -190,9 +190,9 @@ class Host:
             self.config, self.store, node, self.disk, self.clock, self.random.fork(), self.identity.cluster_id,
             self.peers.table.send, admin_keys=lambda: self.admin_keys, secrets=(b"simulated",),
         )  # fmt: skip
-        node.wake = self._ring
+        node.wake = self._wake
         self.node, self.broker = node, broker
-        self.look_ms = self._true_ms()
+        self.tick_ms = self._true_ms()
         self.on_broker(self, broker)
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
         self._passes = PassRunner(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
@@ -201,12 +201,12 @@ class Host:
         assert self.peers is not None
         self.peers.table.set_peers([entry.id for entry in others])
         first = {entry.id: entry.peer for entry in self.config.cluster.peers}
-        self._looks_at = {entry.id: {entry.peer, first.get(entry.id, entry.peer)} for entry in others}
+        self._peer_addresses = {entry.id: {entry.peer, first.get(entry.id, entry.peer)} for entry in others}
 
-    def _finds(self, peer: str) -> bool:
+    def _has_address_of(self, peer: str) -> bool:
         """Where the log says, or the configuration; a machine that was never started is looked for in vain anyway."""
-        address = self._streams.addresses.get(peer)
-        return address is None or address in self._looks_at.get(peer, ())
+        address = self._network.addresses.get(peer)
+        return address is None or address in self._peer_addresses.get(peer, ())
 
     def configure(self, *entries: PeerEntry) -> None:
         """Its own file has these in ``cluster.peers``, too, or in the place of those of the same names; from the next
@@ -217,14 +217,14 @@ class Host:
 
     def kill(self) -> None:
         """kill -9: what the kernel has stays, all else of the process is gone."""
-        self._end()
-        self._streams.died(self._true_ms(), self.name)
+        self._end_process()
+        self._network.died(self._true_ms(), self.name)
         self.disk.crash()
 
     def lose_power(self) -> None:
         """What was not synced is kept, torn or gone."""
-        self._end()
-        self._streams.lost_power(self.name)
+        self._end_process()
+        self._network.lost_power(self.name)
         self.disk.power_loss(self.random)
 
     def lose_disk(self) -> tuple[SimDisk, MemoryStore]:
@@ -234,20 +234,20 @@ class Host:
         lost = self.disk, self.store
         self.disk = SimDisk()
         self.store = MemoryStore(self.disk.step, self.clock)
-        self.platter = Platter()
+        self.synced_entries = SyncedEntries()
         return lost
 
-    def _end(self) -> None:
+    def _end_process(self) -> None:
         for client in self.clients:
             client.reads = False
             client.socket.is_broken = True
         self.clients = []
         if self.node is not None:
-            self.platter.note(self.node.journal)
-        self._streams.listening.discard(self.name)
+            self.synced_entries.update(self.node.journal)
+        self._network.listening.discard(self.name)
         self.node = self.broker = self._member = self.peers = self.identity = self._passes = self._sync = None
-        self._mailbox, self._late = [], []
-        self.is_paused = self._is_rung = False
+        self._mailbox, self._delayed = [], []
+        self.is_paused = self._is_woken = False
         self.store.power_loss()
 
     # ---- clients --------------------------------------------------------------------------------------
@@ -269,17 +269,17 @@ class Host:
 
     def next_ms(self) -> int:
         """True time at which ``serve`` has something to do."""
-        if self._mailbox or self._is_rung:
+        if self._mailbox or self._is_woken:
             return self._true_ms()
         for client in self.clients:
-            if client.has_news:
+            if client.has_broker_input:
                 return self._true_ms()
-        due_ms = min(self._peers_due_ms, self.look_ms)
+        due_ms = min(self._peers_due_ms, self.tick_ms)
         if self.node is not None:
             due_ms = min(due_ms, self.wake_ms)
         if self.sync_due_ms:
             due_ms = min(due_ms, self.sync_due_ms)
-        for at_ms, _peer, _message in self._late:
+        for at_ms, _peer, _message in self._delayed:
             due_ms = min(due_ms, at_ms)
         return due_ms
 
@@ -289,7 +289,7 @@ class Host:
         now_ms = self._true_ms()
         if self.sync_due_ms and self.sync_due_ms <= now_ms:
             self.sync_due_ms = 0
-            assert isinstance(self._sync, LateSync)
+            assert isinstance(self._sync, DelayedSync)
             self._sync.run()
         mailbox, self._mailbox = self._mailbox, []
         for arrival in mailbox:
@@ -297,19 +297,19 @@ class Host:
         if self.broker is None and self.identity is not None and self._bootstrap_due_ms <= now_ms:
             self.identity.end_contact_wait()
         self._attach_if_formed()
-        self._take_late(now_ms)
+        self._deliver_delayed(now_ms)
         for client in self.clients:
-            if client.has_news:
+            if client.has_broker_input:
                 client.serve()
-        if self.broker is not None and (self._is_rung or self.wake_ms <= now_ms):
+        if self.broker is not None and (self._is_woken or self.wake_ms <= now_ms):
             self._run_passes(now_ms)
-        if self.broker is not None and self.look_ms <= now_ms:
+        if self.broker is not None and self.tick_ms <= now_ms:
             self.broker.tick()
-            self.look_ms = now_ms + periodic.TICK_MS
-        if self.broker is None and self.look_ms <= now_ms:
-            self._applicant.send_join_request()
-            self.look_ms = now_ms + JOIN_INTERVAL_MS
-        if isinstance(self._sync, LateSync) and self._sync.in_flight and not self.sync_due_ms:
+            self.tick_ms = now_ms + periodic.TICK_MS
+        if self.broker is None and self.tick_ms <= now_ms:
+            self._join_client.send_join_request()
+            self.tick_ms = now_ms + JOIN_INTERVAL_MS
+        if isinstance(self._sync, DelayedSync) and self._sync.in_flight and not self.sync_due_ms:
             assert self.sync_ms is not None
             low, high = self.sync_ms
             self.sync_due_ms = now_ms + max(1, low + self.random.below(high - low + 1))
@@ -327,16 +327,16 @@ class Host:
     def _run_passes(self, now_ms: int) -> None:
         assert self._passes is not None
         assert self.node is not None
-        for _ in range(PASSES_AT_ONCE):
-            self._is_rung = False
+        for _ in range(PASSES_PER_SERVE_MAX):
+            self._is_woken = False
             self._passes.run_once()
-            self.platter.note(self.node.journal)
-            if not self._is_rung and self.node.wait_ms() > 0:
+            self.synced_entries.update(self.node.journal)
+            if not self._is_woken and self.node.wait_ms() > 0:
                 break
         self.wake_ms = now_ms + max(1, self.node.wait_ms())
 
-    def _ring(self) -> None:
-        self._is_rung = True
+    def _wake(self) -> None:
+        self._is_woken = True
 
     def _on_committed(self, entries: list[Entry]) -> None:
         assert self.broker is not None
@@ -347,25 +347,25 @@ class Host:
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         if self._member is None:
-            self._applicant.on_message(ident.node_id, channel, message)
+            self._join_client.on_message(ident.node_id, channel, message)
             return
         if channel != CHANNEL_RAFT:
             self._member.on_message(ident, channel, message)
             return
-        trouble = self.trouble
+        trouble = self.message_faults
         copies = 1 + self._chance(trouble.duplicate) - self._chance(trouble.loss)
         for _ in range(copies):
             if self._chance(trouble.late):
                 due_ms = self._true_ms() + 1 + self.random.below(trouble.late_ms)
-                self._late.append((due_ms, ident, message))
+                self._delayed.append((due_ms, ident, message))
             else:
                 self._receive(ident, message)
 
-    def _take_late(self, now_ms: int) -> None:
-        if not self._late:
+    def _deliver_delayed(self, now_ms: int) -> None:
+        if not self._delayed:
             return
-        due = [item for item in self._late if item[0] <= now_ms]
-        self._late = [item for item in self._late if item[0] > now_ms]
+        due = [item for item in self._delayed if item[0] <= now_ms]
+        self._delayed = [item for item in self._delayed if item[0] > now_ms]
         for _due, ident, message in due:
             if self.identity is not None and not self.identity.should_disconnect(
                 ident
@@ -376,13 +376,13 @@ class Host:
         assert self._member is not None
         self._member.on_message(ident, CHANNEL_RAFT, message)
         if self._member.node.needs_turn:
-            self._ring()
+            self._wake()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
         if self.broker is not None:
             self.broker.on_peer(peer, is_reachable)
         elif is_reachable:
-            self._applicant.send_join_request()
+            self._join_client.send_join_request()
 
     def _on_gone(self, peer: str) -> None:
         if self._member is not None:

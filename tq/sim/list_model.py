@@ -7,7 +7,7 @@ from typing import Any
 
 from tq.model.enums import FINAL_STATES, STATE_GROUPS, EventKind, State
 
-LEADS_TO: dict[int, State | None] = {
+STATE_AFTER_EVENT: dict[int, State | None] = {
     EventKind.CREATED: State.PENDING,  # SCHEDULED follows where it is not
     EventKind.READY: State.PENDING,
     EventKind.SCHEDULED: State.SCHEDULED,
@@ -23,16 +23,16 @@ LEADS_TO: dict[int, State | None] = {
 """Other kinds change nothing, or are followed by one of these in the same entry."""
 
 
-class Listed:
+class ListModel:
     def __init__(self) -> None:
         self._kinds: dict[bytes, tuple[str, str]] = {}  # queue and type
         self._states: dict[bytes, list[tuple[int, State | None]]] = {}  # (index, state), as it happened
 
-    def saw(self, index: int, kind: int, id: bytes, queue: str, type_: str) -> None:
+    def record_event(self, index: int, kind: int, id: bytes, queue: str, type_: str) -> None:
         """The next event of the log."""
-        if kind in LEADS_TO:
+        if kind in STATE_AFTER_EVENT:
             self._kinds[id] = (queue, type_)
-            self._states.setdefault(id, []).append((index, LEADS_TO[kind]))
+            self._states.setdefault(id, []).append((index, STATE_AFTER_EVENT[kind]))
 
     def check(
         self,
@@ -46,8 +46,8 @@ class Listed:
         is_all: bool,
     ) -> None:
         """``ids`` were answered at ``index``, to a list behind the task ``after``; ``is_all``: without a cursor."""
-        states = _states(fields.get("state"))
-        wanted = [id for id in sorted(self._states) if self._meets(id, index, states, fields)]
+        states = _parse_states(fields.get("state"))
+        wanted = [id for id in sorted(self._states) if self._matches(id, index, states, fields)]
         what = f"a list of {fields} at {index}"
         if states is not None and states <= FINAL_STATES and "id_prefix" not in fields:
             # In the order of their ends, of which events say nothing within a millisecond.
@@ -63,8 +63,8 @@ class Listed:
         assert not is_all or len(ids) == len(wanted), f"{what} ends too early"
         assert is_all or len(ids) == limit, f"{what} is short"
 
-    def _meets(self, id: bytes, index: int, states: frozenset[State] | None, fields: dict[str, Any]) -> bool:
-        state = self._state(id, index)
+    def _matches(self, id: bytes, index: int, states: frozenset[State] | None, fields: dict[str, Any]) -> bool:
+        state = self._state_at(id, index)
         queue, type_ = self._kinds[id]
         return (
             state is not None
@@ -74,7 +74,7 @@ class Listed:
             and id.hex().startswith(fields.get("id_prefix", ""))
         )
 
-    def _state(self, id: bytes, index: int) -> State | None:
+    def _state_at(self, id: bytes, index: int) -> State | None:
         last = None
         for at, state in self._states[id]:
             if at > index:
@@ -83,7 +83,7 @@ class Listed:
         return last
 
 
-def _states(named: str | Iterable[str] | None) -> frozenset[State] | None:
+def _parse_states(named: str | Iterable[str] | None) -> frozenset[State] | None:
     if named is None:
         return None
     found: set[State] = set()

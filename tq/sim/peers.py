@@ -11,7 +11,7 @@ from tq import limits
 from tq.errors import ProtocolError
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.transport.peer_table import ConnectionHandle, OnChange, OnMessage, OnPeerExit, PeerTable
-from tq.sim.network import Arrival, Sign, SimStreams, Wire
+from tq.sim.network import Arrival, SegmentKind, SimConnection, SimNetwork
 from tq.system import Clock, Random
 
 SECRET = b"the secret of a simulated cluster"
@@ -29,7 +29,7 @@ class SimPeers:
     """
 
     def __init__(
-        self, others: Sequence[str], identity: Identity, clock: Clock, random: Random, streams: SimStreams,
+        self, others: Sequence[str], identity: Identity, clock: Clock, random: Random, streams: SimNetwork,
         true_ms: Callable[[], int], on_message: OnMessage, on_change: OnChange, on_gone: OnPeerExit,
         finds: Callable[[str], bool] = lambda _peer: True,
     ) -> None:  # fmt: skip
@@ -40,29 +40,29 @@ class SimPeers:
             on_change=on_change, on_peer_exit=on_gone, stop=self._stop, clock=clock, random=random,
         )  # fmt: skip
         identity.on_change = self.table.reconnect_outbound
-        self._finds = finds
+        self._has_address_of = finds
         self._clock = clock
-        self._streams = streams
+        self._network = streams
         self._true_ms = true_ms
-        self._dialed: dict[str, tuple[Wire, int]] = {}  # and until when it must be there
-        self._connections: dict[Wire, ConnectionHandle] = {}
-        self._stopped: list[Wire] = []
+        self._outbound: dict[str, tuple[SimConnection, int]] = {}  # and until when it must be there
+        self._connections: dict[SimConnection, ConnectionHandle] = {}
+        self._stopped: list[SimConnection] = []
 
     def arrived(self, arrival: Arrival) -> None:
         wire, sign = arrival.wire, arrival.sign
         wire.unread[self.name] -= len(arrival.data)
         connection = self._connections.get(wire)
-        if sign is Sign.CALL:
+        if sign is SegmentKind.CALL:
             self._connections[wire] = self.table.on_accepted(lambda: self._stopped.append(wire))
-        elif sign is Sign.ACCEPT and self._is_dialed(wire):
+        elif sign is SegmentKind.ACCEPT and self._is_outbound(wire):
             self._connections[wire] = self.table.on_connected(wire.listener)
-        elif sign is not Sign.DATA:
-            self._end(wire, sign.value, is_refused=sign is Sign.REFUSE and connection is None)
+        elif sign is not SegmentKind.DATA:
+            self._end(wire, sign.value, is_refused=sign is SegmentKind.REFUSE and connection is None)
         elif connection is not None:
             try:
                 self.table.receive(connection, arrival.data)
             except ProtocolError as error:
-                self._streams.send(self._true_ms(), wire, self.name, connection.protocol.build_bye(error.message))
+                self._network.send(self._true_ms(), wire, self.name, connection.protocol.build_bye(error.message))
             if connection.protocol.bye_reason is not None:
                 self.refusals.append(connection.protocol.bye_reason)
             if connection.protocol.is_closed:
@@ -73,14 +73,14 @@ class SimPeers:
         """What is due by time; then all that can be sent leaves."""
         now_ms = self._clock.monotonic_ms()
         for peer in self.table.peers:
-            if peer not in self._dialed and now_ms >= self.table.due_ms(peer):
+            if peer not in self._outbound and now_ms >= self.table.due_ms(peer):
                 self.table.on_connecting(peer)
-                if not self._finds(peer):
+                if not self._has_address_of(peer):
                     self.table.on_outbound_closed(peer, "nobody listens there")
                     continue
-                wire = self._streams.connect(self._true_ms(), self.name, peer)
-                self._dialed[peer] = wire, now_ms + limits.PEER_HANDSHAKE_MS
-        for wire, ends_ms in list(self._dialed.values()):
+                wire = self._network.connect(self._true_ms(), self.name, peer)
+                self._outbound[peer] = wire, now_ms + limits.PEER_HANDSHAKE_MS
+        for wire, ends_ms in list(self._outbound.values()):
             if wire not in self._connections and now_ms >= ends_ms:
                 self._end(wire, "no connection in time")
         for wire, connection in list(self._connections.items()):
@@ -90,38 +90,38 @@ class SimPeers:
                 self._end(wire, "silence")
         self._end_stopped()
         for wire, connection in self._connections.items():
-            while self._streams.room(wire, self.name) >= SEND_BYTES and (data := connection.protocol.data_to_send()):
-                self._streams.send(self._true_ms(), wire, self.name, data)
+            while self._network.room(wire, self.name) >= SEND_BYTES and (data := connection.protocol.data_to_send()):
+                self._network.send(self._true_ms(), wire, self.name, data)
 
     def wait_ms(self) -> int:
         """Until ``tick`` has something to do."""
         now_ms = self._clock.monotonic_ms()
         due = [connection.protocol.next_deadline_ms for connection in self._connections.values()]
-        due += [ends_ms for wire, ends_ms in self._dialed.values() if wire not in self._connections]
-        due += [self.table.due_ms(peer) for peer in self.table.peers if peer not in self._dialed]
+        due += [ends_ms for wire, ends_ms in self._outbound.values() if wire not in self._connections]
+        due += [self.table.due_ms(peer) for peer in self.table.peers if peer not in self._outbound]
         return max(0, min(due, default=now_ms + 1_000) - now_ms)
 
     # ---- inside -----------------------------------------------------------------------------------
 
-    def _is_dialed(self, wire: Wire) -> bool:
-        return self._dialed.get(wire.listener, (None, 0))[0] is wire
+    def _is_outbound(self, wire: SimConnection) -> bool:
+        return self._outbound.get(wire.listener, (None, 0))[0] is wire
 
     def _stop(self, peer: str) -> None:
-        if peer in self._dialed:
-            self._stopped.append(self._dialed[peer][0])
+        if peer in self._outbound:
+            self._stopped.append(self._outbound[peer][0])
 
     def _end_stopped(self) -> None:
         while self._stopped:
             self._end(self._stopped.pop(0), None)
 
-    def _end(self, wire: Wire, reason: str | None, *, is_refused: bool = False) -> None:
+    def _end(self, wire: SimConnection, reason: str | None, *, is_refused: bool = False) -> None:
         connection = self._connections.pop(wire, None)
-        is_dialed = self._is_dialed(wire)
+        is_dialed = self._is_outbound(wire)
         if connection is None and not is_dialed:
             return  # it has been ended from here
-        self._streams.close(self._true_ms(), wire, self.name)
+        self._network.close(self._true_ms(), wire, self.name)
         if is_dialed:
-            del self._dialed[wire.listener]
+            del self._outbound[wire.listener]
             self.table.on_outbound_closed(wire.listener, reason, is_refused=is_refused)
         elif connection is not None:
             self.table.on_inbound_closed(connection)

@@ -6,14 +6,14 @@ from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 
 
-class Platter:
+class SyncedEntries:
     """Outlives the node's processes, as its disk does. ``note`` after each step that may have synced or cut."""
 
     def __init__(self) -> None:
         self._terms: dict[int, int] = {}  # by index
         self._last_index = 0  # of them
 
-    def note(self, journal: Journal) -> None:
+    def update(self, journal: Journal) -> None:
         terms, durable_index = self._terms, journal.durable_index
         for index in range(durable_index + 1, self._last_index + 1):
             terms.pop(index, None)

@@ -14,7 +14,7 @@ from typing import Any, Final
 import attrs
 
 from tq.errors import TqError
-from tq.sim.scenario import Story, play
+from tq.sim.scenario import Scenario, play
 from tq.system import Clock
 
 CHECKS: Final = (
@@ -31,7 +31,7 @@ CHECKS: Final = (
 )
 """What a breach of ends a run. The names of single rules stand in a breach."""
 
-Play = Callable[[int, int], Story]
+RunScenario = Callable[[int, int], Scenario]
 """(seed, nodes) -> the story, played and judged."""
 
 
@@ -46,7 +46,7 @@ class Failure:
 
     @property
     def repeat(self) -> str:
-        return repeat(self.seed, 1, self.nodes)
+        return repeat_command(self.seed, 1, self.nodes)
 
 
 @attrs.define
@@ -66,18 +66,18 @@ class Tally:
     faults: Counter[str] = attrs.field(factory=Counter)
     failure: Failure | None = None
 
-    def add(self, story: Story) -> None:
-        self.tasks += len(story.stage.ids)
+    def add(self, story: Scenario) -> None:
+        self.tasks += len(story.workload.ids)
         self.answers += sum(actor.answers for actor in story.actors)
         self.events += story.listener.events
         self.leaders += len(story.cluster.leaders.by_term)
         self.snapshots += story.cluster.installations
         self.simulated_ms += story.cluster.now_ms
-        self.faults += story.storm.counts
+        self.faults += story.faults.counts
 
     @property
     def repeat(self) -> str:
-        return repeat(self.first_seed, self.runs, self.nodes)
+        return repeat_command(self.first_seed, self.runs, self.nodes)
 
     def as_document(self) -> dict[str, Any]:
         """Plain values."""
@@ -100,7 +100,7 @@ class Tally:
         }
 
 
-def repeat(seed: int, runs: int, nodes: int) -> str:
+def repeat_command(seed: int, runs: int, nodes: int) -> str:
     """The command that plays the same."""
     return f"tq verify --seed {seed} --runs {runs} --nodes {nodes}"
 
@@ -110,7 +110,7 @@ def verify(
     tally: Tally,
     clock: Clock,
     tell: Callable[[Tally], None],
-    play_one: Play = lambda seed, nodes: play(seed, size=nodes),
+    play_one: RunScenario = lambda seed, nodes: play(seed, size=nodes),
 ) -> None:
     """Play the seeds until a promise is broken; ``tally`` has what was done, at any moment. tell: after each story.
 
@@ -121,9 +121,11 @@ def verify(
         try:
             tally.add(play_one(seed, tally.nodes))
         except (AssertionError, TqError) as error:
-            tally.failure = Failure(seed, tally.nodes, _message(error), "\n".join(getattr(error, "__notes__", ())))
+            tally.failure = Failure(
+                seed, tally.nodes, _describe_error(error), "\n".join(getattr(error, "__notes__", ()))
+            )
         except BaseException as error:
-            error.add_note(f"in the story of seed {seed}: {repeat(seed, 1, tally.nodes)}")
+            error.add_note(f"in the story of seed {seed}: {repeat_command(seed, 1, tally.nodes)}")
             raise
         tally.runs += 1
         tally.wall_ms = clock.monotonic_ms() - begun_ms
@@ -132,6 +134,6 @@ def verify(
             return
 
 
-def _message(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     text = str(error) or "an invariant of the brokers does not hold"
     return text if isinstance(error, AssertionError) else f"{type(error).__name__}: {text}"

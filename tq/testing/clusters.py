@@ -196,7 +196,7 @@ class Cluster(Simulation):
         runtime.settle(SETTLE_TIMEOUT_MS)
         for host in runtime.hosts.values():
             broker = runtime.broker(host.name)
-            runtime.effects.compare(host.life, broker.applied_index, state_digest(broker.txn))
+            runtime.effects.compare(host.process_name, broker.applied_index, state_digest(broker.txn))
         broker = runtime.broker(self._resolve_name("leader"))
         settings = broker.replica.applier.machine.settings
         self._raise_violations(self._history.find_violations(broker.txn, broker.config.retention.tombstone_keep_ms))

@@ -65,8 +65,8 @@ class SimulatedConnection(SimClient):
     # ---- called by the node's host --------------------------------------------------------------------
 
     @property
-    def has_news(self) -> bool:
-        return super().has_news and not self._is_partitioned()
+    def has_broker_input(self) -> bool:
+        return super().has_broker_input and not self._is_partitioned()
 
     def take(self) -> bool:
         if self._is_partitioned():

@@ -87,7 +87,7 @@ class HistoryRecorder:
         end = None if reply is None else self.next_timestamp()
         index = getattr(reply, "index", None)
         if index and end is not None:
-            self.records.seen.append(history_records.Seen(CLIENT, request.start, end, index))
+            self.records.seen.append(history_records.SeenIndex(CLIENT, request.start, end, index))
         match request.message:
             case m.SubmitTask(specs=raw_specs, groups=groups):
                 self._groups.update([group[0] for group in groups or []])
@@ -155,7 +155,7 @@ class HistoryRecorder:
         text = (
             bytes(body[1]).hex()
             if outcome == COMPLETE
-            else history_records.IN_VAIN
+            else history_records.NO_PROGRESS
             if outcome == WAIT and not body[2]
             else None
         )
@@ -208,8 +208,8 @@ class HistoryRecorder:
                 for id, fence, number, _row, _undo, has_progressed in message.items:
                     if has_progressed:
                         row = (id.hex(), fence, number, "", True, None, None)
-                        self.records.memories.append(
-                            history_records.Memory(CLIENT, self.next_timestamp(), None, None, *row)
+                        self.records.step_writes.append(
+                            history_records.StepWrite(CLIENT, self.next_timestamp(), None, None, *row)
                         )
 
     # ---- final checks ---------------------------------------------------------------------------------
@@ -283,12 +283,14 @@ def _submit_record(
     )  # fmt: skip
 
 
-def _final_record(id: str, task: dict[str, Any], bodies: dict[tuple[str, int], str | None]) -> history_records.Final:
+def _final_record(
+    id: str, task: dict[str, Any], bodies: dict[tuple[str, int], str | None]
+) -> history_records.FinalState:
     rows = [row for row in task["history"] if row["fence"] and row["outcome"] != "stale"]
     body = bodies.get((id, task["fence"])) if task["result"] is None else bytes(task["result"]).hex()
     if task["state"] != "completed":
         body = None
-    return history_records.Final(
+    return history_records.FinalState(
         id, task["state"], task["fence"] or 0, task["attempt"], task["crashes"], task["reason"], body,
         tuple(row["fence"] for row in rows), tuple(row["outcome"] for row in rows), task["history_dropped"],
     )  # fmt: skip

@@ -33,7 +33,7 @@ from tq.broker.core import periodic
 from tq.broker.leader.leases import LeaseTable
 from tq.model.enums import FINAL_STATES, State
 from tq.protocol.addresses import Address, format_address, parse_one
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.host import Host
 from tq.statemachine.commands import Timer
@@ -256,7 +256,7 @@ class SimRuntime(SimCluster):
         try:
             with self.driving():
                 yield
-        except Breach as violation:
+        except InvariantViolation as violation:
             violation.add_note(f"seed {self.seed}, {self.now_ms} ms after the start")
             raise
 
@@ -368,7 +368,7 @@ class SimRuntime(SimCluster):
         if self.is_single_node and due_ms is not None and due_ms > self.now_ms:
             for host in self.hosts.values():
                 if host.broker is not None and host.broker.is_serving:
-                    return min(host.look_ms, host.wake_ms)  # A single node sends no Raft heartbeats.
+                    return min(host.tick_ms, host.wake_ms)  # A single node sends no Raft heartbeats.
         return due_ms
 
     def _schedule_next_tick(self) -> None:
@@ -384,7 +384,7 @@ class SimRuntime(SimCluster):
                     queries.list_unfinished_jobs(broker.txn)
                 ) or queries.has_workflow_work(broker.txn)
             if self._has_incremental_work:  # Each tick does a part of this work.
-                host.look_ms = min(host.look_ms, self.now_ms + periodic.TICK_MS)
+                host.tick_ms = min(host.tick_ms, self.now_ms + periodic.TICK_MS)
                 continue
             # Leases age only while the node ticks, which is unnecessary for those of live simulated workers. Their
             # claims may therefore wait at the broker for longer than they requested.
@@ -395,7 +395,7 @@ class SimRuntime(SimCluster):
             deadline_ms = broker.deadlines.wait_ms()
             if deadline_ms is not None and (has_unattended or len(broker.replica.waits)):
                 wait_ms = min(wait_ms, deadline_ms)
-            host.look_ms = host.wake_ms = self.now_ms + max(1, wait_ms)
+            host.tick_ms = host.wake_ms = self.now_ms + max(1, wait_ms)
 
     def _next_timer_ms(self, broker: Broker) -> int | None:
         """Return the log time of the state machine's next timer, or None."""

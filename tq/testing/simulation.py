@@ -13,7 +13,7 @@ from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
 from tq.model.enums import FINAL_STATES, State
 from tq.observability.log_setup import suppress_below_error
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.views import queries
 from tq.testing.client import SimulatedClient
 from tq.testing.history import HistoryRecorder
@@ -320,7 +320,9 @@ class Simulation:
 
     def _raise_violations(self, violations: list[str]) -> None:
         if violations:
-            raise Breach("tq's guarantees were violated. This is a bug in tq:\n" + "\n".join(violations[:20]))
+            raise InvariantViolation(
+                "tq's guarantees were violated. This is a bug in tq:\n" + "\n".join(violations[:20])
+            )
 
 
 def default_queues(app: Any) -> list[str]:

@@ -23,17 +23,17 @@ from tq.raft.log.sync import InlineSync, SyncStrategy
 from tq.raft.log.voter_lists import MemberRecord, MembershipList, MemberState
 from tq.raft.node import Node
 from tq.raft.snapshots import SnapshotId, new_digest, open_pending_snapshot
-from tq.sim.checkers.raft_committed import RaftCommitted
-from tq.sim.checkers.raft_leaders import RaftLeaders
-from tq.sim.checkers.raft_logs import RaftLogs
-from tq.sim.checkers.raft_membership import RaftLists
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.raft_committed import CommitChecker
+from tq.sim.checkers.raft_leaders import ElectionChecker
+from tq.sim.checkers.raft_logs import LogMatchingChecker
+from tq.sim.checkers.raft_membership import MembershipChecker
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import PowerLoss, SimDisk
-from tq.sim.event_loop import TimeLoop
+from tq.sim.event_loop import EventLoop
 from tq.sim.random import SeededRandom
-from tq.sim.synced_entries import Platter
+from tq.sim.synced_entries import SyncedEntries
 
 ELECTION_MS = (200, 400)
 HEARTBEAT_MS = 50
@@ -98,10 +98,10 @@ class Member:
         self.paused = self.is_lost = False
         self.mailbox: list[tuple[str, bytes | None]] = []  # None: the process of the sender ended
         self.sync_ms: tuple[int, int] | None = None
-        self.late: LateSync | None = None
+        self.late: DelayedSync | None = None
         self.sync_due_ms: int | None = None
         self.wake_ms = 0
-        self.platter = Platter()
+        self.platter = SyncedEntries()
         self.failures: list[TqError] = []
 
     def pass_time(self, true_ms: int) -> None:
@@ -117,7 +117,7 @@ class Member:
         return f"{self.label}/{self.lives}"
 
 
-class SimGroup(TimeLoop):
+class SimGroup(EventLoop):
     """
     Args:
         size: voters.
@@ -141,10 +141,10 @@ class SimGroup(TimeLoop):
         self._ends: list[tuple[int, str, str]] = []  # when, who is told, whose process ended
         self.network = SimNetwork(self.random.fork())
         self.members = {f"n{number}": Member(f"n{number}", self.random.fork()) for number in range(1, size + 1)}
-        self.leaders = RaftLeaders()
-        self.logs = RaftLogs()
-        self.committed = RaftCommitted()
-        self.lists = RaftLists(self.logs, self.committed)
+        self.leaders = ElectionChecker()
+        self.logs = LogMatchingChecker()
+        self.committed = CommitChecker()
+        self.lists = MembershipChecker(self.logs, self.committed)
         self.promises = RaftPromises()
         self.trusted = True  # disks are honest: what is synced is there
         self.keep_bytes = 0
@@ -187,7 +187,7 @@ class SimGroup(TimeLoop):
         pending = open_pending_snapshot(member.disk)
         if pending is not None and member.checkpointed < pending.id.index:
             member.take_state(state_of(pending.read(0, pending.id.size)))
-        member.late = None if member.sync_ms is None else LateSync()
+        member.late = None if member.sync_ms is None else DelayedSync()
         member.sync_due_ms = None
         sync: SyncStrategy = member.late or InlineSync(member.clock)
         joins = member.name not in self._founders or member.generation > 0
@@ -374,7 +374,7 @@ class SimGroup(TimeLoop):
 
     def _end(self, member: Member) -> None:
         if member.node is not None:
-            member.platter.note(member.node.journal)
+            member.platter.update(member.node.journal)
         member.node = None
         member.paused = False
         self.promises.died(member.life)
@@ -534,13 +534,13 @@ class SimGroup(TimeLoop):
 
     def _watch(self, member: Member, node: Node) -> None:
         journal = node.journal
-        self.logs.look(member.label, journal)
-        self.lists.look(
+        self.logs.check_log(member.label, journal)
+        self.lists.check_log(
             member.label, journal, leads_term=node.leader_term, committed_index=node.commit_queue.commit_index
         )
-        member.platter.note(journal)
-        if node.leader_term and self.leaders.leads(member.label, node.leader_term):
-            self.committed.new_leader(member.label, node.leader_term, journal)
+        member.platter.update(journal)
+        if node.leader_term and self.leaders.record_leader(member.label, node.leader_term):
+            self.committed.check_new_leader(member.label, node.leader_term, journal)
         if node.commit_queue.pending_snapshot is not None:
             self._install(member, node)
         if node.wants_snapshot and member.applied:
@@ -548,9 +548,11 @@ class SimGroup(TimeLoop):
         while entries := node.commit_queue.take(TAKE_BYTES):
             for entry in entries:
                 if entry.index != len(member.applied) + 1:
-                    raise Breach(f"{member.life} was given {entry}, but it has applied {len(member.applied)}")
+                    raise InvariantViolation(
+                        f"{member.life} was given {entry}, but it has applied {len(member.applied)}"
+                    )
                 member.applied.append(entry)
-                if self.committed.handed_out(member.label, entry) and self.trusted and entry.index > 1:
+                if self.committed.record_commit(member.label, entry) and self.trusted and entry.index > 1:
                     self._check_majority(node, entry)
         for end in node.reads.take():
             self.promises.read_ended(member.life, end)
@@ -562,9 +564,11 @@ class SimGroup(TimeLoop):
         file = member.disk.open(installation.path)
         state = state_of(file.read(0, file.size()))
         if state[-1].index != installation.index:
-            raise Breach(f"{member.life}: a snapshot of {state[-1].index} is called one of {installation.index}")
+            raise InvariantViolation(
+                f"{member.life}: a snapshot of {state[-1].index} is called one of {installation.index}"
+            )
         for entry in state:
-            self.committed.handed_out(member.label, entry)
+            self.committed.record_commit(member.label, entry)
         member.take_state(state)
         self.installations += 1
         self.logs.forget(member.label)
@@ -583,7 +587,7 @@ class SimGroup(TimeLoop):
             ((self._holders_of(entry, voters), len(voters.voters)) for voters in lists),
             key=lambda found: len(found[0]) / found[1],
         )
-        self.committed.on_majority(entry, holders, size)
+        self.committed.check_quorum(entry, holders, size)
 
     def _holders_of(self, entry: Entry, voters: MembershipList) -> list[str]:
         holders = {member.name: member for member in self.members.values() if member.platter.has(entry)}
@@ -637,6 +641,6 @@ class SimGroup(TimeLoop):
         self.run_until(lambda: all(len(voter.applied) >= index for voter in voters), within_ms, "all have applied all")
         logs = {tuple(member.applied[:index]) for member in voters}
         if len(logs) != 1:
-            raise Breach("the members have applied different entries")
+            raise InvariantViolation("the members have applied different entries")
         leader = self.leader()
         self.promises.check(self.committed.entries, {self.members[leader].life} if leader is not None else set())

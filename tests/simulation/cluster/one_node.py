@@ -27,7 +27,7 @@ from tq.raft.node import Node
 from tq.sim.checkers.history import check
 from tq.sim.checkers.history_records import parse as parse_history
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 from tq.statemachine.apply import Settings, StateMachine
@@ -225,7 +225,7 @@ class Life:
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = world.random
-        self.sync = LateSync() if world.late else InlineSync(world.clock)
+        self.sync = DelayedSync() if world.late else InlineSync(world.clock)
         world.disk.lock()
         self.node = Node(
             node_id="n1", peers=[], disk=world.disk, clock=world.clock, random=world.random.fork(), sync=self.sync,
@@ -247,7 +247,7 @@ class Life:
         for _ in range(PASSES_MAX):
             if self._passes.run_once():
                 continue
-            if not (patiently and isinstance(self.sync, LateSync) and self.sync.in_flight):
+            if not (patiently and isinstance(self.sync, DelayedSync) and self.sync.in_flight):
                 return
             self.sync.run()
         raise AssertionError("the node is never idle")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tq.raft.commit_queue import Entry
 from tq.raft.read_index import ReadResult
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 
 
 class RaftPromises:
@@ -20,7 +20,7 @@ class RaftPromises:
 
     def proposed(self, term: int, index: int, data: bytes) -> None:
         if (term, index) in self._proposed:
-            raise Breach(f"{data!r} is promised index {index} in term {term}, which another proposal has")
+            raise InvariantViolation(f"{data!r} is promised index {index} in term {term}, which another proposal has")
         self._proposed[term, index] = data
 
     def read_began(self, life: str, ticket: int, committed_index: int) -> None:
@@ -33,7 +33,9 @@ class RaftPromises:
             return
         self.reads_answered += 1
         if end.index < committed_index:
-            raise Breach(f"{life}: a read is answered at {end.index}, but {committed_index} was committed when it came")
+            raise InvariantViolation(
+                f"{life}: a read is answered at {end.index}, but {committed_index} was committed when it came"
+            )
 
     def died(self, life: str) -> None:
         """What it had not answered nobody will."""
@@ -44,7 +46,9 @@ class RaftPromises:
         for (term, index), data in self._proposed.items():
             entry = committed.get(index)
             if entry is not None and entry.term == term and entry.data != data:
-                raise Breach(f"{data!r} was promised index {index} in term {term}, but there stands {entry}")
+                raise InvariantViolation(
+                    f"{data!r} was promised index {index} in term {term}, but there stands {entry}"
+                )
         hanging = [key for key in self._reads if key[0] not in waiting]
         if hanging:
-            raise Breach(f"reads without an end: {hanging}")
+            raise InvariantViolation(f"reads without an end: {hanging}")

@@ -47,7 +47,7 @@ def newcomers(cluster: SimCluster) -> list[str]:
 def add(cluster: SimCluster, *names: str) -> None:
     """What operators do: they start the brokers, and type ``tq cluster add``."""
     for name in names:
-        cluster.arrive(name)
+        cluster.add_host(name)
         cluster.start(name)
     cluster.run_until(lambda: newcomers(cluster) == sorted(names), 5_000, f"{names} wait")
     for name in names:
@@ -140,7 +140,7 @@ def test_a_node_without_a_vote_is_not_to_lead() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     for is_added in (False, True):
@@ -171,7 +171,7 @@ def test_metrics_tell_of_the_cluster_while_a_node_waits() -> None:
     leader = cluster.elect()
     cluster.run(6_000)  # the others have said how they are
     assert cluster.broker(leader).status.cached_cluster_status() is not None
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     assert cluster.broker(leader).status.cached_cluster_status() is not None
@@ -208,7 +208,7 @@ def test_the_opposite_comes_after_what_is_not_written_yet() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     broker = cluster.broker(cluster.elect_among())
@@ -267,7 +267,7 @@ def test_of_eight_that_join_by_themselves_seven_vote() -> None:
     cluster.start_all()
     cluster.elect()
     for number in range(4, 9):
-        cluster.arrive(f"n{number}", "n1", "n2", "n3")
+        cluster.add_host(f"n{number}", "n1", "n2", "n3")
         cluster.start(f"n{number}")
         if number == 5:
             cluster.run_until(lambda: len(voters(cluster)) == 5, 2 * READY_MS, "five vote")
@@ -284,7 +284,7 @@ def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.streams.addresses["n4"] = "127.0.0.1:1"
     cluster.run(3_000)
@@ -300,7 +300,7 @@ def test_an_image_from_before_one_became_three_is_refused() -> None:
     cluster.start("n1")
     cluster.elect()
     cluster.kill("n1")
-    new = [cluster.arrive(name, "n1", "n2", "n3") for name in ("n2", "n3")]
+    new = [cluster.add_host(name, "n1", "n2", "n3") for name in ("n2", "n3")]
     alone.configure(*new[0].config.cluster.peers)
     for name in cluster.hosts:
         cluster.start(name)
@@ -324,7 +324,7 @@ def test_one_that_votes_alone_outlives_a_mistyped_address() -> None:
     cluster.start("n1")
     Talk(cluster, cluster.elect()).submit(1)
     cluster.kill("n1")
-    new = cluster.arrive("n2", "n1", "n2", "n3")
+    new = cluster.add_host("n2", "n1", "n2", "n3")
     alone.configure(*new.config.cluster.peers)
     for name in cluster.hosts:
         cluster.start(name)
@@ -344,7 +344,7 @@ def test_who_cannot_be_reached_by_another_member_stays_outside_as_long_as_that_i
     cluster.start_all()
     leader, other, _ = leader_and_followers(cluster)
     cluster.streams.cut(other, "n4")
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run(8_000)
     with pytest.raises(InvalidRequest, match=rf"{other} cannot reach it at \S+: no connection in time"):
@@ -363,7 +363,7 @@ def test_who_was_just_added_hinders_nobody() -> None:
     leader = cluster.elect()
     cluster.streams.cut("n4", "n5")
     for name in ("n4", "n5"):
-        cluster.arrive(name)
+        cluster.add_host(name)
         cluster.start(name)
     cluster.run_until(lambda: newcomers(cluster) == ["n4", "n5"], 5_000, "both wait")
     change(cluster, "add", "n4")
@@ -390,7 +390,7 @@ def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
         lambda: LEGACY_FORMAT,
     )  # nothing new was used before
     formats._newest_formats.pop(dead)  # this leader never saw it
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     with pytest.raises(Unsupported, match=f"{dead} cannot be reached"):
@@ -415,7 +415,7 @@ def test_the_power_fails_at_each_step_of_coming_in() -> None:
         cluster = SimCluster(step)
         cluster.start_all()
         cluster.elect()
-        new = cluster.arrive("n4")
+        new = cluster.add_host("n4")
         cluster.start("n4")
         cluster.run_until(lambda cluster=cluster: newcomers(cluster) == ["n4"], 5_000, "n4 waits")  # type: ignore[misc]
         new.disk.stop_at(new.disk.steps + step)
@@ -432,7 +432,7 @@ def test_a_wrong_clock_moves_nothing_when_a_node_is_added() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     leader = cluster.elect_among()
@@ -450,7 +450,7 @@ def test_a_mistyped_name_is_told_with_those_that_wait() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    cluster.arrive("n4")
+    cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     with pytest.raises(InvalidRequest, match=r"cannot add m4: .*\(waiting to be added: n4\)"):
@@ -461,7 +461,7 @@ def test_who_says_the_address_of_another_node_stays_outside() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    host, other = cluster.arrive("n4", "n1", "n3", "n4"), cluster.hosts["n2"].config.peer_entry
+    host, other = cluster.add_host("n4", "n1", "n3", "n4"), cluster.hosts["n2"].config.peer_entry
     host.configure(PeerEntry("n4", host.config.peer_entry.peer, other.client))
     cluster.start("n4")
     cluster.run(2_000)
@@ -475,7 +475,7 @@ def test_who_was_removed_puts_its_files_aside_and_can_be_added_again(is_founder:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    cluster.arrive("n4", "n1", "n2", "n3")
+    cluster.add_host("n4", "n1", "n2", "n3")
     cluster.start("n4")
     cluster.run_until(lambda: "n4" in cluster.broker(cluster.elect()).node.membership.members, 5_000, "n4 has joined")
     leader = cluster.elect()

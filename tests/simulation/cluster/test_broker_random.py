@@ -26,15 +26,15 @@ from tq.broker.replica.applier import Applier
 from tq.broker.replica.events import EventStream
 from tq.errors import NotFound, StorageFailed, from_wire
 from tq.protocol import messages as m
-from tq.sim.checkers.history import Breach, check
+from tq.sim.checkers.history import Violation, check
 from tq.sim.checkers.history_records import parse
-from tq.sim.checkers.queues import QueuePromises
+from tq.sim.checkers.queues import QueueChecker
 from tq.sim.disk import FREE_BYTES, PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.event_listener import Listener
-from tq.sim.workload.queue_settings import Operator
-from tq.sim.workload.shared import LIVE, Stage
+from tq.sim.workload.event_listener import EventListener
+from tq.sim.workload.queue_settings import QueueOperator
+from tq.sim.workload.shared import LIVE, Workload
 from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.attempts import checkpoint
@@ -78,21 +78,21 @@ class Run:
         self.random = SeededRandom(seed)
         self.faults: Counter[str] = Counter()
         self.world = BrokerRig(seed, has_late_sync=self.random.below(2) == 0)
-        self.stage = Stage(OneBroker(self.world), self.random.fork())
-        self.queues = QueuePromises()
+        self.stage = Workload(OneBroker(self.world), self.random.fork())
+        self.queues = QueueChecker()
         self.world.on_broker = self._watch
         self._watch(self.world.broker)
-        self.listener = Listener(self.stage, "l1")
+        self.listener = EventListener(self.stage, "l1")
         workers = [Worker(self.stage, f"w{number}", 1 + 3 * number) for number in range(4)]
         self.actors: list[Actor] = [
             *[Submitter(self.stage, f"c{number}") for number in range(3)],
             *workers,
             self.listener,
-            Operator(self.stage, "o1"),
+            QueueOperator(self.stage, "o1"),
         ]
 
     def _watch(self, broker: Broker) -> None:
-        self.stage.truth.watch(broker)
+        self.stage.event_log.watch(broker)
         self.queues.watch(broker)
 
     def play(self) -> None:
@@ -100,7 +100,7 @@ class Run:
             self._step()
         self._drain()
 
-    def judge(self) -> list[Breach]:
+    def judge(self) -> list[Violation]:
         return check(parse([self.stage.recorder.lines]), drained=True)
 
     # ---- one step ----------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class Run:
         self.faults[name] += 1
         match name:
             case "network":
-                self.actors[random.below(len(self.actors))].break_off()
+                self.actors[random.below(len(self.actors))].disrupt_connection()
             case "power":
                 world.disk.stop_at(world.disk.steps + 1 + random.below(25))
             case "kill":
@@ -202,7 +202,7 @@ class Run:
             if actor.by in asked and actor.peer is not None and not actor.peer.is_closed and actor.peer.reads:
                 unanswered = asked[actor.by] - set(actor.peer.answers)
                 assert not unanswered, f"{actor.by}: stopped without answers to {unanswered}"
-                actor.hear()
+                actor.process_replies()
         world.broker.replica.checkpoint()
         world.crash()
         self._start()
@@ -305,7 +305,7 @@ def test_a_seed_is_the_run():
 
 def _sync_lies(patch: pytest.MonkeyPatch) -> None:
     """Acknowledged before it is on the disk."""
-    patch.setattr(SimDisk, "sync_lies", lambda self: True)
+    patch.setattr(SimDisk, "should_skip_sync", lambda self: True)
 
 
 def _answers_get_lost(patch: pytest.MonkeyPatch) -> None:

@@ -17,11 +17,11 @@ from tests.unit.broker.rig import cancelled, complete, id_of, lease, task, task_
 from tq.errors import BrokerUnavailable, NotLeader, from_wire
 from tq.model.enums import SubmitOutcome
 from tq.protocol import messages as m
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import LEASES, SimCluster
 from tq.sim.disk import SimDisk
 from tq.sim.host import ELECTION_MS, HEARTBEAT_MS
-from tq.sim.synced_entries import Platter
+from tq.sim.synced_entries import SyncedEntries
 from tq.store.digest import state_digest
 
 FAIL_OVER_MS = 3 * ELECTION_MS[1]
@@ -156,7 +156,7 @@ def test_a_node_whose_disk_was_lost_stays_outside():
     cluster.kill(near)
     host = cluster.hosts[near]
     host.disk = SimDisk()
-    host.platter = Platter()
+    host.synced_entries = SyncedEntries()
     assert cluster.start(near)
     cluster.run(3_000)
     assert host.broker is None, "it votes again under its old name"
@@ -619,7 +619,7 @@ def test_a_node_is_ready_when_it_has_what_its_leader_has():
         cluster.run(100)
         assert not cluster.broker(near).is_ready
     assert cluster.broker(leader).is_ready
-    cluster.hosts[near].disk.mend()
+    cluster.hosts[near].disk.clear_faults()
     cluster.run_until(lambda: cluster.broker(near).is_ready, 5_000, "it is ready")
     assert cluster.broker(near).applied_index >= writer.last_index
 
@@ -679,7 +679,7 @@ def test_a_node_without_room_for_a_snapshot_says_so_and_serves_what_it_has():
     assert Talk(cluster, near).state(1) == "pending"
     Talk(cluster, near).submit(50)  # by way of the leader
     assert cluster.installations == 0
-    cluster.hosts[near].disk.mend()
+    cluster.hosts[near].disk.clear_faults()
     equal_at_the_end(cluster)
     assert cluster.installations == 1
     assert shown()["snapshot_refused"] is None
@@ -1060,7 +1060,7 @@ def test_a_request_that_nobody_answers_is_noticed(monkeypatch):
     talk = Talk(cluster, "n1")
     monkeypatch.setattr(type(talk.client.broker), "request", lambda self, connection, message: None)
     talk.ask(m.Ping)
-    with pytest.raises(Breach, match="has not answered"):
+    with pytest.raises(InvariantViolation, match="has not answered"):
         cluster.run(30_000)
 
 
@@ -1077,5 +1077,5 @@ def test_nodes_that_make_different_things_of_an_entry_are_noticed():
 
     machine.apply = other  # type: ignore[method-assign]
     Talk(cluster, leader).ask(m.SubmitTask, [task(1)])
-    with pytest.raises(Breach, match="something else of entry"):
+    with pytest.raises(InvariantViolation, match="something else of entry"):
         cluster.run(500)

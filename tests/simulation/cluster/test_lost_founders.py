@@ -11,7 +11,7 @@ import pytest
 from tests.simulation.cluster.test_broker_membership import READY_MS, change, voters
 from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end
 from tq import limits
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom
 
@@ -27,7 +27,7 @@ def without_founders(size: int, seed: int = 1) -> SimCluster:
     cluster.start_all()
     Talk(cluster, cluster.elect()).submit(1)
     for number in range(4, size + 1):
-        cluster.arrive(f"n{number}", *FOUNDERS)
+        cluster.add_host(f"n{number}", *FOUNDERS)
         cluster.start(f"n{number}")
     cluster.run_until(lambda: len(voters(cluster)) == size, 4 * READY_MS, "all nodes are voters")
     cluster.settle()
@@ -95,7 +95,7 @@ def test_without_contact_the_founders_form_a_second_cluster() -> None:
     """This is the documented limit of the default configuration. It also shows that the simulator notices."""
     cluster = without_founders(5)
     kill_survivors(cluster)
-    with pytest.raises(Breach, match="second cluster"):
+    with pytest.raises(InvariantViolation, match="second cluster"):
         start_founders(cluster)
 
 

@@ -61,7 +61,7 @@ def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimClust
 
 
 def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None:
-    host = cluster.arrive("n4", "n1", "n2", "n4")
+    host = cluster.add_host("n4", "n1", "n2", "n4")
     foreign = bootstrap.IdentityRecord("n4", bytes(16), b"o" * 16, dict.fromkeys(["n1", "n2", "n4"], bytes(16)))
     checksummed_file.replace(host.disk, bootstrap.FILE_NAME, foreign.encode())
     cluster.start("n4")
@@ -79,7 +79,7 @@ def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None
 
 
 def test_two_new_nodes_with_one_address_are_rejected_before_either_is_added(cluster: SimCluster) -> None:
-    first, second = cluster.arrive("n4", "n1", "n2", "n4"), cluster.arrive("n5", "n1", "n2", "n5")
+    first, second = cluster.add_host("n4", "n1", "n2", "n4"), cluster.add_host("n5", "n1", "n2", "n5")
     second.configure(PeerEntry("n5", second.config.peer_entry.peer, first.config.peer_entry.client))
     cluster.start("n4")
     cluster.start("n5")

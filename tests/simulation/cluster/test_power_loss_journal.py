@@ -19,7 +19,7 @@ from tq.raft.commit_queue import Entry
 from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
@@ -66,7 +66,7 @@ class Life:
         clock = VirtualClock()
         self.witness = witness
         self.random = random
-        self.late = LateSync() if late else None
+        self.late = DelayedSync() if late else None
         self.led = False
         witness.begin_life()
         self.node = Node(

@@ -122,11 +122,11 @@ def test_the_checks_see_what_a_lying_disk_loses() -> None:
     found = 0
     for step in range(20, 60):
         world = World(0, late=False)
-        world.disk.lie(lambda: True)
+        world.disk.skip_syncs_when(lambda: True)
         world.disk.stop_at(step)
         with pytest.raises(PowerLoss):
             play(world)
-        world.disk.lie(None)
+        world.disk.skip_syncs_when(None)
         try:
             recover(world, step)
         except (AssertionError, DataDamaged):

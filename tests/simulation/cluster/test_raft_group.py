@@ -12,9 +12,9 @@ from tq.errors import DataDamaged, InternalError, NotLeader, StorageFailed
 from tq.raft.commit_queue import Entry
 from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import PowerLoss
-from tq.sim.synced_entries import Platter
+from tq.sim.synced_entries import SyncedEntries
 
 EVERY = 1 if os.environ.get("TQ_LONG") == "1" else 3  # of the steps at which the power goes
 
@@ -322,7 +322,7 @@ def test_a_disk_that_skips_most_syncs_is_found_or_does_no_harm(seed):
     group.start_all()
     group.elect()
     group.trusted = False
-    liar.disk.lie(lambda: chance.below(100) < 80)
+    liar.disk.skip_syncs_when(lambda: chance.below(100) < 80)
     found = 0
     for number in range(6):
         for at in range(6):
@@ -341,7 +341,7 @@ def test_a_disk_that_skips_most_syncs_is_found_or_does_no_harm(seed):
             break
     assert found or len(liar.applied) >= 36
     # the two honest disks are a majority and have all of it
-    liar.disk.lie(None)
+    liar.disk.skip_syncs_when(None)
     if liar.node is not None:
         group.kill("n1")
     data = [entry.data for entry in group.committed.entries.values() if entry.data]
@@ -546,7 +546,7 @@ def test_a_member_without_room_for_a_snapshot_goes_on_without_it_and_gets_it_whe
     assert group.node(late).incoming_snapshot.rejection is not None
     assert group.installations == 0
     assert len(group.leaders.by_term) == 1, "it answers, and deposes nobody"
-    disk.mend()
+    disk.clear_faults()
     group.finish()
     assert group.installations == 1
     assert group.node(late).incoming_snapshot.rejection is None
@@ -556,11 +556,11 @@ def test_the_group_notices_what_it_is_there_to_notice():
     """The watch itself: an entry that is handed out and is on one disk only."""
     group = started()
     group.commit(b"x")
-    group.members["n1"].platter = Platter()
-    group.members["n2"].platter = Platter()
-    with pytest.raises(Breach):
-        group.committed.on_majority(group.committed.entries[3], group._holders(group.committed.entries[3]), 3)
-    with pytest.raises(Breach, match="not within"):
+    group.members["n1"].platter = SyncedEntries()
+    group.members["n2"].platter = SyncedEntries()
+    with pytest.raises(InvariantViolation):
+        group.committed.check_quorum(group.committed.entries[3], group._holders(group.committed.entries[3]), 3)
+    with pytest.raises(InvariantViolation, match="not within"):
         group.run_until(lambda: False, 100, "never")
 
 

@@ -15,7 +15,7 @@ from tq.errors import ConfigError, InvalidRequest, NotLeader
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import SimDisk
-from tq.sim.synced_entries import Platter
+from tq.sim.synced_entries import SyncedEntries
 from tq.store.memory import MemoryStore
 
 
@@ -111,13 +111,13 @@ def test_the_old_disk_comes_back_in_place_of_the_rebuilt_one() -> None:
     cluster.settle()
     host = cluster.hosts[lost]
     cluster.kill(lost)
-    new = host.disk, host.store, host.platter
-    host.disk, host.store, host.platter = disk, store, Platter()
+    new = host.disk, host.store, host.synced_entries
+    host.disk, host.store, host.synced_entries = disk, store, SyncedEntries()
     cluster.start(lost)
     talk.submit(2)
     cluster.run(3_000)
     assert host.reachable == []
     assert cluster.leader() == leader
     cluster.kill(lost)
-    host.disk, host.store, host.platter = new
+    host.disk, host.store, host.synced_entries = new
     equal_at_the_end(cluster)

@@ -40,7 +40,7 @@ def test_more_nodes() -> None:
 def test_a_tq_that_acknowledges_before_the_disk_has_it_is_found_again_and_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(SimDisk, "sync_lies", lambda self: True)
+    monkeypatch.setattr(SimDisk, "should_skip_sync", lambda self: True)
     first = verified("--seed", str(LYING_SEED), "--runs", "20", code=1)
     assert first["verdict"] == "broken"
     again = verified(*first["failure"]["repeat"].split()[2:], code=1)

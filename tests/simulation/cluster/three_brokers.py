@@ -23,7 +23,7 @@ from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.raft.transport.frames import CHANNEL_RAFT
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 from tq.store.digest import state_digest
@@ -46,7 +46,7 @@ class Member:
         self.store = MemoryStore(self.disk.step, self.clock)
         self.node: Node | None = None
         self.broker: Broker | None = None
-        self.sync: InlineSync | LateSync = InlineSync(self.clock)
+        self.sync: InlineSync | DelayedSync = InlineSync(self.clock)
         self.passes: PassRunner | None = None
         self.look_ms = 0
         self.mailbox: deque[tuple[str, int, bytes]] = deque()
@@ -76,7 +76,7 @@ class Brokers:
         """May raise PowerLoss."""
         member = self.members[name]
         finish_installation(member.disk, member.store)
-        member.sync = LateSync() if self.late else InlineSync(member.clock)
+        member.sync = DelayedSync() if self.late else InlineSync(member.clock)
         member.node = Node(
             node_id=name, peers=[other for other in NAMES if other != name], disk=member.disk, clock=member.clock,
             random=member.random.fork(), sync=member.sync, applied_index=member.store.checkpointed_index,
@@ -136,7 +136,7 @@ class Brokers:
         assert member.node is not None
         assert member.broker is not None
         assert member.passes is not None
-        if isinstance(member.sync, LateSync):
+        if isinstance(member.sync, DelayedSync):
             member.sync.run()
         while member.mailbox:
             peer, channel, message = member.mailbox.popleft()

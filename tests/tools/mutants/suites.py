@@ -72,7 +72,7 @@ class Stories(NamedTuple):
         seed = re.search(r"^FAILED \w+ seed (\d+)", run.stdout, re.MULTILINE)
         if seed is None:
             return _crash(run.stdout + run.stderr)
-        why = re.findall(r"^([\w.]+(?:Error|Breach|Damaged|Failed)\b.*)$", run.stdout, re.MULTILINE)
+        why = re.findall(r"^([\w.]+(?:Error|Violation|Damaged|Failed)\b.*)$", run.stdout, re.MULTILINE)
         return Found(f"{self.kind} {seed[1]}", why[-1][:WHY_MAX] if why else "")
 
 

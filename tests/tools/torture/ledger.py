@@ -22,7 +22,7 @@ from typing import Any
 
 import attrs
 
-from tq.sim.checkers.history import Breach
+from tq.sim.checkers.history import Violation
 
 FILE = "ledger"
 STEPS = ("draw", "charge", "send")
@@ -57,7 +57,7 @@ def read(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text("utf-8").splitlines()] if file.exists() else []
 
 
-def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterator[Breach]:
+def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterator[Violation]:
     """ends: by id, of the orders that the broker knows."""
     answers = _Answers()
     orders: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
@@ -73,7 +73,7 @@ def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterat
         said = {line["what"] for line in own}
         if end is None:
             if "accepted" in said:
-                yield Breach("ended", order, "accepted, and unknown at the end")
+                yield Violation("ended", order, "accepted, and unknown at the end")
             continue
         yield from _ended(order, ordered["plan"], end, said)
         yield from _paid(order, end, own)
@@ -82,42 +82,42 @@ def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterat
             yield from answers.check(order, ordered["promise"], *end.result[2:])
 
 
-def _ended(order: str, plan: str, end: End, said: set[str]) -> Iterator[Breach]:
+def _ended(order: str, plan: str, end: End, said: set[str]) -> Iterator[Violation]:
     may_be = {"completed" if plan in (SOLD, FRAIL) else "permanent"}
     if "cancelling" in said:
         may_be |= {"cancelled", "attempts"} if plan == FRAIL else {"cancelled"}
     if (end.reason if end.state == "dead" else end.state) not in may_be:
-        yield Breach("ended", order, f"{end.state}, reason {end.reason}, and its plan is {plan!r}")
+        yield Violation("ended", order, f"{end.state}, reason {end.reason}, and its plan is {plan!r}")
 
 
-def _paid(order: str, end: End, own: list[Mapping[str, Any]]) -> Iterator[Breach]:
+def _paid(order: str, end: End, own: list[Mapping[str, Any]]) -> Iterator[Violation]:
     done = {name: {line["key"] for line in own if line["what"] == "ran" and line["step"] == name} for name in UNDONE}
     undone = {name: [line for line in own if line["what"] == "undone" and line["step"] == name] for name in UNDONE}
     for name in UNDONE:
         back = {line["key"] for line in undone[name]}
         if len(done[name] | back) > 1:
-            yield Breach("paid", order, f"{name} has several keys: {sorted(done[name] | back)}")
+            yield Violation("paid", order, f"{name} has several keys: {sorted(done[name] | back)}")
         elif end.state == "completed" and (back or not done[name]):
-            yield Breach("paid", order, f"it completed, and {name} was {'given back' if back else 'not done'}")
+            yield Violation("paid", order, f"it completed, and {name} was {'given back' if back else 'not done'}")
         elif end.state != "completed" and not done[name] <= back:
-            yield Breach("paid", order, f"it is {end.state}, and {name} was not given back")
+            yield Violation("paid", order, f"it is {end.state}, and {name} was not given back")
     places = [own.index(undone[name][0]) for name in reversed(UNDONE) if undone[name]]
     if places != sorted(places):
-        yield Breach("paid", order, "its first step was undone first")
+        yield Violation("paid", order, "its first step was undone first")
     tokens = {line["token"] for line in own if "token" in line}
     receipts = {line["receipt"] for line in own if line.get("receipt") is not None}
     if end.result is not None:
         tokens.add(end.result[0])
         receipts.add(end.result[1])
     if len(tokens) > 1 or len(receipts) > 1:
-        yield Breach("paid", order, f"what was remembered has changed: {sorted(tokens)}, {sorted(receipts)}")
+        yield Violation("paid", order, f"what was remembered has changed: {sorted(tokens)}, {sorted(receipts)}")
 
 
-def _again(order: str, own: list[Mapping[str, Any]]) -> Iterator[Breach]:
+def _again(order: str, own: list[Mapping[str, Any]]) -> Iterator[Violation]:
     fences = {name: [line["fence"] for line in own if line["what"] == "ran" and line["step"] == name] for name in STEPS}
     for one, behind in itertools.combinations(STEPS, 2):
         if fences[one] and fences[behind] and max(fences[one]) > min(fences[behind]):
-            yield Breach("again", order, f"{one} ran under {max(fences[one])}, {behind} under {min(fences[behind])}")
+            yield Violation("again", order, f"{one} ran under {max(fences[one])}, {behind} under {min(fences[behind])}")
 
 
 class _Answers:
@@ -132,18 +132,18 @@ class _Answers:
         elif line["what"] == "answered":
             self._acknowledged[line["promise"]].add(line["text"])
 
-    def twice(self) -> Iterator[Breach]:
+    def twice(self) -> Iterator[Violation]:
         for promise, texts in self._acknowledged.items():
             if len(texts) > 1:
-                yield Breach("answer", promise, f"{len(texts)} answers were acknowledged: {sorted(texts)}")
+                yield Violation("answer", promise, f"{len(texts)} answers were acknowledged: {sorted(texts)}")
 
-    def check(self, order: str, delivered: str, *texts: str) -> Iterator[Breach]:
+    def check(self, order: str, delivered: str, *texts: str) -> Iterator[Violation]:
         """texts: that of its own question, and of ``delivered``, which has a key."""
         promises = [self._promises.get(text, "") for text in texts]
         if not all(promises) or promises[1] != delivered or promises[0] == delivered:
-            yield Breach("answer", order, f"got {texts}, which were said to {promises}")
+            yield Violation("answer", order, f"got {texts}, which were said to {promises}")
         for promise, text in zip(promises, texts, strict=True):
             if not self._acknowledged[promise] <= {text}:
-                yield Breach("answer", order, f"got {text!r}, acknowledged was {self._acknowledged[promise]}")
+                yield Violation("answer", order, f"got {text!r}, acknowledged was {self._acknowledged[promise]}")
             if self._taken.setdefault(text, order) != order:
-                yield Breach("answer", order, f"got {text!r}, as {self._taken[text]} did")
+                yield Violation("answer", order, f"got {text!r}, as {self._taken[text]} did")

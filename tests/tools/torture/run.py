@@ -34,7 +34,7 @@ from tests.tools.torture.work import ORDERS, QUEUES, STOP
 from tq import Client
 from tq.bench.processes import Process, Sandbox
 from tq.errors import InvalidState, TqError
-from tq.sim.checkers.history import Breach, check, fence_highest
+from tq.sim.checkers.history import Violation, check, highest_fence
 from tq.sim.checkers.history_records import History, parse
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -65,7 +65,7 @@ class Report:
     healed_seconds_max: float = 0.0
     snapshots: int = 0
     state: str = ""
-    breaches: list[Breach] = attrs.field(factory=list)
+    breaches: list[Violation] = attrs.field(factory=list)
 
     def add(self, history: History) -> None:
         self.rounds += 1
@@ -126,13 +126,13 @@ def torture(
             report.add(history)
             report.breaches = check(history, drained=True, fence_floor=report.fence_floor)
             report.breaches += [*round_.orders, *round_.hung()]
-            report.fence_floor = max(report.fence_floor, fence_highest(history))
+            report.fence_floor = max(report.fence_floor, highest_fence(history))
             say(f"round {report.rounds}: {len(history.finals)} tasks, {len(report.breaches)} breaches")
         index, digests = group.stop_and_compare(say)
         report.snapshots = group.snapshots()
         if len(digests) > 1:
             told = ", ".join(digest.hex()[:16] for digest in digests)
-            report.breaches.append(Breach("state", f"index {index}", f"the nodes have {told}"))
+            report.breaches.append(Violation("state", f"index {index}", f"the nodes have {told}"))
         elif nodes > 1:
             report.state = f"{nodes} nodes with one state at index {index}: {digests.pop().hex()[:16]}"
     return report
@@ -153,7 +153,7 @@ class _Round:
         self._folder.mkdir()
         self._environ = {"TQ_TORTURE_HISTORY": str(self._folder), "TQ_TORTURE_SEED": str(seed)}
         self._answers = Answers(Ledger(self._folder), f"{self._name}-drain")
-        self.orders: list[Breach] = []  # what is wrong with them
+        self.orders: list[Violation] = []  # what is wrong with them
 
     def run(self) -> History:
         workers = {process.name: process for process in self._workers()}
@@ -245,7 +245,7 @@ class _Round:
         draw = random.Random(self._seed)
         Torment(self._group, workers, clients, self._report.faults, self._say, draw).run(plan, self._seconds)
 
-    def hung(self) -> list[Breach]:
+    def hung(self) -> list[Violation]:
         """Calls that took longer than they may."""
         breaches = []
         for path in sorted(self._folder.glob("*.jsonl")):

@@ -28,7 +28,7 @@ from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.sim.client import KERNEL_BYTES, SimClient
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 from tq.store.memory import MemoryStore
@@ -145,7 +145,7 @@ class BrokerRig:
     def start(self) -> None:
         """Start a new broker on the existing disk and store, and run it until it is serving."""
         self.disk.lock()
-        self.sync = LateSync() if self.has_late_sync else InlineSync(self.clock)
+        self.sync = DelayedSync() if self.has_late_sync else InlineSync(self.clock)
         self.node = Node(
             node_id="n1", peers=[], disk=self.disk, clock=self.clock, random=self.random.fork(), sync=self.sync,
             applied_index=self.store.checkpointed_index, election_ms=(600, 1_200), heartbeat_ms=150,
@@ -168,7 +168,7 @@ class BrokerRig:
         return ()
 
     def finish_sync(self) -> None:
-        if isinstance(self.sync, LateSync):
+        if isinstance(self.sync, DelayedSync):
             self.sync.run()
             self.settle()
 
@@ -253,7 +253,7 @@ class BrokerRig:
             if peer.reads:
                 peer.take()
             return True
-        if not peer.has_news:
+        if not peer.has_broker_input:
             return False
         peer.serve()
         return True

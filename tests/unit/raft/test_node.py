@@ -11,7 +11,7 @@ from tq.raft.log.sync import InlineSync, ThreadSync
 from tq.raft.node import Node
 from tq.raft.pysyncobj_adapter import Role
 from tq.sim.clock import VirtualClock
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 from tq.system import RealClock, RealDisk, RealRandom
@@ -91,7 +91,7 @@ def test_committed_entries_can_be_read_again():
 
 
 def test_threaded_sync_delays_commit_without_blocking():
-    late = LateSync()
+    late = DelayedSync()
     node = open_node(SimDisk(), sync=late)
     rings = []
     node.wake = lambda: rings.append(1)
@@ -125,7 +125,7 @@ def test_threaded_sync_delays_commit_without_blocking():
 @pytest.mark.parametrize("fault", ["sync", "full"])
 def test_a_failing_disk_stops_the_node_before_it_commits(late, fault):
     disk = SimDisk()
-    sync = LateSync() if late else None
+    sync = DelayedSync() if late else None
     node = open_node(disk, sync=sync)
     node.turn()
     if sync is not None:

@@ -25,7 +25,7 @@ from tq.raft.snapshots import (
     new_digest,
     open_pending_snapshot,
 )
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 from tq.sim.disk import PowerLoss, SimDisk, SimFile
 from tq.sim.random import SeededRandom
 
@@ -163,7 +163,7 @@ def test_corrupt_snapshot_is_discarded(disk, small_parts):
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA[:1000])
     incoming.close()
-    disk.rot(f"{DIRECTORY}/{disk.list(DIRECTORY)[0]}", 17)
+    disk.flip_bit(f"{DIRECTORY}/{disk.list(DIRECTORY)[0]}", 17)
     assert incoming.write_part(id_of(), 0, b"") == 600
     incoming.write_part(id_of(), 600, DATA[600:])
     assert not incoming.finish()
@@ -177,7 +177,7 @@ def test_corruption_after_completion_is_fatal(disk):
     incoming = IncomingSnapshot(disk)
     incoming.write_part(id_of(), 0, DATA)
     incoming.finish()
-    disk.rot(incoming.path, 99)
+    disk.flip_bit(incoming.path, 99)
     with pytest.raises(DataDamaged, match="digest"):
         open_pending_snapshot(disk)
 
@@ -664,7 +664,7 @@ def test_a_probe_below_the_log_is_answered(disk):
 
 def test_second_snapshot_can_complete_during_sync():
     """Between the two, the log starts after a snapshot that the store lacks, so no entries are delivered."""
-    disk, sync = SimDisk(), LateSync()
+    disk, sync = SimDisk(), DelayedSync()
     node = open_node(disk, sync=sync, peers=["n1", "n2", "n3"])
 
     def say(message: Append | SnapshotPart) -> None:

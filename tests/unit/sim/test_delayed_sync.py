@@ -3,11 +3,11 @@ from __future__ import annotations
 import pytest
 
 from tq.errors import InternalError
-from tq.sim.delayed_sync import LateSync
+from tq.sim.delayed_sync import DelayedSync
 
 
 def test_a_job_waits_until_it_is_run() -> None:
-    sync = LateSync()
+    sync = DelayedSync()
     done: list[str] = []
     sync.wake = lambda: done.append("rung")
     sync.run()
@@ -27,7 +27,7 @@ def test_a_job_waits_until_it_is_run() -> None:
 
 
 def test_an_error_comes_back_with_the_result() -> None:
-    sync = LateSync()
+    sync = DelayedSync()
 
     def fail() -> None:
         raise OSError("no")
@@ -40,7 +40,7 @@ def test_an_error_comes_back_with_the_result() -> None:
 
 
 def test_closing_runs_what_waits() -> None:
-    sync = LateSync()
+    sync = DelayedSync()
     done: list[str] = []
     sync.start(lambda: done.append("synced"))
     sync.close()

@@ -217,12 +217,12 @@ def test_a_directory_can_fail_to_sync() -> None:
 def test_a_lying_disk_says_that_it_has_synced() -> None:
     disk = SimDisk()
     answers = iter([True, False])
-    disk.lie(lambda: next(answers))
+    disk.skip_syncs_when(lambda: next(answers))
     file = written(disk, "f", b"a")
     file.sync()
     assert after_losses(disk, "f") == {None, b"a", b"", b"\0"}
     disk.sync_directory()
-    disk.lie(None)
+    disk.skip_syncs_when(None)
     file.sync()
     assert after_losses(disk, "f") == {b"a"}
 
@@ -230,10 +230,10 @@ def test_a_lying_disk_says_that_it_has_synced() -> None:
 def test_a_bit_rots_for_readers_and_on_the_platter() -> None:
     disk = SimDisk()
     written(disk, "f", b"a", sync=True)
-    disk.rot("f", 0, 1)
+    disk.flip_bit("f", 0, 1)
     assert content(disk, "f") == disk.synced("f") == b"c"
     with pytest.raises(FileNotFoundError):
-        disk.rot("g", 0)
+        disk.flip_bit("g", 0)
 
 
 def test_a_clone_goes_its_own_way() -> None:

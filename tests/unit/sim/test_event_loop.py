@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tq.sim.checkers.violation import Breach
-from tq.sim.event_loop import IDLE_MS, TimeLoop
+from tq.sim.checkers.violation import InvariantViolation
+from tq.sim.event_loop import IDLE_MS, EventLoop
 
 
-class Alarms(TimeLoop):
+class Alarms(EventLoop):
     """Does what is due, and notes when."""
 
     def __init__(self, *due_ms: int) -> None:
@@ -65,5 +65,5 @@ def test_until_something_is_true():
     loop = Alarms(40, 50)
     assert loop.run_until(lambda: len(loop.done) == 1, 100, "the first") == 40
     assert loop.run_until(lambda: True, 0, "nothing") == 0
-    with pytest.raises(Breach, match="not within 100 ms: the third"):
+    with pytest.raises(InvariantViolation, match="not within 100 ms: the third"):
         loop.run_until(lambda: len(loop.done) == 3, 100, "the third")

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from tq.model.enums import EventKind
-from tq.sim.list_model import Listed
+from tq.sim.list_model import ListModel
 
 A, B, C, D = (bytes(15) + bytes((n,)) for n in (1, 2, 3, 4))
 
 
 @pytest.fixture
-def listed() -> Listed:
+def listed() -> ListModel:
     """A is pending from 1 on, B runs from 2 and has completed at 5, C is scheduled, D was purged at 6."""
-    listed = Listed()
+    listed = ListModel()
     for index, kind, id, queue in (
         (1, EventKind.CREATED, A, "left"),
         (1, EventKind.CREATED, B, "left"),
@@ -28,7 +28,7 @@ def listed() -> Listed:
         (5, EventKind.STALE_REFUSED, B, "left"),
         (6, EventKind.PURGED, D, "right"),
     ):
-        listed.saw(index, kind, id, queue, "t")
+        listed.record_event(index, kind, id, queue, "t")
     return listed
 
 
@@ -51,7 +51,7 @@ def listed() -> Listed:
     ],
 )
 def test_right_pages(
-    listed: Listed,
+    listed: ListModel,
     index: int,
     fields: dict[str, Any],
     limit: int,
@@ -79,7 +79,7 @@ def test_right_pages(
     ],
 )
 def test_wrong_pages(
-    listed: Listed,
+    listed: ListModel,
     index: int,
     fields: dict[str, Any],
     limit: int,

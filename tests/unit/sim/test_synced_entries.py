@@ -6,7 +6,7 @@ from tests.unit.raft.rig import content, open_test_journal
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 from tq.sim.disk import SimDisk
-from tq.sim.synced_entries import Platter
+from tq.sim.synced_entries import SyncedEntries
 
 
 def write(journal: Journal, count: int, term: int = 1) -> None:
@@ -14,7 +14,7 @@ def write(journal: Journal, count: int, term: int = 1) -> None:
         journal.append(b"\x01" + content(index), index, term)
 
 
-def held(platter: Platter, journal: Journal) -> list[tuple[int, int]]:
+def held(platter: SyncedEntries, journal: Journal) -> list[tuple[int, int]]:
     return [
         (index, term)
         for index in range(2, journal.last_index + 10)
@@ -24,43 +24,43 @@ def held(platter: Platter, journal: Journal) -> list[tuple[int, int]]:
 
 
 def test_what_is_written_is_not_synced():
-    journal, platter = open_test_journal(SimDisk()), Platter()
+    journal, platter = open_test_journal(SimDisk()), SyncedEntries()
     journal.set_term(1, None)
     write(journal, 3)
-    platter.note(journal)
+    platter.update(journal)
     assert held(platter, journal) == []
     journal.sync()
-    platter.note(journal)
+    platter.update(journal)
     assert held(platter, journal) == [(2, 1), (3, 1), (4, 1)]
 
 
 def test_what_is_cut_is_gone_and_what_takes_its_place_has_its_term():
-    journal, platter = open_test_journal(SimDisk()), Platter()
+    journal, platter = open_test_journal(SimDisk()), SyncedEntries()
     journal.set_term(1, None)
     write(journal, 4)
     journal.sync()
-    platter.note(journal)
+    platter.update(journal)
     journal.set_term(3, None)
     journal.truncate_from(4)
-    platter.note(journal)
+    platter.update(journal)
     assert held(platter, journal) == [(2, 1), (3, 1)]
     write(journal, 3, term=3)
-    platter.note(journal)
+    platter.update(journal)
     assert held(platter, journal) == [(2, 1), (3, 1)]
     journal.sync()
-    platter.note(journal)
+    platter.update(journal)
     assert held(platter, journal) == [(2, 1), (3, 1), (4, 3), (5, 3), (6, 3)]
 
 
 def test_a_cut_that_nobody_saw_in_between_is_seen_after_it():
-    journal, platter = open_test_journal(SimDisk()), Platter()
+    journal, platter = open_test_journal(SimDisk()), SyncedEntries()
     journal.set_term(1, None)
     write(journal, 4)
     journal.sync()
-    platter.note(journal)
+    platter.update(journal)
     journal.set_term(2, None)
     journal.truncate_from(3)
     write(journal, 5, term=2)
     journal.sync()
-    platter.note(journal)
+    platter.update(journal)
     assert held(platter, journal) == [(2, 1), *[(index, 2) for index in range(3, 8)]]

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.sim.fake_scenario import FakeStory
 from tq.errors import InternalError
 from tq.sim.clock import VirtualClock
-from tq.sim.verify import Tally, repeat, verify
+from tq.sim.verify import Tally, repeat_command, verify
 
 
 def played(*outcomes: BaseException | None, nodes: int = 3) -> tuple[Tally, list[int]]:
@@ -68,4 +68,4 @@ def test_a_breach_ends_it_with_its_seed(error: Exception, message: str) -> None:
 def test_what_is_no_breach_goes_up_and_names_the_seed() -> None:
     with pytest.raises(KeyError) as caught:
         played(None, KeyError("a bug"))
-    assert caught.value.__notes__ == [f"in the story of seed 8: {repeat(8, 1, 3)}"]
+    assert caught.value.__notes__ == [f"in the story of seed 8: {repeat_command(8, 1, 3)}"]

@@ -8,8 +8,8 @@ from tests.unit.broker.rig import BrokerRig, Peer
 from tq.errors import BrokerUnavailable, to_wire
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
-from tq.sim.workload.event_listener import Listener
-from tq.sim.workload.shared import Stage
+from tq.sim.workload.event_listener import EventListener
+from tq.sim.workload.shared import Workload
 
 
 class OneBroker:
@@ -29,7 +29,7 @@ class OneBroker:
 @pytest.mark.parametrize("seed", range(5))
 def test_a_refused_greeting_ends_the_connection(seed: int) -> None:
     place = OneBroker()
-    actor = Listener(Stage(place, SeededRandom(seed)), "l1")
+    actor = EventListener(Workload(place, SeededRandom(seed)), "l1")
     actor.step()
     place.opened[0].answers[1] = m.ErrorReply(1, to_wire(BrokerUnavailable("this node does not know the key yet")))
     actor.step()

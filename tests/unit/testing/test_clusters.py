@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import BrokerUnavailable, InvalidRequest, InvalidState, Retry
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.store.tables import Table
 from tq.testing import cluster
 
@@ -53,7 +53,7 @@ def test_cluster_is_unavailable_without_a_quorum_and_recovers() -> None:
         assert nodes.leader is None
         with pytest.raises(InvalidState, match=r"elect\(\)"):
             nodes.kill("leader")
-        with pytest.raises(Breach, match="a leader"):
+        with pytest.raises(InvariantViolation, match="a leader"):
             nodes.elect()
         nodes.restart("n1")
         nodes.elect()
@@ -128,7 +128,7 @@ def test_faults_are_repaired_before_the_final_checks() -> None:
 
 
 def test_diverging_node_is_detected() -> None:
-    with pytest.raises(Breach, match="another state") as caught, cluster(3, seed=5) as nodes:  # noqa: PT012
+    with pytest.raises(InvariantViolation, match="another state") as caught, cluster(3, seed=5) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         nodes.advance(1)
         store = nodes._runtime.hosts["n2"].store
@@ -139,7 +139,7 @@ def test_diverging_node_is_detected() -> None:
 
 
 def test_lost_task_is_detected() -> None:
-    with pytest.raises(Breach, match=r"bug in tq:\nlost"), cluster(1) as nodes:  # noqa: PT012
+    with pytest.raises(InvariantViolation, match=r"bug in tq:\nlost"), cluster(1) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         store = nodes._runtime.hosts["n1"].store
         store.txn.delete(Table.TASKS, bytes.fromhex(submitted.id.replace("-", "")))

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import BrokerUnavailable, Retry
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.testing import MemoryBroker, cluster, memory_broker
 from tq.testing.history import HistoryRecorder
 
@@ -72,7 +72,7 @@ def run_with_corrupted_history(what: str) -> None:
 
 @pytest.mark.parametrize("what", ["invented", "outcome", "fence", "read", "duplicate", "count"])
 def test_violation_is_detected(what: str) -> None:
-    with pytest.raises(Breach, match=rf"bug in tq:\n(.|\n)*{what}"):
+    with pytest.raises(InvariantViolation, match=rf"bug in tq:\n(.|\n)*{what}"):
         run_with_corrupted_history(what)
 
 

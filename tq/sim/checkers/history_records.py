@@ -48,7 +48,7 @@ from typing import Any
 import attrs
 
 ACCEPTED = ("created", "duplicate")
-IN_VAIN = "in vain"
+NO_PROGRESS = "in vain"
 
 
 @attrs.frozen
@@ -94,13 +94,13 @@ class Grant:
     attempt: int
     crashes: int
     ran: bool
-    kept: tuple[str | None] | None = None  # what it brought of an earlier attempt; None: not recorded
-    takes: bool | None = None  # it brought results of others; None: not recorded
-    remembers: bool | None = None  # it brought rows of earlier attempts; None: not recorded
+    checkpoint: tuple[str | None] | None = None  # what it brought of an earlier attempt; None: not recorded
+    has_inputs: bool | None = None  # it brought results of others; None: not recorded
+    has_steps: bool | None = None  # it brought rows of earlier attempts; None: not recorded
 
 
 @attrs.frozen
-class Take:
+class InputsReceived:
     """What a worker got of others for a task: (id, state, body) each."""
 
     id: str
@@ -109,7 +109,7 @@ class Take:
 
 
 @attrs.frozen
-class Recall:
+class StepsReceived:
     """The rows that a worker got of earlier attempts."""
 
     id: str
@@ -118,7 +118,7 @@ class Recall:
 
 
 @attrs.frozen
-class Memory:
+class StepWrite:
     """A row that an attempt has left for later ones. ``answer`` None: unknown."""
 
     by: str
@@ -134,12 +134,12 @@ class Memory:
     answer: str | None
 
     @property
-    def is_there(self) -> bool:
+    def is_acknowledged(self) -> bool:
         return self.answer in ("applied", "already")
 
 
 @attrs.frozen
-class Keep:
+class CheckpointWrite:
     """A checkpoint of an attempt. ``answer`` None: unknown."""
 
     by: str
@@ -153,11 +153,11 @@ class Keep:
     answer: str | None
 
     @property
-    def place(self) -> tuple[int, int]:
+    def position(self) -> tuple[int, int]:
         return self.fence, self.number
 
     @property
-    def is_kept(self) -> bool:
+    def is_acknowledged(self) -> bool:
         """The broker said that this one, or a later one, is there."""
         return self.answer in ("applied", "already")
 
@@ -208,7 +208,7 @@ class Change:
 
 
 @attrs.frozen
-class Setting:
+class PauseChange:
     """A queue paused, or resumed. ``index`` None: unknown whether it was; else it was at or before this one."""
 
     by: str
@@ -220,7 +220,7 @@ class Setting:
 
 
 @attrs.frozen
-class Final:
+class FinalState:
     """What the broker says of a task when the run is over. ``dropped``: attempts that its history has forgotten."""
 
     id: str
@@ -236,7 +236,7 @@ class Final:
 
 
 @attrs.frozen
-class Seen:
+class SeenIndex:
     """The highest index one writer knew when it had been answered: (by, time, index)."""
 
     by: str
@@ -249,16 +249,16 @@ class Seen:
 class History:
     submits: list[Submit] = attrs.field(factory=list)
     grants: list[Grant] = attrs.field(factory=list)
-    takes: list[Take] = attrs.field(factory=list)
-    keeps: list[Keep] = attrs.field(factory=list)
-    recalls: list[Recall] = attrs.field(factory=list)
-    memories: list[Memory] = attrs.field(factory=list)
+    inputs_received: list[InputsReceived] = attrs.field(factory=list)
+    checkpoint_writes: list[CheckpointWrite] = attrs.field(factory=list)
+    steps_received: list[StepsReceived] = attrs.field(factory=list)
+    step_writes: list[StepWrite] = attrs.field(factory=list)
     reports: list[Report] = attrs.field(factory=list)
     reads: list[Read] = attrs.field(factory=list)
     changes: list[Change] = attrs.field(factory=list)
-    settings: list[Setting] = attrs.field(factory=list)
-    finals: list[Final] = attrs.field(factory=list)
-    seen: list[Seen] = attrs.field(factory=list)
+    settings: list[PauseChange] = attrs.field(factory=list)
+    finals: list[FinalState] = attrs.field(factory=list)
+    seen: list[SeenIndex] = attrs.field(factory=list)
 
 
 class BadHistory(ValueError):
@@ -285,7 +285,7 @@ def _parse_file(history: History, lines: Iterable[str]) -> None:
             torn = line
             continue
         if "final" in record:
-            history.finals.append(_final(record))
+            history.finals.append(_parse_final(record))
             continue
         key = (record["by"], record["op"])
         if "call" in record:
@@ -293,15 +293,15 @@ def _parse_file(history: History, lines: Iterable[str]) -> None:
                 raise BadHistory(f"call {key} twice")
             open_calls[key] = record
         elif key in open_calls:
-            _join(history, open_calls.pop(key), record)
+            _add_call(history, open_calls.pop(key), record)
         else:
             raise BadHistory(f"return {key} without its call")
     for call in open_calls.values():
-        _join(history, call, None)
+        _add_call(history, call, None)
 
 
-def _final(record: dict[str, Any]) -> Final:
-    return Final(
+def _parse_final(record: dict[str, Any]) -> FinalState:
+    return FinalState(
         record["final"],
         record["state"],
         record["fence"],
@@ -315,14 +315,14 @@ def _final(record: dict[str, Any]) -> Final:
     )
 
 
-def _join(history: History, call: dict[str, Any], answer: dict[str, Any] | None) -> None:
+def _add_call(history: History, call: dict[str, Any], answer: dict[str, Any] | None) -> None:
     by, start, verb = call["by"], call["t"], call["call"]
     end = None if answer is None else answer["t"]
     index = None if answer is None else answer.get("index")
     if end is not None and index is not None:
-        history.seen.append(Seen(by, start, end, index))
+        history.seen.append(SeenIndex(by, start, end, index))
     if verb == "submit":
-        answers = _answers(answer, len(call["tasks"]))
+        answers = _item_responses(answer, len(call["tasks"]))
         for (key, content, kind, queue, priority, timed, *more), said in zip(call["tasks"], answers, strict=True):
             outcome, holder = (said, None) if said is None or isinstance(said, str) else said
             fields = (by, start, end, index, key, content, kind, queue, priority, timed, outcome, holder)
@@ -333,19 +333,21 @@ def _join(history: History, call: dict[str, Any], answer: dict[str, Any] | None)
             of = (key, fence, attempt, crashes, False, kept, takes, remembers)
             history.grants.append(Grant(by, start, end or 0, index, *of))
     elif verb == "take":
-        history.takes.append(Take(call["id"], call["fence"], tuple([(*row,) for row in call["rows"]])))
+        history.inputs_received.append(
+            InputsReceived(call["id"], call["fence"], tuple([(*row,) for row in call["rows"]]))
+        )
     elif verb == "recall":
-        history.recalls.append(Recall(call["id"], call["fence"], tuple(call["rows"])))
+        history.steps_received.append(StepsReceived(call["id"], call["fence"], tuple(call["rows"])))
     elif verb == "remember":
         said = None if answer is None else answer.get("answer")
         row = {name: call[name] for name in ("id", "fence", "number", "data", "further", "undo")}
-        history.memories.append(Memory(by, start, end, index, **row, answer=said))
+        history.step_writes.append(StepWrite(by, start, end, index, **row, answer=said))
     elif verb == "keep":
         said = None if answer is None else answer.get("answer")
         place = (call["id"], call["fence"], call["number"], call["data"])
-        history.keeps.append(Keep(by, start, end, index, *place, said))
+        history.checkpoint_writes.append(CheckpointWrite(by, start, end, index, *place, said))
     elif verb == "report":
-        answers = _answers(answer, len(call["items"]))
+        answers = _item_responses(answer, len(call["items"]))
         for (key, fence, outcome, body), said in zip(call["items"], answers, strict=True):
             history.reports.append(Report(by, start, end, index, key, fence, outcome, body, said))
     elif verb == "read":
@@ -371,12 +373,12 @@ def _join(history: History, call: dict[str, Any], answer: dict[str, Any] | None)
         for key, state in zip(call["ids"], states, strict=True):
             history.changes.append(Change(verb, by, start, end, key, index, state, error))
     elif verb == "queue":
-        history.settings.append(Setting(by, start, end, index, call["queue"], call["paused"]))
+        history.settings.append(PauseChange(by, start, end, index, call["queue"], call["paused"]))
     else:
         raise BadHistory(f"unknown call {verb!r}")
 
 
-def _answers(answer: dict[str, Any] | None, count: int) -> list[Any]:
+def _item_responses(answer: dict[str, Any] | None, count: int) -> list[Any]:
     """Per item; all unknown where the request was not answered, or answered with an error."""
     if answer is None or "answers" not in answer:
         return [None] * count

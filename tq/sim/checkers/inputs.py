@@ -9,38 +9,38 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tq.model.task_spec import ON_SUCCESS
-from tq.sim.checkers.history_records import History, Take
-from tq.sim.checkers.tasks import Breach, Task
+from tq.sim.checkers.history_records import History, InputsReceived
+from tq.sim.checkers.tasks import TaskHistory, Violation
 
 
-def check_taken(history: History, tasks: dict[str, Task]) -> Iterator[Breach]:
+def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     for id, task in tasks.items():
         wants = any(submit.takes for submit in task.submits)
         for grant in task.grants:
-            if task.submits and grant.takes is not None and grant.takes is not wants:
-                yield Breach(
+            if task.submits and grant.has_inputs is not None and grant.has_inputs is not wants:
+                yield Violation(
                     "taken", id, f"fence {grant.fence} came {'without' if wants else 'with'} results of others"
                 )
-    for take in history.takes:
+    for take in history.inputs_received:
         if tasks[take.id].submits:
-            yield from _wrong(take, tasks)
+            yield from _check_received(take, tasks)
 
 
-def _wrong(take: Take, tasks: dict[str, Task]) -> Iterator[Breach]:
+def _check_received(take: InputsReceived, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     submit = tasks[take.id].submits[0]
     wanted = [*submit.takes]
     needed = {parent for parent, on in submit.after if on == ON_SUCCESS}
     if len(take.rows) != len(wanted):
-        yield Breach("taken", take.id, f"takes from {len(wanted)} tasks, and got rows of {len(take.rows)}")
+        yield Violation("taken", take.id, f"takes from {len(wanted)} tasks, and got rows of {len(take.rows)}")
         return
     for want, (id, state, body) in zip(wanted, take.rows, strict=True):
         final = tasks[want].final if want in tasks else None
         if want in needed and (id, state) != (want, "completed"):
-            yield Breach("taken", take.id, f"needs the success of {want}, and was told that {id} is {state}")
+            yield Violation("taken", take.id, f"needs the success of {want}, and was told that {id} is {state}")
         elif state != "completed":
             if body is not None:
-                yield Breach("taken", take.id, f"got a result of {id}, which is {state}")
+                yield Violation("taken", take.id, f"got a result of {id}, which is {state}")
         elif id != want:
-            yield Breach("taken", take.id, f"takes from {want}, and got the result of {id}")
+            yield Violation("taken", take.id, f"takes from {want}, and got the result of {id}")
         elif final is not None and (final.state, final.body) != (state, body):
-            yield Breach("taken", take.id, f"got {body!r} of {id}, which is {final.state} with {final.body!r}")
+            yield Violation("taken", take.id, f"got {body!r} of {id}, which is {final.state} with {final.body!r}")

@@ -17,16 +17,16 @@ from tq.broker.broker import Broker
 from tq.model.enums import EventKind
 from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Spec, parse
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.limits import key_limits
 from tq.statemachine.results import ApplyResult
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-ENDED = (EventKind.COMPLETED, EventKind.CANCELLED, EventKind.DEAD)
-OVER = (
-    *ENDED, EventKind.FAILED, EventKind.TIMED_OUT, EventKind.RELEASED, EventKind.SNOOZED, EventKind.CRASHED, EventKind.WAITING
+FINAL_EVENTS = (EventKind.COMPLETED, EventKind.CANCELLED, EventKind.DEAD)
+LEASE_END_EVENTS = (
+    *FINAL_EVENTS, EventKind.FAILED, EventKind.TIMED_OUT, EventKind.RELEASED, EventKind.SNOOZED, EventKind.CRASHED, EventKind.WAITING
 )  # fmt: skip
 """Of a lease."""
 STARTS_KEPT = 100
@@ -34,7 +34,7 @@ Key = tuple[str, str]
 """Queue and key."""
 
 
-class LimitPromises:
+class KeyLimitChecker:
     """
     Attributes:
         seen: how often each limit was judged, so that a run can tell that it had something to judge.
@@ -44,7 +44,7 @@ class LimitPromises:
         self.seen: Counter[str] = Counter()
         self._index = 0
         self._running: dict[Key, set[bytes]] = {}
-        self._turns: dict[Key, bytes] = {}
+        self._order_key_holders: dict[Key, bytes] = {}
         self._starts: dict[Key, list[tuple[int, bytes]]] = {}
         self._limited: dict[bytes, Spec] = {}  # tasks that have started
 
@@ -53,12 +53,12 @@ class LimitPromises:
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
         def look(applied: ApplyResult) -> None:
-            self.look(applied, lambda id: parse(broker.replica.applier.txn.get(Table.SPECS, id) or b""))
+            self.check_entry(applied, lambda id: parse(broker.replica.applier.txn.get(Table.SPECS, id) or b""))
             apply(applied)
 
         broker.replica.events.on_applied = look  # type: ignore[method-assign]
 
-    def look(self, applied: ApplyResult, spec_of: Callable[[bytes], Spec]) -> None:
+    def check_entry(self, applied: ApplyResult, spec_of: Callable[[bytes], Spec]) -> None:
         if applied.index <= self._index:
             return
         self._index = applied.index
@@ -68,7 +68,7 @@ class LimitPromises:
                 if spec.concurrency_key or spec.rate_key or spec.order_key:
                     self._limited[id] = spec
                     self._start(spec, applied.time_ms)
-            elif kind in OVER and id in self._limited:
+            elif kind in LEASE_END_EVENTS and id in self._limited:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
@@ -79,12 +79,14 @@ class LimitPromises:
             running.add(spec.id)
             self.seen["slots"] += 1
             if len(running) > most:
-                raise Breach(f"{where} is one of {len(running)} that run with key {key!r}, which lets {most}")
+                raise InvariantViolation(
+                    f"{where} is one of {len(running)} that run with key {key!r}, which lets {most}"
+                )
         if spec.order_key is not None:
-            holder = self._turns.setdefault((spec.queue, spec.order_key), spec.id)
+            holder = self._order_key_holders.setdefault((spec.queue, spec.order_key), spec.id)
             self.seen["turns"] += 1
             if holder != spec.id:
-                raise Breach(f"{where} started before {holder.hex()} has ended, which has its order key")
+                raise InvariantViolation(f"{where} started before {holder.hex()} has ended, which has its order key")
         if spec.rate_key is not None:
             key, text = spec.rate_key
             rate = parse_rate("rate", text)
@@ -94,13 +96,19 @@ class LimitPromises:
             self.seen["starts"] += 1
             for count, (since_ms, _) in enumerate(reversed(starts), 1):
                 if count > rate.burst + (now_ms - since_ms) * rate.starts / rate.per_ms:
-                    raise Breach(f"{where} is number {count} with key {key!r} in {now_ms - since_ms} ms, at {rate}")
+                    raise InvariantViolation(
+                        f"{where} is number {count} with key {key!r} in {now_ms - since_ms} ms, at {rate}"
+                    )
 
     def _stop(self, spec: Spec, kind: EventKind) -> None:
         if spec.concurrency_key is not None:
             self._running[spec.queue, spec.concurrency_key[0]].discard(spec.id)
-        if kind in ENDED and spec.order_key is not None and self._turns.get((spec.queue, spec.order_key)) == spec.id:
-            del self._turns[spec.queue, spec.order_key]
+        if (
+            kind in FINAL_EVENTS
+            and spec.order_key is not None
+            and self._order_key_holders.get((spec.queue, spec.order_key)) == spec.id
+        ):
+            del self._order_key_holders[spec.queue, spec.order_key]
         if kind is EventKind.RELEASED and spec.rate_key is not None:
             starts = self._starts[spec.queue, spec.rate_key[0]]
             last = next((at for at in reversed(range(len(starts))) if starts[at][1] == spec.id), None)
@@ -108,7 +116,7 @@ class LimitPromises:
                 del starts[last]
 
 
-def left(txn: ReadTxn) -> list[str]:
+def find_leftover_limits(txn: ReadTxn) -> list[str]:
     """What stands in a line or has a slot, although all tasks have ended."""
     found = [
         f"key {key!r}"

@@ -9,32 +9,32 @@ from tq.errors import TqError
 from tq.model import cbor
 from tq.model.task_spec import parse
 from tq.raft.commit_queue import Entry
-from tq.sim.checkers.tasks import Breach
-from tq.sim.workload.api_keys import LEAVER, LOOKER
+from tq.sim.checkers.tasks import Violation
+from tq.sim.workload.api_keys import READ_ONLY_CLIENT, REVOKED_CLIENT
 from tq.statemachine import commands as c
 from tq.statemachine.decode import decode
 
-OUTSIDERS = (LEAVER, LOOKER)
+RESTRICTED_CLIENTS = (REVOKED_CLIENT, READ_ONLY_CLIENT)
 
 
-def check_rights(entries: Iterable[Entry]) -> Iterator[Breach]:
+def check_permissions(entries: Iterable[Entry]) -> Iterator[Violation]:
     """Submissions of one that may only look; those of the other behind the end of
     its key; and what neither may ever do."""
-    ended = {LOOKER}
+    ended = {READ_ONLY_CLIENT}
     for entry in entries:
-        for command, by in _commands(entry):
+        for command, by in _iter_commands(entry):
             if isinstance(command, c.KeyRevoke):
                 ended.add(command.key)
-            elif isinstance(command, c.QueueSet) and by in OUTSIDERS:
-                yield Breach("rights", "", f"{by} has set a queue by entry {entry.index}")
+            elif isinstance(command, c.QueueSet) and by in RESTRICTED_CLIENTS:
+                yield Violation("rights", "", f"{by} has set a queue by entry {entry.index}")
             elif isinstance(command, c.Submit):
                 for task in map(parse, command.specs):
                     who = task.payload.partition(b"-")[0].decode()
                     if who in ended:
-                        yield Breach("rights", task.id.hex(), f"{who} has submitted it by entry {entry.index}")
+                        yield Violation("rights", task.id.hex(), f"{who} has submitted it by entry {entry.index}")
 
 
-def _commands(entry: Entry) -> Iterator[tuple[c.Command | TqError, str]]:
+def _iter_commands(entry: Entry) -> Iterator[tuple[c.Command | TqError, str]]:
     """With who wanted it, where that is written down."""
     if entry.data:
         format_, _time_ms, arrays = cbor.loads_entry(entry.data)

@@ -14,17 +14,17 @@ from collections.abc import Callable
 
 from tq.broker.broker import Broker
 from tq.model.enums import EventKind
-from tq.sim.checkers.limits import OVER
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.limits import LEASE_END_EVENTS
+from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.results import ApplyResult
 
-ENTERS = (EventKind.CREATED, EventKind.READY, EventKind.SCHEDULED, EventKind.WAITING)
-LEAVES = (
+ENQUEUE_EVENTS = (EventKind.CREATED, EventKind.READY, EventKind.SCHEDULED, EventKind.WAITING)
+DEQUEUE_EVENTS = (
     EventKind.STARTED, EventKind.COMPLETED, EventKind.CANCELLED, EventKind.EXPIRED, EventKind.SKIPPED, EventKind.DEAD, EventKind.PURGED,
 )  # fmt: skip
 
 
-class QueuePromises:
+class QueueChecker:
     """
     Attributes:
         seen: how often each thing was judged or happened, so that a run can tell that it had something to judge.
@@ -34,11 +34,11 @@ class QueuePromises:
         self.seen: Counter[str] = Counter()
         self._index = 0
         self._paused: dict[str, str] = {}  # queue -> by whom
-        self._max: dict[str, int] = {}
-        self._waits: dict[bytes, str] = {}  # task -> queue
+        self._max_lengths: dict[str, int] = {}
+        self._queued_tasks: dict[bytes, str] = {}  # task -> queue
         self._lengths: Counter[str] = Counter()
         self._concurrency: dict[str, int] = {}
-        self._runs: dict[bytes, str] = {}
+        self._running_tasks: dict[bytes, str] = {}
         self._running: Counter[str] = Counter()
 
     def watch(self, broker: Broker) -> None:
@@ -46,12 +46,12 @@ class QueuePromises:
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
         def look(applied: ApplyResult) -> None:
-            self.look(applied, broker.replica.applier.machine.queue_name)
+            self.check_entry(applied, broker.replica.applier.machine.queue_name)
             apply(applied)
 
         broker.replica.events.on_applied = look  # type: ignore[method-assign]
 
-    def look(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
+    def check_entry(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
         if applied.index <= self._index:
             return
         self._index = applied.index
@@ -63,48 +63,50 @@ class QueuePromises:
             elif kind == EventKind.QUEUE_RESUMED:
                 del self._paused[queue]
             elif kind == EventKind.QUEUE_SET:
-                self._set(queue, extra[1])  # type: ignore[index]
+                self._on_settings(queue, extra[1])  # type: ignore[index]
             else:
-                self._task(EventKind(kind), id, queue, fence)
+                self._on_task_event(EventKind(kind), id, queue, fence)
 
-    def _set(self, queue: str, changes: dict[str, int | None]) -> None:
+    def _on_settings(self, queue: str, changes: dict[str, int | None]) -> None:
         if "max_length" in changes:
-            self._max.pop(queue, None)
+            self._max_lengths.pop(queue, None)
             if (most := changes["max_length"]) is not None:
-                self._max[queue] = most
+                self._max_lengths[queue] = most
                 self.seen["bounds"] += 1
         if "concurrency" in changes:
             self._concurrency.pop(queue, None)
             if (most := changes["concurrency"]) is not None:
                 self._concurrency[queue] = most
 
-    def _task(self, kind: EventKind, id: bytes, queue: str, fence: int) -> None:
+    def _on_task_event(self, kind: EventKind, id: bytes, queue: str, fence: int) -> None:
         where = f"entry {self._index}: task {id.hex()}"
         if kind is EventKind.STARTED and queue in self._paused:
-            raise Breach(f"{where} was granted under {fence} from {queue!r}, which {self._paused[queue]} has paused")
-        if kind is EventKind.CREATED and queue in self._max:
+            raise InvariantViolation(
+                f"{where} was granted under {fence} from {queue!r}, which {self._paused[queue]} has paused"
+            )
+        if kind is EventKind.CREATED and queue in self._max_lengths:
             self.seen["created under a bound"] += 1
-            if self._lengths[queue] >= self._max[queue]:
-                raise Breach(
-                    f"{where} was taken into {queue!r}, which has {self._lengths[queue]} of {self._max[queue]}"
+            if self._lengths[queue] >= self._max_lengths[queue]:
+                raise InvariantViolation(
+                    f"{where} was taken into {queue!r}, which has {self._lengths[queue]} of {self._max_lengths[queue]}"
                 )
         if kind is EventKind.STARTED:
-            self._start(where, id, queue)
-        is_over = kind in OVER and self._runs.pop(id, None) is not None
+            self._on_start(where, id, queue)
+        is_over = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
         self._running[queue] -= is_over
         is_asleep = is_over and kind is EventKind.WAITING  # it takes no room
-        if kind in ENTERS and id not in self._waits and not is_asleep:
-            self._waits[id] = queue
+        if kind in ENQUEUE_EVENTS and id not in self._queued_tasks and not is_asleep:
+            self._queued_tasks[id] = queue
             self._lengths[queue] += 1
-        elif kind in LEAVES and self._waits.pop(id, None) is not None:
+        elif kind in DEQUEUE_EVENTS and self._queued_tasks.pop(id, None) is not None:
             self._lengths[queue] -= 1
 
-    def _start(self, where: str, id: bytes, queue: str) -> None:
+    def _on_start(self, where: str, id: bytes, queue: str) -> None:
         if queue in self._concurrency:
             self.seen["started under a bound"] += 1
             if self._running[queue] >= self._concurrency[queue]:
-                raise Breach(
+                raise InvariantViolation(
                     f"{where} started in {queue!r}, of which {self._running[queue]} of {self._concurrency[queue]} run"
                 )
-        self._runs[id] = queue
+        self._running_tasks[id] = queue
         self._running[queue] += 1

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from tq.raft.log.journal import Journal
 from tq.raft.log.voter_lists import is_membership_entry
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.violation import InvariantViolation
 
 
-class RaftLogs:
+class LogMatchingChecker:
     """Each entry is looked at once a node. (index, term) determines the payload and the term of the entry before; from
     that, all before it follows.
 
@@ -16,11 +16,11 @@ class RaftLogs:
     """
 
     def __init__(self) -> None:
-        self.lists: set[tuple[int, int]] = set()
-        self._known: dict[tuple[int, int], tuple[int, bytes]] = {}
+        self.membership_entries: set[tuple[int, int]] = set()
+        self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}
         self._terms: dict[str, dict[int, int]] = {}  # node, index, term: what was looked at
 
-    def look(self, node_id: str, journal: Journal) -> None:
+    def check_log(self, node_id: str, journal: Journal) -> None:
         terms = self._terms.setdefault(node_id, {})
         index = journal.last_index
         if terms.get(index) == journal.last_term:
@@ -30,15 +30,15 @@ class RaftLogs:
         for news in range(index + 1, journal.last_index + 1):
             term, payload = journal.term_at(news), journal.read_payload(news)
             fact = (journal.term_at(news - 1), payload)
-            known = self._known.setdefault((news, term), fact)
+            known = self._entries.setdefault((news, term), fact)
             if known != fact:
-                raise Breach(
+                raise InvariantViolation(
                     f"{node_id}: entry {news} of term {term} is {fact}, elsewhere {known} (term before, payload)"
                 )
             if term < fact[0]:
-                raise Breach(f"{node_id}: entry {news} of term {term} follows one of term {fact[0]}")
+                raise InvariantViolation(f"{node_id}: entry {news} of term {term} follows one of term {fact[0]}")
             if is_membership_entry(payload):
-                self.lists.add((news, term))
+                self.membership_entries.add((news, term))
             terms[news] = term
 
     def forget(self, node_id: str) -> None:

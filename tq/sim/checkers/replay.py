@@ -9,18 +9,18 @@ from collections.abc import Iterable, Iterator
 from tq.errors import NotFound
 from tq.raft.commit_queue import Entry
 from tq.sim.checkers.history_records import Read
-from tq.sim.checkers.tasks import Breach
+from tq.sim.checkers.tasks import Violation
 from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.views import queries
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
-Shown = tuple[str | None, int]
+StateAndFence = tuple[str | None, int]
 
 
 def check_replay(
     entries: Iterable[Entry], settings: Settings, reads: Iterable[Read], digests: dict[int, bytes]
-) -> Iterator[Breach]:
+) -> Iterator[Violation]:
     """``digests``: of nodes, by index."""
     by_index: defaultdict[int, list[Read]] = defaultdict(list)
     for read in reads:
@@ -32,19 +32,19 @@ def check_replay(
         if entry.data:
             machine.apply(entry.index, entry.data)
         for read in by_index.pop(entry.index, ()):
-            told = _show(store, bytes.fromhex(read.id))
+            told = _read_task(store, bytes.fromhex(read.id))
             if told != (read.state, read.fence):
-                yield Breach(
+                yield Violation(
                     "read", read.id, f"shown as {read.state} under {read.fence} at {read.index}; it was {told}"
                 )
         digest = digests.get(entry.index)
         if digest is not None and digest != state_digest(store.txn):
-            yield Breach("state", "", f"nodes have another state after entry {entry.index} than the log makes")
+            yield Violation("state", "", f"nodes have another state after entry {entry.index} than the log makes")
     for index in by_index:
-        yield Breach("read", by_index[index][0].id, f"answered at {index}, which was never committed")
+        yield Violation("read", by_index[index][0].id, f"answered at {index}, which was never committed")
 
 
-def _show(store: MemoryStore, id: bytes) -> Shown:
+def _read_task(store: MemoryStore, id: bytes) -> StateAndFence:
     try:
         task = queries.get_task(store.txn, id, 0)
     except NotFound:

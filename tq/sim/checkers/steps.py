@@ -11,46 +11,48 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from tq import limits
-from tq.sim.checkers.history_records import Grant, History, Memory
-from tq.sim.checkers.tasks import Breach, Task
+from tq.sim.checkers.history_records import Grant, History, StepWrite
+from tq.sim.checkers.tasks import TaskHistory, Violation
 from tq.statemachine.table_scan import scan
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 
-def check_remembered(history: History, tasks: dict[str, Task]) -> Iterator[Breach]:
-    if not history.memories:
+def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    if not history.step_writes:
         return
-    recalled = {(recall.id, recall.fence): recall.rows for recall in history.recalls}
-    by_task: dict[str, list[Memory]] = defaultdict(list)
-    for memory in history.memories:
+    recalled = {(recall.id, recall.fence): recall.rows for recall in history.steps_received}
+    by_task: dict[str, list[StepWrite]] = defaultdict(list)
+    for memory in history.step_writes:
         by_task[memory.id].append(memory)
     for id, task in tasks.items():
         memories = by_task[id]
         for grant in task.grants:
-            rows = recalled.get((id, grant.fence)) if grant.remembers else ()
-            if grant.remembers is not None and rows is not None:
-                yield from _brought(id, grant, rows, memories)
+            rows = recalled.get((id, grant.fence)) if grant.has_steps else ()
+            if grant.has_steps is not None and rows is not None:
+                yield from _check_received_steps(id, grant, rows, memories)
         for memory in memories:
             if memory.answer == "applied" and any(
                 grant.fence > memory.fence and grant.end < memory.start for grant in task.grants
             ):
-                yield Breach("remembered", id, f"{memory.data} was added when a later attempt had been granted")
+                yield Violation("remembered", id, f"{memory.data} was added when a later attempt had been granted")
 
 
-def strays(txn: ReadTxn) -> list[str]:
+def find_orphaned_history(txn: ReadTxn) -> list[str]:
     """Rows of tasks that are not there any more."""
     ids = {key[: limits.ID_BYTES] for key, _ in scan(txn, Table.HISTORY)}
     return [f"history of {id.hex()}, which is gone" for id in sorted(ids) if txn.get(Table.TASKS, id) is None]
 
 
-def _brought(id: str, grant: Grant, rows: tuple[str, ...], memories: list[Memory]) -> Iterator[Breach]:
+def _check_received_steps(
+    id: str, grant: Grant, rows: tuple[str, ...], memories: list[StepWrite]
+) -> Iterator[Violation]:
     for memory in memories:
-        if memory.is_there and memory.fence < grant.fence and memory.data not in rows[memory.number :][:1]:
-            yield Breach("remembered", id, f"fence {grant.fence} lacks {memory.data}, which was acknowledged")
+        if memory.is_acknowledged and memory.fence < grant.fence and memory.data not in rows[memory.number :][:1]:
+            yield Violation("remembered", id, f"fence {grant.fence} lacks {memory.data}, which was acknowledged")
     for number, row in enumerate(rows):
         sent = [memory for memory in memories if (memory.number, memory.data) == (number, row)]
         if not sent:
-            yield Breach("remembered", id, f"fence {grant.fence} brought {row!r}, which nobody had sent")
+            yield Violation("remembered", id, f"fence {grant.fence} brought {row!r}, which nobody had sent")
         elif all(memory.answer == "stale" for memory in sent):
-            yield Breach("remembered", id, f"fence {grant.fence} brought {row!r}, which was refused")
+            yield Violation("remembered", id, f"fence {grant.fence} brought {row!r}, which was refused")

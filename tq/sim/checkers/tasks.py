@@ -6,14 +6,14 @@ from collections import defaultdict
 
 import attrs
 
-from tq.sim.checkers.history_records import Change, Final, Grant, History, Memory, Read, Report, Submit
+from tq.sim.checkers.history_records import Change, FinalState, Grant, History, Read, Report, StepWrite, Submit
 
-LIVE = ("waiting", "scheduled", "pending", "running")
-ENDED = ("completed", "cancelled", "expired", "skipped", "dead")
+UNFINISHED = ("waiting", "scheduled", "pending", "running")
+FINISHED = ("completed", "cancelled", "expired", "skipped", "dead")
 
 
 @attrs.frozen
-class Breach:
+class Violation:
     rule: str
     id: str
     message: str
@@ -23,7 +23,7 @@ class Breach:
 
 
 @attrs.define
-class Task:
+class TaskHistory:
     """All that is known of one id."""
 
     submits: list[Submit] = attrs.field(factory=list)
@@ -31,8 +31,8 @@ class Task:
     reports: list[Report] = attrs.field(factory=list)
     reads: list[Read] = attrs.field(factory=list)
     changes: list[Change] = attrs.field(factory=list)
-    memories: list[Memory] = attrs.field(factory=list)
-    final: Final | None = None
+    step_writes: list[StepWrite] = attrs.field(factory=list)
+    final: FinalState | None = None
 
     def fences(self) -> set[int]:
         known = {grant.fence for grant in self.grants}
@@ -42,13 +42,13 @@ class Task:
                 known.add(self.final.fence)
         return known
 
-    def may_be(self, verb: str) -> bool:
+    def may_have_had(self, verb: str) -> bool:
         """Somebody cancelled, retried or purged it, as far as is known: asked, and was not refused."""
         return any(change.verb == verb and change.error is None for change in self.changes)
 
 
-def gather(history: History) -> dict[str, Task]:
-    tasks: defaultdict[str, Task] = defaultdict(Task)
+def group_by_task(history: History) -> dict[str, TaskHistory]:
+    tasks: defaultdict[str, TaskHistory] = defaultdict(TaskHistory)
     for submit in history.submits:
         tasks[submit.id].submits.append(submit)
     for grant in history.grants:
@@ -59,8 +59,8 @@ def gather(history: History) -> dict[str, Task]:
         tasks[read.id].reads.append(read)
     for change in history.changes:
         tasks[change.id].changes.append(change)
-    for memory in history.memories:
-        tasks[memory.id].memories.append(memory)
+    for memory in history.step_writes:
+        tasks[memory.id].step_writes.append(memory)
     for final in history.finals:
         tasks[final.id].final = final
     return tasks

@@ -10,25 +10,32 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from tq.sim.checkers.tasks import ENDED, Breach, Task
+from tq.sim.checkers.tasks import FINISHED, TaskHistory, Violation
 
-AT_ONCE = ("permanent", "deadline")
-_NOBODY = Task()
+IMMEDIATE_REASONS = ("permanent", "deadline")
+_UNKNOWN_TASK = TaskHistory()
 
 
-def check_undone(tasks: dict[str, Task]) -> Iterator[Breach]:
+def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     for id, task in tasks.items():
         final = task.final
-        undos = {memory.number: memory.undo for memory in task.memories if memory.undo and memory.is_there}
-        if final is None or final.state not in ENDED or not undos:
+        undos = {memory.number: memory.undo for memory in task.step_writes if memory.undo and memory.is_acknowledged}
+        if final is None or final.state not in FINISHED or not undos:
             continue
-        last_first = [tasks.get(undo, _NOBODY) for _number, undo in sorted(undos.items(), reverse=True)]
-        begun = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_be("purge")]
-        is_over = final.state == "cancelled" or final.reason in AT_ONCE
+        last_first = [tasks.get(undo, _UNKNOWN_TASK) for _number, undo in sorted(undos.items(), reverse=True)]
+        begun = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_have_had("purge")]
+        is_over = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
         if final.state == "completed" and begun:
-            yield Breach("undone", id, "it completed, and was undone")
+            yield Violation("undone", id, "it completed, and was undone")
         elif final.state != "completed" and len(begun) != len(undos) and (begun or is_over):
-            yield Breach("undone", id, f"it is {final.state}, and of {len(undos)} steps {len(begun)} were undone")
+            yield Violation("undone", id, f"it is {final.state}, and of {len(undos)} steps {len(begun)} were undone")
         for one, next_ in itertools.pairwise(begun):
-            if one.fences() and next_.fences() and not one.may_be("retry") and max(one.fences()) > min(next_.fences()):
-                yield Breach("undone", id, f"a step was undone under {min(next_.fences())}, before the one behind it")
+            if (
+                one.fences()
+                and next_.fences()
+                and not one.may_have_had("retry")
+                and max(one.fences()) > min(next_.fences())
+            ):
+                yield Violation(
+                    "undone", id, f"a step was undone under {min(next_.fences())}, before the one behind it"
+                )

@@ -3,5 +3,5 @@
 from __future__ import annotations
 
 
-class Breach(AssertionError):
+class InvariantViolation(AssertionError):
     """A promise was broken."""

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tq.model.enums import FINAL_STATES
-from tq.sim.checkers.tasks import Breach, Task
+from tq.sim.checkers.tasks import TaskHistory, Violation
 from tq.statemachine.durable import suspension_record
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
@@ -15,7 +15,7 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 
-def check_answers(tasks: dict[str, Task]) -> Iterator[Breach]:
+def check_promises(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     for id, task in tasks.items():
         answers = {
             (report.outcome, report.body)
@@ -23,10 +23,10 @@ def check_answers(tasks: dict[str, Task]) -> Iterator[Breach]:
             if not report.fence and report.answer in ("applied", "already")
         }
         if len(answers) > 1:
-            yield Breach("answer", id, f"these were all taken: {sorted(map(str, answers))}")
+            yield Violation("answer", id, f"these were all taken: {sorted(map(str, answers))}")
 
 
-def asleep(txn: ReadTxn) -> list[str]:
+def find_missed_wakeups(txn: ReadTxn) -> list[str]:
     """Of a state whose news has all been told."""
     if dependency_edges.has_workflow_work(txn):
         return []

@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from tq.broker.broker import Broker
-from tq.sim.list_model import Listed
+from tq.sim.list_model import ListModel
 from tq.statemachine.results import ApplyResult
 
 
-class Truth:
+class EventLog:
     """All events that were ever applied, in order: what a listener may be held to."""
 
     def __init__(self) -> None:
         self._rows: dict[tuple[int, int], tuple[Any, ...]] = {}
         self._before: dict[tuple[int, int], tuple[int, int] | None] = {}
         self._last: tuple[int, int] | None = None
-        self.listed = Listed()
+        self.list_model = ListModel()
 
     def watch(self, broker: Broker) -> None:
         applied = broker.replica.events.on_applied
@@ -31,7 +31,7 @@ class Truth:
                 assert self._last is None or key > self._last
                 self._rows[key] = row
                 machine = broker.replica.applier.machine
-                self.listed.saw(entry.index, kind, id, machine.queue_name(queue), machine.type_name(type_))
+                self.list_model.record_event(entry.index, kind, id, machine.queue_name(queue), machine.type_name(type_))
                 self._before[key] = self._last
                 self._last = key
             applied(entry)

@@ -12,14 +12,14 @@ from tq.sim.cluster import SimCluster
 from tq.sim.disk import PowerLoss
 from tq.sim.host import Host
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import Stage
+from tq.sim.workload.shared import Workload
 
 SIZES: Final = (3, 3, 4, 5)
 READY_MS: Final = 500
 OPPOSITE: Final = {"add": "remove", "remove": "add"}
 
 
-class Grower(Actor):
+class MembershipChanger(Actor):
     """Starts and stops machines, asks any node, asks twice and for the opposite, and changes his mind. In the end he
     gets what he wants.
 
@@ -28,9 +28,9 @@ class Grower(Actor):
         changes: how often that was something else.
     """
 
-    def __init__(self, stage: Stage, by: str, cluster: SimCluster) -> None:
+    def __init__(self, stage: Workload, by: str, cluster: SimCluster) -> None:
         super().__init__(stage, by)
-        self.wanted = list(cluster.hosts)
+        self.target_members = list(cluster.hosts)
         self.changes = 0
         self._cluster = cluster
         self._stopped: dict[str, Host] = {}
@@ -38,37 +38,41 @@ class Grower(Actor):
             host.ready_ms = READY_MS
 
     @property
-    def is_content(self) -> bool:
+    def has_converged(self) -> bool:
         leader = self._cluster.leader()
         hosts = self._cluster.hosts
-        if leader is None or set(hosts) != set(self.wanted) or any(host.broker is None for host in hosts.values()):
+        if (
+            leader is None
+            or set(hosts) != set(self.target_members)
+            or any(host.broker is None for host in hosts.values())
+        ):
             return False
         node = self._cluster.broker(leader).node
         is_settled = not (self.in_flight or self._leaving() or node.membership.plan([], [], node.is_unavailable))
-        return is_settled and self._members() == sorted(self.wanted)
+        return is_settled and self._members() == sorted(self.target_members)
 
     def act(self) -> None:
-        if not self.stage.is_draining and self.chance(4):
-            self._change_mind()
+        if not self.workload.is_draining and self.chance(4):
+            self._choose_new_target()
         self._start_and_stop()
         if self.in_flight or not self.chance(20):
             return
         hosts, members = self._cluster.hosts, self._members()
-        due = [("add", name) for name in self.wanted if name not in members or hosts[name].broker is None]
-        due += [("add", name) for name in self._leaving() if name in self.wanted]
-        due += [("remove", name) for name in members if name not in self.wanted]
+        due = [("add", name) for name in self.target_members if name not in members or hosts[name].broker is None]
+        due += [("add", name) for name in self._leaving() if name in self.target_members]
+        due += [("remove", name) for name in members if name not in self.target_members]
         if due:
             kind, name = due[self.random.below(len(due))]
-            if not self.stage.is_draining and self.chance(10):
+            if not self.workload.is_draining and self.chance(10):
                 kind = OPPOSITE[kind]
-            self.ask(lambda _reply: None, m.ChangeCluster, kind, {"node": name})
+            self.request(lambda _reply: None, m.ChangeCluster, kind, {"node": name})
 
-    def _change_mind(self) -> None:
+    def _choose_new_target(self) -> None:
         size = SIZES[self.random.below(len(SIZES))]
         names = [f"n{number}" for number in range(1, 8)]
         while len(names) > size:
             names.pop(self.random.below(len(names)))
-        self.wanted = names
+        self.target_members = names
         self.changes += 1
 
     def _leaving(self) -> list[str]:
@@ -90,16 +94,16 @@ class Grower(Actor):
         hosts, members = self._cluster.hosts, self._members()
         if not members:
             return
-        for name in sorted({*self.wanted, *members} - set(hosts)):
+        for name in sorted({*self.target_members, *members} - set(hosts)):
             if name in self._stopped:
                 hosts[name] = self._stopped.pop(name)
             else:
-                self._cluster.arrive(name, *hosts, name).ready_ms = READY_MS
-            if self.stage.is_draining:
+                self._cluster.add_host(name, *hosts, name).ready_ms = READY_MS
+            if self.workload.is_draining:
                 self._cluster.heal()  # what ailed its machine when it was stopped, too; that starts it
             else:
                 self._cluster.start(name)
-        for name in sorted(set(hosts) - {*self.wanted, *members}):
+        for name in sorted(set(hosts) - {*self.target_members, *members}):
             if hosts[name].is_up:
                 self._cluster.kill(name)
             self._stopped[name] = hosts.pop(name)

@@ -12,19 +12,19 @@ from tq.model.task_spec import Spec
 from tq.sim.client import SimClient
 from tq.sim.cluster import SimCluster
 from tq.sim.random import SeededRandom
-from tq.sim.workload.event_log import Truth
+from tq.sim.workload.event_log import EventLog
 from tq.sim.workload.recorder import Recorder
 
 TYPES = ("work", "toil", "forge")
 QUEUES = ("left", "right")
-TICKING = "clock"
+SCHEDULE_QUEUE = "clock"
 """Queue of the tasks of schedules. Nobody pauses or bounds it."""
 REPORTED = {0: "applied", 1: "already"}
 WAIT_MS_MAX = 4_000  # of claims and waits
 LIVE = frozenset(state.name.lower() for state in (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING))
 
 
-class Place(Protocol):
+class Connector(Protocol):
     """Where the brokers are."""
 
     @property
@@ -51,17 +51,17 @@ class AnyNode:
 
 
 @attrs.define
-class Stage:
+class Workload:
     """What all actors share."""
 
-    place: Place
+    connector: Connector
     random: SeededRandom
     recorder: Recorder = attrs.field(factory=Recorder)
-    truth: Truth = attrs.field(factory=Truth)
+    event_log: EventLog = attrs.field(factory=EventLog)
     ids: list[bytes] = attrs.field(factory=list)
-    questions: list[Spec] = attrs.field(factory=list)
+    promises: list[Spec] = attrs.field(factory=list)
     keys: dict[str, ApiKey] = attrs.field(factory=dict)  # of those who have one, by name
-    is_hasty: bool = False  # calls that are not answered in time are given up, with their connection
+    has_timeouts: bool = False  # calls that are not answered in time are given up, with their connection
     is_draining: bool = False
     has_dependencies: bool = False
     """And results of others, groups, limits and schedules: the first release does not know them."""
@@ -69,7 +69,7 @@ class Stage:
 
     @property
     def now_ms(self) -> int:
-        return self.place.now_ms
+        return self.connector.now_ms
 
     def chance(self, percent: int) -> bool:
         return self.random.below(100) < percent

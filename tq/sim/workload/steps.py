@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tq.sim.workload.worker import Worker
 
 LARGE_BYTES = 150_000  # of some rows: two do not fit into a grant
-AGAIN_MAX = 20
+RESEND_MAX = 20
 
 
 @attrs.define
@@ -24,44 +24,44 @@ class Row:
     number: int
     further: bool
     undo: Spec | None = None
-    is_there: bool = False
+    is_acknowledged: bool = False
 
     @property
     def data(self) -> str:
         return f"{self.fence}:{self.number}"
 
 
-class Memories:
+class StepGenerator:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._last: dict[int, Row] = {}  # by fence; until it is there, it is sent again
         self._sent: list[Row] = []
 
-    def granted(self, session: bytes, id: bytes, fence: int, index: int, memory: list[Any] | None) -> None:
+    def on_grant(self, session: bytes, id: bytes, fence: int, index: int, memory: list[Any] | None) -> None:
         if memory is None:
             self._begin(id, fence, 0)
         else:
-            self._recall(session, id, fence, index, [], *memory[1:])
+            self._fetch_steps(session, id, fence, index, [], *memory[1:])
 
     def _begin(self, id: bytes, fence: int, count: int) -> None:
-        self._last[fence] = Row(id, fence, count - 1, further=False, is_there=True)
+        self._last[fence] = Row(id, fence, count - 1, further=False, is_acknowledged=True)
 
-    def _recall(
+    def _fetch_steps(
         self, session: bytes, id: bytes, fence: int, index: int, known: list[Any], rows: list[Any], cursor: Any
     ) -> None:
         """What earlier attempts have done; and ask for the rest."""
         known = known + rows
         if cursor is None:
             told = [bytes(row).decode().rstrip(".") for _time_ms, row in known]
-            self._worker.stage.recorder.call(self._worker.by, "recall", id=id.hex(), fence=fence, rows=told)
+            self._worker.workload.recorder.call(self._worker.by, "recall", id=id.hex(), fence=fence, rows=told)
             self._begin(id, fence, len(known))
             return
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.StepsReply) and reply.rows is not None:
-                self._recall(session, id, fence, index, known, reply.rows, reply.cursor)
+                self._fetch_steps(session, id, fence, index, known, reply.rows, reply.cursor)
 
-        self._worker.ask(then, m.GetSteps, id, cursor, index)
+        self._worker.request(then, m.GetSteps, id, cursor, index)
 
     def add(self, session: bytes, held: list[int]) -> None:
         """held: fences. The newest of them are the ones that still count."""
@@ -73,18 +73,18 @@ class Memories:
             row = self._sent[-1 - below(min(5, len(self._sent)))]
         elif last is None:
             return
-        elif last.is_there:
+        elif last.is_acknowledged:
             row = self._last[last.fence] = Row(
                 last.id, last.fence, last.number + 1, chance(10), self._new_undo(last.id)
             )
-            self._sent = [*self._sent[-AGAIN_MAX:], row]
+            self._sent = [*self._sent[-RESEND_MAX:], row]
         else:
             row = last
         self._send(session, row)
 
     def _new_undo(self, id: bytes) -> Spec | None:
         """Nobody submits it, but the end of the task may."""
-        stage, random = self._worker.stage, self._worker.random
+        stage, random = self._worker.workload, self._worker.random
         if not self._worker.chance(60):
             return None
         undo = Spec(random.bytes(16), TYPES[random.below(3)], b"undo", QUEUES[random.below(2)], retry=Retry(1))
@@ -94,7 +94,7 @@ class Memories:
         return undo
 
     def _send(self, session: bytes, row: Row) -> None:
-        recorder, id = self._worker.stage.recorder, row.id
+        recorder, id = self._worker.workload.recorder, row.id
         undo = None if row.undo is None else row.undo.id.hex()
         said = {"fence": row.fence, "number": row.number, "data": row.data, "further": row.further, "undo": undo}
         key = recorder.call(self._worker.by, "remember", id=id.hex(), **said)
@@ -107,12 +107,12 @@ class Memories:
             (item,) = reply.items
             recorder.answered(key, index=reply.index, answer=REPORTED[item] if isinstance(item, int) else "stale")
             if isinstance(item, int):
-                row.is_there = True
-                self._worker.remembered(row.fence)
+                row.is_acknowledged = True
+                self._worker.on_step_stored(row.fence)
             else:
                 self._last.pop(row.fence, None)
 
         raw = row.data.encode()
         raw = raw.ljust(LARGE_BYTES, b".") if row.fence % 16 == 0 else raw
         spec = None if row.undo is None else encode(row.undo)
-        self._worker.ask(then, m.Remember, session, [[id, row.fence, row.number, raw, spec, row.further]])
+        self._worker.request(then, m.Remember, session, [[id, row.fence, row.number, raw, spec, row.further]])

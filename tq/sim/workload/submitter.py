@@ -8,7 +8,7 @@ from tq.model.enums import State, SubmitOutcome
 from tq.model.task_spec import FIELD_OF, ON_DONE, ON_FAILURE, ON_SUCCESS, Option, Retry, Spec, encode
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.shared import QUEUES, TYPES, Stage
+from tq.sim.workload.shared import QUEUES, TYPES, Workload
 
 PRIORITIES = (50, 150, 150, 220)
 RETRY = Retry(4, 100, 2_000, 1_000, 200)
@@ -21,10 +21,10 @@ _NO_LIMITS = Spec(b"", "", b"")[LIMITS:]
 class Submitter(Actor):
     """Submits, submits again, reads, waits, cancels and retries."""
 
-    def __init__(self, stage: Stage, by: str) -> None:
+    def __init__(self, stage: Workload, by: str) -> None:
         super().__init__(stage, by)
         self._number = 0
-        self._mine: list[Spec] = []
+        self._tasks: list[Spec] = []
         self._members: dict[bytes, list[bytes]] = {}  # of its groups
         self._groups: dict[bytes, bytes] = {}  # by the first task of the batch that makes it
         self._unsure: list[list[Spec]] = []
@@ -34,23 +34,23 @@ class Submitter(Actor):
         self._is_oldest_first = False
 
     def act(self) -> None:
-        if self.stage.is_draining:
+        if self.workload.is_draining:
             if self._unsure:
                 self._submit(self._unsure.pop(), atomic=False)
             return
         if self.in_flight >= IN_FLIGHT_MAX or self.chance(30):
             return
         choice = self.random.below(12)
-        if choice < 5 and self.stage.is_calm and self.chance(85):
+        if choice < 5 and self.workload.is_calm and self.chance(85):
             return
         match choice:
-            case 0 if self.stage.has_dependencies and self.chance(30):
+            case 0 if self.workload.has_dependencies and self.chance(30):
                 self._fan_out()
             case 0 | 1 | 2 | 3:
-                count = 1 if self.stage.is_calm or self.chance(60) else 1 + self.random.below(12)
-                self._submit([self._new() for _ in range(count)], atomic=self.chance(20))
+                count = 1 if self.workload.is_calm or self.chance(60) else 1 + self.random.below(12)
+                self._submit([self._new_task() for _ in range(count)], atomic=self.chance(20))
             case 4:
-                self._again()
+                self._resubmit()
             case 5 | 6 | 7:
                 self._read()
             case 8 | 9:
@@ -58,24 +58,24 @@ class Submitter(Actor):
             case 10:
                 self._change()
             case _:
-                self._look()
+                self._query()
 
-    def lost(self) -> None:
+    def on_disconnect(self) -> None:
         self._unsure += [specs for specs in self._sent if self.chance(80)]
         self._sent = []
 
     def _fan_out(self) -> None:
         """Some tasks, and one that waits for all of them."""
-        members = [self._new(()) for _ in range(1 + self.random.below(10))]
+        members = [self._new_task(()) for _ in range(1 + self.random.below(10))]
         group = self.random.bytes(16)
         self._members[group] = [task.id for task in members]
         self._groups[members[0].id] = group
-        waits = self._new(((group, ON_SUCCESS),))
+        waits = self._new_task(((group, ON_SUCCESS),))
         if self.chance(50):
-            waits = self._mine[-1] = waits._replace(inputs=((group, "all"),))
+            waits = self._tasks[-1] = waits._replace(inputs=((group, "all"),))
         self._submit([*members, waits], atomic=True)
 
-    def _new(self, after: tuple[tuple[bytes, int], ...] | None = None) -> Spec:
+    def _new_task(self, after: tuple[tuple[bytes, int], ...] | None = None) -> Spec:
         """after: None: drawn."""
         self._number += 1
         random = self.random
@@ -87,17 +87,17 @@ class Submitter(Actor):
             PRIORITIES[random.below(4)],
             delay_ms=1 + random.below(1_500) if self.chance(10) else 0,
             retry=RETRY,
-            depends_on=self._drawn_parents() if after is None else after,
+            depends_on=self._draw_parents() if after is None else after,
         )
         if spec.depends_on and after is None and self.chance(60):
             spec = spec._replace(inputs=tuple([(id, "one") for id, _on in spec.depends_on[self.random.below(2) :]]))
-        if self.stage.has_dependencies and self.chance(30):
-            spec = self._limited(spec)
-        self._mine.append(spec)
-        self.stage.ids.append(spec.id)
+        if self.workload.has_dependencies and self.chance(30):
+            spec = self._add_limits(spec)
+        self._tasks.append(spec)
+        self.workload.ids.append(spec.id)
         return spec
 
-    def _limited(self, spec: Spec) -> Spec:
+    def _add_limits(self, spec: Spec) -> Spec:
         """With some of the keys that a task can have; each has one number."""
         most = 1 + self.random.below(2)
         return spec._replace(
@@ -107,13 +107,15 @@ class Submitter(Actor):
             rate_key=("rate", RATE) if self.chance(30) else None,
         )
 
-    def _drawn_parents(self) -> tuple[tuple[bytes, int], ...]:
+    def _draw_parents(self) -> tuple[tuple[bytes, int], ...]:
         """Some of its last tasks, perhaps of the same batch."""
-        if not self.stage.has_dependencies or not self.chance(25):
+        if not self.workload.has_dependencies or not self.chance(25):
             return ()
         ons = (ON_SUCCESS, ON_SUCCESS, ON_SUCCESS, ON_FAILURE, ON_DONE)
         parents = {
-            self._some().id: ons[self.random.below(len(ons))] for _ in range(1 + self.random.below(3)) if self._mine
+            self._pick_recent().id: ons[self.random.below(len(ons))]
+            for _ in range(1 + self.random.below(3))
+            if self._tasks
         }
         return tuple(sorted(parents.items()))
 
@@ -135,7 +137,7 @@ class Submitter(Actor):
             ]
             for spec in specs
         ]
-        key = self.stage.recorder.call(self.by, "submit", tasks=rows)
+        key = self.workload.recorder.call(self.by, "submit", tasks=rows)
         self._sent.append(specs)
         group = self._groups.get(specs[0].id) if len(specs) > 1 else None
         groups = [] if group is None else [[[group, "fan-out", None, self._members[group], []]]]
@@ -144,113 +146,115 @@ class Submitter(Actor):
             self._sent.remove(specs)
             if isinstance(reply, m.SubmitReply):
                 answers = [SubmitOutcome(item if item == 0 else item[0]).name.lower() for item in reply.items]
-                self.stage.recorder.answered(key, index=reply.index, answers=answers)
+                self.workload.recorder.answered(key, index=reply.index, answers=answers)
             else:
-                self.stage.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(key, error=reply.error[0])
                 if reply.error[2]:  # retryable
                     self._unsure.append(specs)
 
-        self.ask(then, m.SubmitTask, [encode(spec) for spec in specs], atomic, *groups)
+        self.request(then, m.SubmitTask, [encode(spec) for spec in specs], atomic, *groups)
 
-    def _again(self) -> None:
+    def _resubmit(self) -> None:
         if self._unsure:
             self._submit(self._unsure.pop(self.random.below(len(self._unsure))), atomic=False)
-        elif self._mine:
-            spec = self._some()
+        elif self._tasks:
+            spec = self._pick_recent()
             if self.chance(20):
                 spec = spec._replace(payload=spec.payload + b" other")
             self._submit([spec], atomic=False)
 
-    def _some(self) -> Spec:
-        recent = self._mine[-30:]
+    def _pick_recent(self) -> Spec:
+        recent = self._tasks[-30:]
         return recent[self.random.below(len(recent))]
 
     def _read(self) -> None:
-        if self._mine:
-            id, linear = self._some().id, self.chance(25)
+        if self._tasks:
+            id, linear = self._pick_recent().id, self.chance(25)
             self._read_by(id, linear, m.GetTask, id, 0, self.seen_index, linear)
 
     def _wait(self) -> None:
-        if self._mine:
-            id = self._some().id
+        if self._tasks:
+            id = self._pick_recent().id
             self._read_by(id, False, m.WaitTask, id, self.random.below(3_000), 0, self.seen_index)
 
     def _read_by(self, id: bytes, linear: bool, kind: type[m.Message], *fields: Any) -> None:
         min_index = self.seen_index
-        key = self.stage.recorder.call(self.by, "read", id=id.hex(), min_index=min_index, linear=linear)
+        key = self.workload.recorder.call(self.by, "read", id=id.hex(), min_index=min_index, linear=linear)
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.GetReply | m.WaitReply):
                 task = reply.task
-                self.stage.recorder.answered(key, index=reply.index, state=task["state"], fence=task["fence"])
+                self.workload.recorder.answered(key, index=reply.index, state=task["state"], fence=task["fence"])
             elif reply.error[0] == "NOT_FOUND":
-                self.stage.recorder.answered(key, index=min_index, state=None)
+                self.workload.recorder.answered(key, index=min_index, state=None)
             else:
-                self.stage.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(key, error=reply.error[0])
 
-        self.ask(then, kind, *fields)
+        self.request(then, kind, *fields)
 
     def _change(self) -> None:
-        if not self._mine:
+        if not self._tasks:
             return
-        ids = [self._some().id]
+        ids = [self._pick_recent().id]
         verb = "cancel" if self.chance(70) else "retry"
         if self._members and self.chance(20):
             self._change_group(verb)
             return
-        if self.stage.has_dependencies and self.chance(20):
+        if self.workload.has_dependencies and self.chance(20):
             self._change_by_job(verb, ids[0])
             return
-        key = self.stage.recorder.call(self.by, verb, ids=[id.hex() for id in ids])
+        key = self.workload.recorder.call(self.by, verb, ids=[id.hex() for id in ids])
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.ErrorReply):
                 if reply.error[0] != "UNAVAILABLE":  # which says that it may have been done
-                    self.stage.recorder.answered(key, error=reply.error[0])
+                    self.workload.recorder.answered(key, error=reply.error[0])
                 return
             state, error = reply.items[0]  # of the one id
             if error is not None:
-                self.stage.recorder.answered(key, index=reply.index, error=error[0])
+                self.workload.recorder.answered(key, index=reply.index, error=error[0])
             else:
-                self.stage.recorder.answered(key, index=reply.index, states=[State(state).name.lower()])
+                self.workload.recorder.answered(key, index=reply.index, states=[State(state).name.lower()])
 
         if verb == "cancel":
-            self.ask(then, m.CancelTask, ids, 100 + self.random.below(1_500))
+            self.request(then, m.CancelTask, ids, 100 + self.random.below(1_500))
         else:
-            self.ask(then, m.RetryTasks, self.random.bytes(16), ids)
+            self.request(then, m.RetryTasks, self.random.bytes(16), ids)
 
     def _change_by_job(self, verb: str, id: bytes) -> None:
         """Some time later; what becomes of it is left open."""
         operation = self.random.bytes(16)
-        self.stage.recorder.call(self.by, verb, ids=[id.hex()])
-        self.ask(lambda reply: None, m.BeginJob, operation, verb, {"id_prefix": id.hex()}, None, self.random.below(500))
+        self.workload.recorder.call(self.by, verb, ids=[id.hex()])
+        self.request(
+            lambda reply: None, m.BeginJob, operation, verb, {"id_prefix": id.hex()}, None, self.random.below(500)
+        )
         if self.chance(20):
-            self.ask(lambda reply: None, m.StopJob, operation, self.by)
+            self.request(lambda reply: None, m.StopJob, operation, self.by)
 
     def _change_group(self, verb: str) -> None:
         """What becomes of its members, and of who waits for it, is left open."""
         group = list(self._members)[-1]
-        waits = [spec.id for spec in self._mine if (group, ON_SUCCESS) in spec.depends_on]
-        self.stage.recorder.call(self.by, verb, ids=[id.hex() for id in [*self._members[group], *waits]])
+        waits = [spec.id for spec in self._tasks if (group, ON_SUCCESS) in spec.depends_on]
+        self.workload.recorder.call(self.by, verb, ids=[id.hex() for id in [*self._members[group], *waits]])
         if verb == "cancel":
-            self.ask(lambda reply: None, m.CancelTask, [group], 100 + self.random.below(1_500))
+            self.request(lambda reply: None, m.CancelTask, [group], 100 + self.random.below(1_500))
         else:
-            self.ask(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
+            self.request(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
 
     def _list(self) -> None:
         min_index = self.seen_index
         self._draw_list()
         listing, after, oldest_first = self._listing, self._listed_to, self._is_oldest_first
-        key = self.stage.recorder.call(self.by, "list", min_index=min_index)
+        key = self.workload.recorder.call(self.by, "list", min_index=min_index)
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.ErrorReply):
-                self.stage.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(key, error=reply.error[0])
             else:
                 rows = [[bytes(task["id"]).hex(), task["state"], task["fence"] or 0] for task in reply.tasks]
-                self.stage.recorder.answered(key, index=reply.index, rows=rows)
+                self.workload.recorder.answered(key, index=reply.index, rows=rows)
                 ids = [bytes(task["id"]) for task in reply.tasks]
-                self.stage.truth.listed.check(
+                self.workload.event_log.list_model.check(
                     reply.index,
                     listing[0],
                     listing[1],
@@ -263,7 +267,7 @@ class Submitter(Actor):
                     self._listing = (*listing[:2], reply.cursor)
                     self._listed_to = ids[-1] if ids else after
 
-        self.ask(then, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
+        self.request(then, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
 
     def _draw_list(self) -> None:
         """Another filter, or the next page of the last one."""
@@ -280,13 +284,13 @@ class Submitter(Actor):
             fields["queue"] = QUEUES[self.random.below(2)]
         if self.chance(30):
             fields["type"] = TYPES[self.random.below(3)]
-        if self.chance(10) and self._mine:
-            fields["id_prefix"] = self._some().id.hex()[: 1 + self.random.below(3)]
+        if self.chance(10) and self._tasks:
+            fields["id_prefix"] = self._pick_recent().id.hex()[: 1 + self.random.below(3)]
         self._listing = (fields, 1 + self.random.below(12), None)
         self._is_oldest_first = self.chance(40)
         self._listed_to = None
 
-    def _look(self) -> None:
+    def _query(self) -> None:
         if self.chance(40):
             self._list()
             return
@@ -299,4 +303,4 @@ class Submitter(Actor):
             (m.Jobs, ()),
         ]
         kind, fields = kinds[self.random.below(len(kinds))]
-        self.ask(lambda reply: None, kind, *fields)
+        self.request(lambda reply: None, kind, *fields)

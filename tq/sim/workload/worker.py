@@ -9,15 +9,15 @@ import attrs
 from tq.model.enums import Feature, Outcome
 from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
-from tq.sim.workload.promises import Waits
-from tq.sim.workload.shared import QUEUES, REPORTED, TICKING, TYPES, WAIT_MS_MAX, Stage
-from tq.sim.workload.steps import Memories
+from tq.sim.workload.promises import WaitGenerator
+from tq.sim.workload.shared import QUEUES, REPORTED, SCHEDULE_QUEUE, TYPES, WAIT_MS_MAX, Workload
+from tq.sim.workload.steps import StepGenerator
 
 LARGE_BYTES = 40_000  # of some results: two do not fit into a grant
 
 
 @attrs.define
-class Held:
+class HeldAttempt:
     """One attempt at a worker. ``due_ms``: when its outcome is reported; None: it is forgotten."""
 
     id: bytes
@@ -27,7 +27,7 @@ class Held:
 
 
 @attrs.frozen
-class Keep:
+class Checkpoint:
     """A checkpoint, which may be sent again."""
 
     id: bytes
@@ -37,7 +37,7 @@ class Keep:
 
 
 @attrs.define
-class Asked:
+class PendingClaim:
     key: tuple[str, int]
     seq: int
     n: int
@@ -48,7 +48,7 @@ class Asked:
 class Worker(Actor):
     """Opens sessions, claims, sits on tasks, reports, forgets, reports again and too late."""
 
-    def __init__(self, stage: Stage, by: str, slots: int) -> None:
+    def __init__(self, stage: Workload, by: str, slots: int) -> None:
         super().__init__(stage, by)
         self._slots = slots
         self._sessions = 0
@@ -56,87 +56,87 @@ class Worker(Actor):
         self._is_opening = False
         self._takes_all = False  # types; in the end nobody waits for what nobody else does
         self._seq = 0
-        self._claim: Asked | None = None
-        self._is_asked = False
-        self._held: dict[int, Held] = {}
+        self._claim: PendingClaim | None = None
+        self._is_claim_in_flight = False
+        self._held: dict[int, HeldAttempt] = {}
         self._unsure: list[list[tuple[bytes, int, Outcome]]] = []
         self._sent: list[list[tuple[bytes, int, Outcome]]] = []
         self._old: list[tuple[bytes, int, Outcome]] = []
         self._beat_ms = 0
         self._numbers = 0  # of the last checkpoint
-        self._keeps: list[Keep] = []  # not answered, or answered long ago
-        self._memories = Memories(self)
-        self.waits = Waits(self)
+        self._checkpoints: list[Checkpoint] = []  # not answered, or answered long ago
+        self._steps = StepGenerator(self)
+        self.waits = WaitGenerator(self)
 
     def act(self) -> None:
         if self._session is None:
-            self._open()
+            self._open_session()
             return
-        if self.stage.now_ms >= self._beat_ms:
-            self._beat_ms = self.stage.now_ms + 700 + self.random.below(900)
-            self._beat()
+        if self.workload.now_ms >= self._beat_ms:
+            self._beat_ms = self.workload.now_ms + 700 + self.random.below(900)
+            self._send_heartbeat()
         self._report_due()
         if self.chance(6):
-            self._keep()
-        if self.stage.has_dependencies and self.chance(25):
-            self._memories.add(self._session, list(self._held))
-        if not self._is_asked and (self._claim is not None or len(self._held) < self._slots):
-            self._ask_claim()
-        if self.chance(1) if not self.stage.is_draining else not self._takes_all:
-            self._session, self._claim, self._is_asked = None, None, False  # abandoned with all it holds
+            self._send_checkpoint()
+        if self.workload.has_dependencies and self.chance(25):
+            self._steps.add(self._session, list(self._held))
+        if not self._is_claim_in_flight and (self._claim is not None or len(self._held) < self._slots):
+            self._send_claim()
+        if self.chance(1) if not self.workload.is_draining else not self._takes_all:
+            self._session, self._claim, self._is_claim_in_flight = None, None, False  # abandoned with all it holds
 
-    def lost(self) -> None:
-        self._is_opening = self._is_asked = False
+    def on_disconnect(self) -> None:
+        self._is_opening = self._is_claim_in_flight = False
         self._unsure += [rows for rows in self._sent if self.chance(80)]
         self._sent = []
         if self._claim is not None and self.chance(10):
             self._claim = None  # never asks for it again: what it granted has to come back by itself
 
-    def pushed(self, push: m.Message) -> None:
+    def on_push(self, push: m.Message) -> None:
         if isinstance(push, m.CancelRunning):
             for _id, fence, _grace_ms in push.tasks:
                 self._cancel(fence)
 
     # ---- the session -------------------------------------------------------------------------------
 
-    def _open(self) -> None:
+    def _open_session(self) -> None:
         if self._is_opening:
             return
         self._is_opening = True
         self._sessions += 1
         session = self.random.bytes(16)
-        everything = [*TYPES, *Feature] if self.stage.has_dependencies else [*TYPES]
+        everything = [*TYPES, *Feature] if self.workload.has_dependencies else [*TYPES]
         kinds = everything if self.chance(70) else [TYPES[self.random.below(3)]]
-        if self.stage.is_draining:
+        if self.workload.is_draining:
             kinds = everything
         queues = list(QUEUES) if self.chance(50) else list(QUEUES[::-1])
-        if self.stage.has_dependencies:
-            queues.append(TICKING)
+        if self.workload.has_dependencies:
+            queues.append(SCHEDULE_QUEUE)
 
         def then(reply: Any) -> None:
             self._is_opening = False
             if isinstance(reply, m.RegisterReply):
-                self._session, self._seq, self._claim, self._is_asked = session, 0, None, False
+                self._session, self._seq, self._claim, self._is_claim_in_flight = session, 0, None, False
                 self._takes_all = kinds == everything
 
-        self.ask(then, m.RegisterWorker, session, f"{self.by}-{self._sessions}", kinds, queues)
+        self.request(then, m.RegisterWorker, session, f"{self.by}-{self._sessions}", kinds, queues)
 
-    def _check(self, session: bytes, reply: Any) -> bool:
+    def _check_reply(self, session: bytes, reply: Any) -> bool:
         """Whether the reply is one. A session that is lost is left."""
         if not isinstance(reply, m.ErrorReply):
             return True
         if reply.error[0] == "SESSION_LOST" and self._session == session:
             self._session = self._claim = None
-            self._is_asked = False
+            self._is_claim_in_flight = False
         return False
 
-    def _beat(self) -> None:
+    def _send_heartbeat(self) -> None:
         session = self._session
         assert session is not None
         tasks = [[held.id, held.fence] for held in self._held.values() if held.due_ms is not None]
 
         def then(reply: Any) -> None:
-            if self._check(session, reply):
+            if self._check_reply(session, reply):
                 for _id, fence in reply.lost:
                     held = self._held.get(fence)
                     if held is not None and self.chance(70):
@@ -144,17 +144,17 @@ class Worker(Actor):
                 for _id, fence, _grace_ms in reply.cancel:
                     self._cancel(fence)
 
-        self.ask(then, m.Heartbeat, session, tasks)
+        self.request(then, m.Heartbeat, session, tasks)
 
     def _cancel(self, fence: int) -> None:
         held = self._held.get(fence)
         if held is not None and self.chance(70):
             held.outcome = Outcome.CANCELLED
-            held.due_ms = self.stage.now_ms + self.random.below(300)
+            held.due_ms = self.workload.now_ms + self.random.below(300)
 
     # ---- claims ------------------------------------------------------------------------------------
 
-    def _ask_claim(self) -> None:
+    def _send_claim(self) -> None:
         session = self._session
         assert session is not None
         if self._claim is None:
@@ -163,54 +163,58 @@ class Worker(Actor):
             if self.chance(40):
                 slots = self.random.below(n + 1)
                 n += self.random.below(2 * self._slots)
-            key = self.stage.recorder.call(self.by, "claim")
-            self._claim = Asked(key, self._seq, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots)
+            key = self.workload.recorder.call(self.by, "claim")
+            self._claim = PendingClaim(
+                key, self._seq, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots
+            )
         asked = self._claim
-        self._is_asked = True
+        self._is_claim_in_flight = True
 
         def then(reply: Any) -> None:
             if self._claim is asked:
-                self._is_asked = False
-            if not self._check(session, reply):
+                self._is_claim_in_flight = False
+            if not self._check_reply(session, reply):
                 return
             if self._claim is asked:
                 self._claim = None
             rows = []
-            slots = asked.n if asked.slots is None or self.stage.is_draining else asked.slots
+            slots = asked.n if asked.slots is None or self.workload.is_draining else asked.slots
             for at, grant in enumerate(reply.grants):
                 spec, attempt, crashes, fence, _lease_ms, _timeout_ms, _deadline_ms, *more = grant
                 id = bytes(spec[2:18])
                 kept, inputs, memory = (*more, None, None, None)[:3]
                 brought = (kept and kept.decode(), inputs is not None, memory is not None)
                 rows.append([id.hex(), fence, attempt, crashes, *brought])
-                self._memories.granted(session, id, fence, reply.index, memory)
+                self._steps.on_grant(session, id, fence, reply.index, memory)
                 if inputs is not None:
-                    self._take(session, id, fence, [], *inputs[1:])
-                held = self._held[fence] = self._draw(id, fence)
+                    self._fetch_inputs(session, id, fence, [], *inputs[1:])
+                held = self._held[fence] = self._plan_attempt(id, fence)
                 if at >= slots and self.chance(30):
-                    held.outcome, held.due_ms = Outcome.UNSTARTED, self.stage.now_ms + self.random.below(100)
-            self.stage.recorder.answered(asked.key, index=reply.index, grants=rows)
+                    held.outcome, held.due_ms = Outcome.UNSTARTED, self.workload.now_ms + self.random.below(100)
+            self.workload.recorder.answered(asked.key, index=reply.index, grants=rows)
 
-        self.ask(then, m.ClaimTask, session, asked.seq, [], asked.n, asked.wait_ms, asked.slots)
+        self.request(then, m.ClaimTask, session, asked.seq, [], asked.n, asked.wait_ms, asked.slots)
 
-    def _take(self, session: bytes, id: bytes, fence: int, known: list[Any], rows: list[Any], cursor: Any) -> None:
+    def _fetch_inputs(
+        self, session: bytes, id: bytes, fence: int, known: list[Any], rows: list[Any], cursor: Any
+    ) -> None:
         """What came of the results of others; and ask for the rest."""
         known = known + rows
         if cursor is None:
             told = [[bytes(row[1]).hex(), row[2], None if row[4] is None else bytes(row[4]).decode()] for row in known]
-            self.stage.recorder.call(self.by, "take", id=id.hex(), fence=fence, rows=told)
+            self.workload.recorder.call(self.by, "take", id=id.hex(), fence=fence, rows=told)
             return
 
         def then(reply: Any) -> None:
-            if self._check(session, reply) and reply.rows is not None:
-                self._take(session, id, fence, known, reply.rows, reply.cursor)
+            if self._check_reply(session, reply) and reply.rows is not None:
+                self._fetch_inputs(session, id, fence, known, reply.rows, reply.cursor)
 
-        self.ask(then, m.GetInputs, session, id, fence, cursor)
+        self.request(then, m.GetInputs, session, id, fence, cursor)
 
-    def _draw(self, id: bytes, fence: int) -> Held:
-        now_ms = self.stage.now_ms
-        if self.stage.is_draining:
-            return Held(id, fence, now_ms, Outcome.COMPLETE)
+    def _plan_attempt(self, id: bytes, fence: int) -> HeldAttempt:
+        now_ms = self.workload.now_ms
+        if self.workload.is_draining:
+            return HeldAttempt(id, fence, now_ms, Outcome.COMPLETE)
         due_ms: int | None = now_ms + self.random.below(400)
         outcome = Outcome.COMPLETE
         match self.random.below(20):
@@ -224,53 +228,53 @@ class Worker(Actor):
                 due_ms = None
             case 5:
                 due_ms = now_ms + 2_000 + self.random.below(6_000)
-            case 6 | 7 | 8 if self.stage.has_dependencies:
+            case 6 | 7 | 8 if self.workload.has_dependencies:
                 outcome = Outcome.WAIT
-        return Held(id, fence, due_ms, outcome)
+        return HeldAttempt(id, fence, due_ms, outcome)
 
-    def remembered(self, fence: int) -> None:
+    def on_step_stored(self, fence: int) -> None:
         """An attempt has left something for a later one, or to be undone: often there is one, or it is."""
         held = self._held.get(fence)
-        if held is not None and not self.stage.is_draining and self.chance(50):
+        if held is not None and not self.workload.is_draining and self.chance(50):
             held.outcome = Outcome.RELEASE if self.chance(60) else Outcome.FAIL
 
     # ---- checkpoints -------------------------------------------------------------------------------
 
-    def _keep(self) -> None:
+    def _send_checkpoint(self) -> None:
         """Of the task that it has held longest, so that some have several; often one of the last again, which others
         have overtaken, or whose attempt is over."""
         session = self._session
         assert session is not None
-        if self._keeps and self.chance(40):
-            keep = self._keeps[-1 - self.random.below(min(3, len(self._keeps)))]
+        if self._checkpoints and self.chance(40):
+            keep = self._checkpoints[-1 - self.random.below(min(3, len(self._checkpoints)))]
         elif self._held:
             held = next(iter(self._held.values()))
             self._numbers += 1
             data = None if self.chance(10) else f"{held.fence}:{self._numbers}"
-            keep = Keep(held.id, held.fence, self._numbers, data)
-            self._keeps = [*self._keeps[-20:], keep]
+            keep = Checkpoint(held.id, held.fence, self._numbers, data)
+            self._checkpoints = [*self._checkpoints[-20:], keep]
         else:
             return
         id, fence, number, data = attrs.astuple(keep)
-        key = self.stage.recorder.call(self.by, "keep", id=id.hex(), fence=fence, number=number, data=data)
+        key = self.workload.recorder.call(self.by, "keep", id=id.hex(), fence=fence, number=number, data=data)
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.CheckpointReply):
                 (item,) = reply.items
                 answer = REPORTED[item] if isinstance(item, int) else "stale"
-                self.stage.recorder.answered(key, index=reply.index, answer=answer)
+                self.workload.recorder.answered(key, index=reply.index, answer=answer)
             else:
-                self.stage.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(key, error=reply.error[0])
 
         raw = None if data is None else data.encode()
-        self.ask(then, m.Checkpoint, session, [[id, fence, number, raw]])
+        self.request(then, m.Checkpoint, session, [[id, fence, number, raw]])
 
     # ---- outcomes ----------------------------------------------------------------------------------
 
     def _report_due(self) -> None:
         if self._unsure:
             self._report(self._unsure.pop())
-        now_ms = self.stage.now_ms
+        now_ms = self.workload.now_ms
         due = [held for held in self._held.values() if held.due_ms is not None and held.due_ms <= now_ms]
         forgotten = [held for held in self._held.values() if held.due_ms is None and self.chance(20)]
         for held in due + forgotten:
@@ -289,13 +293,13 @@ class Worker(Actor):
         items, told = [], []
         for id, fence, outcome in rows:
             text = f"{id.hex()}:{fence}"
-            if self.stage.has_dependencies and fence % 16 == 0:
+            if self.workload.has_dependencies and fence % 16 == 0:
                 text = text.ljust(LARGE_BYTES, ".")
             body: Any = None
             if outcome is Outcome.COMPLETE:
                 body = ["text/plain", text.encode()]
             elif outcome is Outcome.FAIL:
-                is_fatal = self.stage.has_dependencies and fence % 3 == 0
+                is_fatal = self.workload.has_dependencies and fence % 3 == 0
                 body = [["E", "asked to fail", ""], is_fatal, None]
             elif outcome is Outcome.SNOOZE:
                 body = 200
@@ -303,17 +307,17 @@ class Worker(Actor):
                 body = self.waits.body(fence)
             items.append([id, fence, int(outcome), body])
             told.append([id.hex(), fence, outcome.name.lower(), text if outcome is Outcome.COMPLETE else None])
-        key = self.stage.recorder.call(self.by, "report", items=told)
+        key = self.workload.recorder.call(self.by, "report", items=told)
         self._sent.append(rows)
 
         def then(reply: Any) -> None:
             self._sent.remove(rows)
             if isinstance(reply, m.ResultReply):
                 answers = [REPORTED[item] if isinstance(item, int) else "stale" for item in reply.items]
-                self.stage.recorder.answered(key, index=reply.index, answers=answers)
+                self.workload.recorder.answered(key, index=reply.index, answers=answers)
             else:
-                self.stage.recorder.answered(key, error=reply.error[0])
+                self.workload.recorder.answered(key, error=reply.error[0])
                 if reply.error[2]:
                     self._unsure.append(rows)
 
-        self.ask(then, m.TaskResult, session, items)
+        self.request(then, m.TaskResult, session, items)

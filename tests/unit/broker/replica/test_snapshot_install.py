@@ -37,7 +37,7 @@ class InstallingRig(SnapshotRig):
         file = self.disk.open(path, create=True)
         file.append(data)
         if spoil:
-            self.disk.rot(path, len(data) // 2)
+            self.disk.flip_bit(path, len(data) // 2)
         self.node.commit_queue.pending_snapshot = PendingSnapshot(index, 5, path)
         return state_digest(other.txn)
 

@@ -300,7 +300,7 @@ def test_corrupt_last_record_is_truncated_permanently():
     journal = open_test_journal(disk)
     fill(journal, 3)
     disk.crash()
-    disk.rot(segment_paths(disk)[0], HEADER_BYTES + 2 * RECORD + RECORD - 1)
+    disk.flip_bit(segment_paths(disk)[0], HEADER_BYTES + 2 * RECORD + RECORD - 1)
     journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 3)
     assert (disk.synced(segment_paths(disk)[0]) or b"").count(b"entry") == 2
@@ -314,7 +314,7 @@ def test_corrupt_synced_record_is_fatal_and_located(which, at):
     fill(journal, 4)  # the fourth record proves that the third was synced
     disk.crash()
     path = segment_paths(disk)[0]
-    disk.rot(path, HEADER_BYTES + which * RECORD + at)
+    disk.flip_bit(path, HEADER_BYTES + which * RECORD + at)
     with pytest.raises(DataDamaged) as caught:
         open_test_journal(disk)
     text = caught.value.message
@@ -327,7 +327,7 @@ def test_corrupt_applied_last_record_is_detected():
     disk = SimDisk()
     fill(open_test_journal(disk), 4)
     disk.crash()
-    disk.rot(segment_paths(disk)[0], HEADER_BYTES + 3 * RECORD + 50)
+    disk.flip_bit(segment_paths(disk)[0], HEADER_BYTES + 3 * RECORD + 50)
     with pytest.raises(DataDamaged, match="entry 5 was synced"):
         open_test_journal(disk, floor=5)
     assert open_test_journal(disk, floor=4).last_index == 4
@@ -357,7 +357,7 @@ def test_holes_in_unsynced_data_are_a_torn_tail():
         journal.sync()
     disk.crash()
     path = segment_paths(disk)[0]
-    disk.rot(path, HEADER_BYTES + 4 * RECORD + 50)
+    disk.flip_bit(path, HEADER_BYTES + 4 * RECORD + 50)
     journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 5)
 
@@ -401,7 +401,7 @@ def test_lost_term_files_are_detected(entries):
     fill(open_test_journal(disk), entries)
     disk.crash()
     for name in ("raft/term-a", "raft/term-b"):
-        disk.rot(name, 20)
+        disk.flip_bit(name, 20)
     with pytest.raises(DataDamaged, match="term and vote"):
         open_test_journal(disk)
 
@@ -427,7 +427,7 @@ def test_corrupt_header_and_renamed_segment_are_detected():
     disk.crash()
     twin = disk.clone()
     path = segment_paths(disk)[0]
-    disk.rot(path, 9)
+    disk.flip_bit(path, 9)
     with pytest.raises(DataDamaged, match="header has a checksum mismatch"):
         open_test_journal(disk)
     twin.rename(path, "raft/00000000000000000009.seg")
@@ -448,7 +448,7 @@ def test_entry_corrupted_at_runtime_is_not_returned():
     disk = SimDisk()
     journal = open_test_journal(disk, tail_bytes=0, segment_bytes=1 << 20)
     fill(journal, 5)
-    disk.rot(segment_paths(disk)[0], HEADER_BYTES + RECORD + 60)
+    disk.flip_bit(segment_paths(disk)[0], HEADER_BYTES + RECORD + 60)
     with pytest.raises(DataDamaged, match="entry 3 is corrupt"):
         journal.read_payload(3)
 
@@ -579,10 +579,10 @@ def test_lost_syncs_are_detected_by_applied_index():
         disk = SimDisk()
         journal = open_test_journal(disk, segment_bytes=1 << 20)
         fill(journal, 2)
-        disk.lie(lambda: True)
+        disk.skip_syncs_when(lambda: True)
         fill(journal, 10)
         disk.power_loss(SeededRandom(seed))
-        disk.lie(None)
+        disk.skip_syncs_when(None)
         try:
             journal = open_test_journal(disk, floor=13)
         except DataDamaged:
@@ -710,6 +710,6 @@ def test_batch_read_detects_corrupt_entry():
     disk = SimDisk()
     journal = open_test_journal(disk, segment_bytes=3_000, tail_bytes=0)
     fill(journal, 20)
-    disk.rot(segment_paths(disk)[0], 40 + 3 * 95 + 60)
+    disk.flip_bit(segment_paths(disk)[0], 40 + 3 * 95 + 60)
     with pytest.raises(DataDamaged, match="entry 5 is corrupt"):
         journal.read_payloads(2, 10)

@@ -52,7 +52,7 @@ def test_one_corrupt_copy_is_tolerated(disk, name, harm):
     store_on(disk).write(7, "n1")
     disk.crash()
     if harm == "rot":
-        disk.rot(f"raft/{name}", 17)
+        disk.flip_bit(f"raft/{name}", 17)
     elif harm == "gone":
         disk.remove(f"raft/{name}")
     else:
@@ -67,7 +67,7 @@ def test_two_corrupt_copies_are_fatal(disk):
     store_on(disk).write(7, "n1")
     disk.crash()
     for name in FILE_NAMES:
-        disk.rot(f"raft/{name}", 17)
+        disk.flip_bit(f"raft/{name}", 17)
     assert TermStore.open(disk, "raft") is None
 
 

@@ -107,7 +107,7 @@ def test_corrupt_list_file_is_fatal():
     disk = SimDisk()
     open_test_journal(disk)
     MembershipHistory(disk, None, []).store(MembershipList(3, ("a", "b")))
-    disk.rot(PATH, 6)
+    disk.flip_bit(PATH, 6)
     with pytest.raises(DataDamaged, match=r"raft/members.*membership list is invalid"):
         open_test_journal(disk, floor=1)
 

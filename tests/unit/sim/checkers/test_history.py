@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tq.limits import FENCE_ORDINALS
-from tq.sim.checkers.history import check, fence_highest
+from tq.sim.checkers.history import check, highest_fence
 from tq.sim.checkers.history_records import BadHistory, parse
 
 Line = dict[str, Any]
@@ -550,5 +550,5 @@ def test_what_is_no_history_is_refused(lines: list[Line]) -> None:
 
 def test_fence_highest() -> None:
     lines = [json.dumps(line) for line in GOOD]
-    assert fence_highest(parse([lines])) == f(10)
-    assert fence_highest(parse([])) == 0
+    assert highest_fence(parse([lines])) == f(10)
+    assert highest_fence(parse([])) == 0

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tq.model.task_spec import ON_DONE, ON_SUCCESS
-from tq.sim.checkers.history_records import Final, Grant, History, Submit, Take
-from tq.sim.checkers.inputs import check_taken
-from tq.sim.checkers.tasks import gather
+from tq.sim.checkers.history_records import FinalState, Grant, History, InputsReceived, Submit
+from tq.sim.checkers.inputs import check_inputs
+from tq.sim.checkers.tasks import group_by_task
 
 GOOD = ("a", "completed", "result of a")
 BAD = ("b", "dead", None)
@@ -22,12 +22,12 @@ def breaches(*rows: Any, came: bool = True) -> list[str]:
         takes = [parent for parent, _ in after]
         history.submits.append(Submit("c1", 1, 2, 1, id, "", "t", "q", 0, False, "created", after=after, takes=takes))
     history.finals += [
-        Final("a", "completed", 7, 1, 0, None, "result of a", ()),
-        Final("b", "dead", 8, 1, 0, None, None, ()),
+        FinalState("a", "completed", 7, 1, 0, None, "result of a", ()),
+        FinalState("b", "dead", 8, 1, 0, None, None, ()),
     ]
     history.grants.append(Grant("w1", 3, 4, 1, "c", 9, 1, 0, False, (None,), came))
-    history.takes += [Take("c", 9, rows)] if came else []
-    return [breach.message for breach in check_taken(history, gather(history))]
+    history.inputs_received += [InputsReceived("c", 9, rows)] if came else []
+    return [breach.message for breach in check_inputs(history, group_by_task(history))]
 
 
 def test_what_is_right() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from tq.model.enums import EventKind
 from tq.model.task_spec import Spec
-from tq.sim.checkers.limits import LimitPromises
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.limits import KeyLimitChecker
+from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.results import ApplyResult
 
@@ -18,7 +18,7 @@ STARTED, COMPLETED, FAILED = EventKind.STARTED, EventKind.COMPLETED, EventKind.F
 
 class Log:
     def __init__(self, **limits: Any) -> None:
-        self.promises = LimitPromises()
+        self.promises = KeyLimitChecker()
         self.limits = limits
         self.index = 0
 
@@ -28,20 +28,20 @@ class Log:
         for kind, id in events:
             happened.add(int(kind), id, 0, 0, 7)
         applied = ApplyResult(self.index, time_ms, [], happened, {}, [], [], [], [], [])
-        self.promises.look(applied, lambda id: Spec(id, "echo", b"")._replace(**self.limits))
+        self.promises.check_entry(applied, lambda id: Spec(id, "echo", b"")._replace(**self.limits))
 
 
 def test_slots() -> None:
     log = Log(concurrency_key=("k", 2))
     log.entry(0, (STARTED, b"a"), (STARTED, b"b"), (FAILED, b"a"), (STARTED, b"c"))
-    with pytest.raises(Breach, match="one of 3 that run with key 'k', which lets 2"):
+    with pytest.raises(InvariantViolation, match="one of 3 that run with key 'k', which lets 2"):
         log.entry(0, (STARTED, b"d"))
 
 
 def test_turns() -> None:
     log = Log(order_key="k")
     log.entry(0, (STARTED, b"a"), (FAILED, b"a"), (STARTED, b"a"), (COMPLETED, b"a"), (STARTED, b"b"), (FAILED, b"b"))
-    with pytest.raises(Breach, match="started before 62 has ended"):
+    with pytest.raises(InvariantViolation, match="started before 62 has ended"):
         log.entry(0, (STARTED, b"c"))
 
 
@@ -49,5 +49,5 @@ def test_rates() -> None:
     log = Log(rate_key=("k", "10/s burst 2"))
     log.entry(0, (STARTED, b"a"), (STARTED, b"b"))
     log.entry(100, (STARTED, b"c"), (EventKind.RELEASED, b"c"), (STARTED, b"d"))
-    with pytest.raises(Breach, match="number 4 with key 'k' in 199 ms, at 10/s burst 2"):
+    with pytest.raises(InvariantViolation, match="number 4 with key 'k' in 199 ms, at 10/s burst 2"):
         log.entry(199, (STARTED, b"e"))

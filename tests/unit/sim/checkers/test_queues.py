@@ -12,8 +12,8 @@ from tq.limits import FENCE_ORDINALS
 from tq.model.enums import EventKind
 from tq.sim.checkers.history import check
 from tq.sim.checkers.history_records import parse
-from tq.sim.checkers.queues import QueuePromises
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.queues import QueueChecker
+from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.results import NO_TASK, NO_TYPE, ApplyResult
 
@@ -40,7 +40,7 @@ def bounded(most: int | None) -> Event:
 
 class Log:
     def __init__(self) -> None:
-        self.promises = QueuePromises()
+        self.promises = QueueChecker()
         self.index = 0
 
     def entry(self, *events: Event) -> None:
@@ -51,7 +51,7 @@ class Log:
         happened = EventBatch()
         for kind, id, queue, type_, fence, extra in events:
             happened.add(kind, id, queue, type_, fence, extra)
-        self.promises.look(ApplyResult(index, 0, [], happened, {}, [], [], [], [], []), NAMES.__getitem__)
+        self.promises.check_entry(ApplyResult(index, 0, [], happened, {}, [], [], [], [], []), NAMES.__getitem__)
 
 
 def created(*ids: bytes, queue: int = 0) -> list[Event]:
@@ -61,7 +61,7 @@ def created(*ids: bytes, queue: int = 0) -> list[Event]:
 def test_a_grant_from_a_paused_queue_is_a_breach() -> None:
     log = Log()
     log.entry(*created(b"a"), PAUSED)
-    with pytest.raises(Breach, match="'mail', which ana has paused"):
+    with pytest.raises(InvariantViolation, match="'mail', which ana has paused"):
         log.entry(STARTED)
 
 
@@ -69,7 +69,7 @@ def test_order_within_an_entry_counts() -> None:
     log = Log()
     log.entry(*created(b"a", b"b"), STARTED, PAUSED, RESUMED, of_task(EventKind.STARTED, b"b"))
     assert log.promises.seen["pauses"] == 1
-    with pytest.raises(Breach):
+    with pytest.raises(InvariantViolation):
         log.entry(PAUSED, STARTED)
 
 
@@ -81,7 +81,7 @@ def test_other_queues_go_on() -> None:
 def test_what_is_over_the_bound_is_a_breach() -> None:
     log = Log()
     log.entry(bounded(2), *created(b"a", b"b"), *created(b"c", queue=1))
-    with pytest.raises(Breach, match="has 2 of 2"):
+    with pytest.raises(InvariantViolation, match="has 2 of 2"):
         log.entry(*created(b"d"))
 
 
@@ -91,7 +91,7 @@ def test_what_is_over_the_bound_is_a_breach() -> None:
 def test_what_waits_no_more_makes_room(kind: EventKind) -> None:
     log = Log()
     log.entry(bounded(1), *created(b"a"), of_task(kind), *created(b"b"))
-    with pytest.raises(Breach):
+    with pytest.raises(InvariantViolation):
         log.entry(*created(b"c"))
 
 
@@ -99,7 +99,7 @@ def test_what_waits_no_more_makes_room(kind: EventKind) -> None:
 def test_what_comes_back_counts_once_and_may(kind: EventKind) -> None:
     log = Log()
     log.entry(bounded(2), *created(b"a"), STARTED, *created(b"b"), of_task(kind), of_task(EventKind.READY))
-    with pytest.raises(Breach, match="has 2 of 2"):
+    with pytest.raises(InvariantViolation, match="has 2 of 2"):
         log.entry(*created(b"c"))
 
 
@@ -115,7 +115,7 @@ def test_no_more_run_than_the_queue_lets(end: EventKind) -> None:
     log = Log()
     log.entry(*created(b"a", b"b", b"c"), of_queue(EventKind.QUEUE_SET, {"concurrency": 1}), STARTED)
     log.entry(of_task(end), of_task(EventKind.STARTED, b"b"))
-    with pytest.raises(Breach, match="1 of 1 run"):
+    with pytest.raises(InvariantViolation, match="1 of 1 run"):
         log.entry(of_task(EventKind.STARTED, b"c"))
 
 

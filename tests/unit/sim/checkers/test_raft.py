@@ -12,11 +12,11 @@ from tq.raft.log.journal import Journal
 from tq.raft.log.recovery import open_journal
 from tq.raft.log.voter_lists import encode
 from tq.raft.read_index import ReadResult
-from tq.sim.checkers.raft_committed import RaftCommitted
-from tq.sim.checkers.raft_leaders import RaftLeaders
-from tq.sim.checkers.raft_logs import RaftLogs
-from tq.sim.checkers.raft_membership import RaftLists
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.raft_committed import CommitChecker
+from tq.sim.checkers.raft_leaders import ElectionChecker
+from tq.sim.checkers.raft_logs import LogMatchingChecker
+from tq.sim.checkers.raft_membership import MembershipChecker
+from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
 
@@ -29,85 +29,85 @@ def journal_of(*entries: tuple[int, bytes]) -> Journal:
 
 
 def test_one_leader_a_term():
-    leaders = RaftLeaders()
-    assert leaders.leads("a", 1)
-    assert not leaders.leads("a", 1)
-    assert leaders.leads("b", 2)
-    with pytest.raises(Breach, match="a and b both lead term 1"):
-        leaders.leads("b", 1)
+    leaders = ElectionChecker()
+    assert leaders.record_leader("a", 1)
+    assert not leaders.record_leader("a", 1)
+    assert leaders.record_leader("b", 2)
+    with pytest.raises(InvariantViolation, match="a and b both lead term 1"):
+        leaders.record_leader("b", 1)
 
 
 def test_logs_match():
-    logs = RaftLogs()
-    logs.look("a", journal_of((1, b"x"), (1, b"y"), (3, b"z")))
-    logs.look("b", journal_of((1, b"x"), (2, b"other")))
-    logs.look("c", journal_of((1, b"x"), (1, b"y")))
-    with pytest.raises(Breach, match="entry 3 of term 1"):
-        logs.look("d", journal_of((1, b"x"), (1, b"not y")))
-    with pytest.raises(Breach, match="entry 4 of term 3"):
-        logs.look("e", journal_of((1, b"x"), (2, b"other"), (3, b"z")))
+    logs = LogMatchingChecker()
+    logs.check_log("a", journal_of((1, b"x"), (1, b"y"), (3, b"z")))
+    logs.check_log("b", journal_of((1, b"x"), (2, b"other")))
+    logs.check_log("c", journal_of((1, b"x"), (1, b"y")))
+    with pytest.raises(InvariantViolation, match="entry 3 of term 1"):
+        logs.check_log("d", journal_of((1, b"x"), (1, b"not y")))
+    with pytest.raises(InvariantViolation, match="entry 4 of term 3"):
+        logs.check_log("e", journal_of((1, b"x"), (2, b"other"), (3, b"z")))
 
 
 def test_logs_are_looked_at_again_behind_a_cut():
-    logs = RaftLogs()
+    logs = LogMatchingChecker()
     journal = journal_of((1, b"x"), (1, b"y"))
-    logs.look("a", journal)
+    logs.check_log("a", journal)
     journal.truncate_from(3)
     journal.append(b"\x01new", 3, 2)
-    logs.look("a", journal)
-    with pytest.raises(Breach):
-        logs.look("b", journal_of((1, b"x"), (2, b"not new")))
+    logs.check_log("a", journal)
+    with pytest.raises(InvariantViolation):
+        logs.check_log("b", journal_of((1, b"x"), (2, b"not new")))
 
 
 def test_committed_entries_are_the_same_everywhere_and_without_gaps():
-    committed = RaftCommitted()
-    assert committed.handed_out("a", Entry(1, 0, b""))
-    assert committed.handed_out("a", Entry(2, 1, b"x"))
-    assert not committed.handed_out("b", Entry(2, 1, b"x"))
-    with pytest.raises(Breach, match="before that it was"):
-        committed.handed_out("b", Entry(2, 2, b"x"))
-    with pytest.raises(Breach, match="3 never was"):
-        committed.handed_out("b", Entry(4, 2, b"x"))
+    committed = CommitChecker()
+    assert committed.record_commit("a", Entry(1, 0, b""))
+    assert committed.record_commit("a", Entry(2, 1, b"x"))
+    assert not committed.record_commit("b", Entry(2, 1, b"x"))
+    with pytest.raises(InvariantViolation, match="before that it was"):
+        committed.record_commit("b", Entry(2, 2, b"x"))
+    with pytest.raises(InvariantViolation, match="3 never was"):
+        committed.record_commit("b", Entry(4, 2, b"x"))
 
 
 def test_a_leader_has_all_that_is_committed():
-    committed = RaftCommitted()
+    committed = CommitChecker()
     for entry in (Entry(1, 0, b""), Entry(2, 1, b"x"), Entry(3, 2, b"y")):
-        committed.handed_out("a", entry)
-    committed.new_leader("b", 3, journal_of((1, b"x"), (2, b"y"), (3, b"")))
-    with pytest.raises(Breach, match="without entry 3"):
-        committed.new_leader("b", 3, journal_of((1, b"x")))
-    with pytest.raises(Breach, match="without entry 3"):
-        committed.new_leader("b", 3, journal_of((1, b"x"), (1, b"y")))
+        committed.record_commit("a", entry)
+    committed.check_new_leader("b", 3, journal_of((1, b"x"), (2, b"y"), (3, b"")))
+    with pytest.raises(InvariantViolation, match="without entry 3"):
+        committed.check_new_leader("b", 3, journal_of((1, b"x")))
+    with pytest.raises(InvariantViolation, match="without entry 3"):
+        committed.check_new_leader("b", 3, journal_of((1, b"x"), (1, b"y")))
 
 
 def test_an_old_leader_that_is_seen_late_need_not_have_what_was_committed_since():
     """It won its votes, and hears of it when another one leads already."""
-    committed = RaftCommitted()
+    committed = CommitChecker()
     for entry in (Entry(1, 0, b""), Entry(2, 1, b"x"), Entry(3, 4, b"y")):
-        committed.handed_out("a", entry)
-    committed.new_leader("b", 3, journal_of((1, b"x")))
-    with pytest.raises(Breach, match="without entry 3"):
-        committed.new_leader("b", 5, journal_of((1, b"x")))
+        committed.record_commit("a", entry)
+    committed.check_new_leader("b", 3, journal_of((1, b"x")))
+    with pytest.raises(InvariantViolation, match="without entry 3"):
+        committed.check_new_leader("b", 5, journal_of((1, b"x")))
 
 
 @pytest.mark.parametrize("voters", [1, 2, 3, 5, 7])
 def test_committed_means_synced_on_a_majority(voters):
-    committed = RaftCommitted()
+    committed = CommitChecker()
     names = [str(number) for number in range(voters)]
-    committed.on_majority(Entry(2, 1, b"x"), names[: voters // 2 + 1], voters)
-    with pytest.raises(Breach, match="have it synced"):
-        committed.on_majority(Entry(2, 1, b"x"), names[: voters // 2], voters)
+    committed.check_quorum(Entry(2, 1, b"x"), names[: voters // 2 + 1], voters)
+    with pytest.raises(InvariantViolation, match="have it synced"):
+        committed.check_quorum(Entry(2, 1, b"x"), names[: voters // 2], voters)
 
 
 def test_a_proposal_stands_where_it_was_promised_or_nowhere():
     promises = RaftPromises()
     for index in (2, 3):
         promises.proposed(1, index, b"%d" % index)
-    with pytest.raises(Breach, match="which another proposal has"):
+    with pytest.raises(InvariantViolation, match="which another proposal has"):
         promises.proposed(1, 3, b"other")
     promises.check({2: Entry(2, 1, b"2"), 3: Entry(3, 2, b"of a later leader")}, set())
-    with pytest.raises(Breach, match="was promised index 3 in term 1"):
+    with pytest.raises(InvariantViolation, match="was promised index 3 in term 1"):
         promises.check({2: Entry(2, 1, b"2"), 3: Entry(3, 1, b"other")}, set())
 
 
@@ -119,37 +119,37 @@ def test_reads_are_not_behind():
     promises.read_ended("a/1", ReadResult(2, None))
     assert promises.reads_answered == 1
     promises.read_began("a/1", 3, 7)
-    with pytest.raises(Breach, match="answered at 6"):
+    with pytest.raises(InvariantViolation, match="answered at 6"):
         promises.read_ended("a/1", ReadResult(3, 6))
 
 
 def lists_of(*entries: tuple[int, bytes], committed: int) -> Callable[[], None]:
     """Looks at a leader whose log has these."""
-    logs, journal = RaftLogs(), open_journal(SimDisk(), SeededRandom(1), applied_index=0)
+    logs, journal = LogMatchingChecker(), open_journal(SimDisk(), SeededRandom(1), applied_index=0)
     for index, (term, payload) in enumerate(entries, 2):
         journal.append(payload, index, term)
-    logs.look("a", journal)
-    lists = RaftLists(logs, RaftCommitted())
-    return lambda: lists.look("a", journal, leads_term=journal.last_term, committed_index=committed)
+    logs.check_log("a", journal)
+    lists = MembershipChecker(logs, CommitChecker())
+    return lambda: lists.check_log("a", journal, leads_term=journal.last_term, committed_index=committed)
 
 
 def test_a_list_of_members_follows_from_the_one_before():
     one, two, three = encode(["a"]), encode(["a", "b"]), encode(["a", "b", "c"])
     lists_of((1, one), (1, three), (1, three), (1, two), committed=4)()
-    with pytest.raises(Breach, match="that of entry 2 is not committed"):
+    with pytest.raises(InvariantViolation, match="that of entry 2 is not committed"):
         lists_of((1, one), (1, two), committed=1)()
-    with pytest.raises(Breach, match="entry 3 makes"):
+    with pytest.raises(InvariantViolation, match="entry 3 makes"):
         lists_of((1, three), (1, one), committed=2)()
 
 
 def test_the_list_of_members_that_counts_is_the_last_in_the_log():
-    logs, journal = RaftLogs(), journal_of((1, b"x"))
-    lists = RaftLists(logs, RaftCommitted())
+    logs, journal = LogMatchingChecker(), journal_of((1, b"x"))
+    lists = MembershipChecker(logs, CommitChecker())
     journal.append(encode(["a", "b"]), 3, 1)
-    logs.look("a", journal)
-    lists.look("a", journal, leads_term=1, committed_index=2)
+    logs.check_log("a", journal)
+    lists.check_log("a", journal, leads_term=1, committed_index=2)
     journal.truncate_from(3)
-    lists.look("a", journal, leads_term=0, committed_index=2)
+    lists.check_log("a", journal, leads_term=0, committed_index=2)
     journal.membership.on_append(3, encode(["a", "b"]))  # as if the cut had left it
-    with pytest.raises(Breach, match="of entry 3, but its log has entry 0"):
-        lists.look("a", journal, leads_term=0, committed_index=2)
+    with pytest.raises(InvariantViolation, match="of entry 3, but its log has entry 0"):
+        lists.check_log("a", journal, leads_term=0, committed_index=2)

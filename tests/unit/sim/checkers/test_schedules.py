@@ -7,8 +7,8 @@ import pytest
 
 from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, EventKind
 from tq.model.task_spec import Spec, encode
-from tq.sim.checkers.schedules import SchedulePromises
-from tq.sim.checkers.violation import Breach
+from tq.sim.checkers.schedules import ScheduleChecker
+from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.results import ApplyResult
 
@@ -16,7 +16,7 @@ from tq.statemachine.results import ApplyResult
 class Log:
     def __init__(self) -> None:
         self.ran: list[bytes] = []
-        self.promises = SchedulePromises(1_000, self.ran.append)
+        self.promises = ScheduleChecker(1_000, self.ran.append)
 
     def run(self, index: int, time_ms: int, *, late_ms: int = 0) -> None:
         """A node applies the entry that submits the task for this time."""
@@ -25,7 +25,7 @@ class Log:
         happened = EventBatch()
         happened.add(int(EventKind.CREATED), id, 0, 0, 0)
         applied = ApplyResult(index, time_ms + late_ms, [], happened, {}, [], [], [], [], [])
-        self.promises.look(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
+        self.promises.check_entry(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
 
 
 def test_each_time_once() -> None:
@@ -40,10 +40,10 @@ def test_what_is_wrong(time_ms: int) -> None:
     log = Log()
     log.run(1, 1_000)
     log.run(2, 2_000)
-    with pytest.raises(Breach, match=f"runs for {time_ms}, and ran for 2000 before"):
+    with pytest.raises(InvariantViolation, match=f"runs for {time_ms}, and ran for 2000 before"):
         log.run(3, time_ms)
 
 
 def test_before_its_time() -> None:
-    with pytest.raises(Breach, match="runs for 1000, at 999"):
+    with pytest.raises(InvariantViolation, match="runs for 1000, at 999"):
         Log().run(1, 1_000, late_ms=-1)

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.sim.checkers.test_history import Line, rules, submit
 from tests.unit.statemachine.driver import Driver, id_of
 from tq.model.enums import Outcome
-from tq.sim.checkers.waits import asleep
+from tq.sim.checkers.waits import find_missed_wakeups
 from tq.statemachine import commands as c
 from tq.store import keys
 from tq.store.tables import Table
@@ -44,9 +44,9 @@ def test_a_task_that_waits_for_what_has_ended_is_found() -> None:
     ((id, fence),) = d.claim()
     d.submit(2)
     d.report(id, fence, Outcome.WAIT, [[[id_of(2), False]], None, True])
-    assert asleep(d.txn) == []
+    assert find_missed_wakeups(d.txn) == []
     line = keys.children(id_of(2), 0)
     for row, _ in d.txn.scan(Table.KEYS, line, keys.prefix_end(line), 9):
         d.txn.delete(Table.KEYS, row)
     d.execute(c.Cancel([id_of(2)], 0))
-    assert asleep(d.txn) == [f"asleep: task {id_of(1).hex()} waits, and {id_of(2).hex()} has ended"]
+    assert find_missed_wakeups(d.txn) == [f"asleep: task {id_of(1).hex()} waits, and {id_of(2).hex()} has ended"]
