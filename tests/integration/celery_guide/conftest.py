@@ -158,7 +158,7 @@ def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]
         for worker in page.workers:
             if request.session.testsfailed > failed_before:
                 print(worker.tail(80))
-            worker.end()
+            worker.kill_group()
         page.app.close()
 
 

@@ -31,7 +31,7 @@ def test_one_bad_entry_keeps_none_from_running(page: GuideApp, tmp_path: Path) -
         page.wait_for_log("invalid schedule entry e-no-time", beat)
         page.wait_for_log("django_celery_beat.schedulers:DatabaseScheduler will not run", beat)
         page.wait_for_log("cluster runs 2 schedule entries, and this beat process runs 3", beat)
-    worker.end()
+    worker.kill_group()
 
 
 def runs(file: Path) -> int:

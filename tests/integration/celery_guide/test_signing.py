@@ -26,4 +26,4 @@ def test_signed_messages(backend: Backend, tmp_path: Path) -> None:
     caller.start()
     assert caller.wait(60) == 0, caller.tail() + worker.tail()
     assert "the sum is 4" in caller.log.read_text()
-    worker.end()
+    worker.kill_group()

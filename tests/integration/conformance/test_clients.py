@@ -58,7 +58,7 @@ class InThreads:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._blocking, name)
-        if not callable(value) or name == "new_ids":
+        if not callable(value) or name in ("new_ids", "session"):
             return value
         if name == "list_all":
             return functools.partial(_each, value)
@@ -211,6 +211,7 @@ def test_the_life_of_a_task(kind: Kind, broker: Broker, queue: str) -> None:
             beat = await session.heartbeat(stats={"n": 1})
             assert (beat.lost, beat.cancel) == ((), ())
             assert [worker.running for worker in await client.workers() if worker.name == session.name] == [1]
+            assert client.session(session.id).id == session.id
             assert await session.fail(first, ValueError("no")) == "applied"
             (again,) = await session.claim(1, 10)
             assert await session.release(again) == "applied"

@@ -168,7 +168,7 @@ def test_keys_have_bounds(store: Store) -> None:
     longest = b"k" * KEY_BYTES_MAX
     store.txn.put(TASKS, longest, b"1")
     assert store.txn.get(TASKS, longest) == b"1"
-    with pytest.raises(BadKey, match="512 bytes in TASKS"):
+    with pytest.raises(BadKey, match=r"TASKS\b.*\b512 bytes"):
         store.txn.put(TASKS, longest + b"k", b"1")
     for call in (
         lambda: store.txn.put(TASKS, b"", b"1"),

@@ -113,7 +113,7 @@ def look_at_http() -> None:
         openapi = import_module("tq.web.openapi")  # Since 0.4.0, this path is an alias.
     except ImportError:
         return
-    document = openapi.document()
+    document = (getattr(openapi, "build_document", None) or openapi.document)()  # renamed in 0.4.0
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
             place = f"{method.upper()} {path}"

@@ -241,9 +241,9 @@ def test_what_is_new_waits_for_the_last_old_node(ground: Sandbox, old: Old) -> N
 
         goes_on(n1)
         goes_on(n2)
-        with pytest.raises(Unsupported, match="upgrade n3"):
+        with pytest.raises(Unsupported, match="Upgrade n3"):
             client.create_key("ci")
-        with pytest.raises(Unsupported, match="upgrade n3"):
+        with pytest.raises(Unsupported, match="Upgrade n3"):
             client.set_cron("nightly", "@daily", "work")
         client.pause("mail")  # which the audit would write down
         goes_on(n1)

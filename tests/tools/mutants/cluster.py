@@ -39,7 +39,7 @@ MUTANTS = (
     ),
     _broker(
         "nodes that come empty vote for each other before they have the restored state",
-        ("raft/membership/bootstrap.py", "for index in self._restored.values():", "for index in ():"),
+        ("raft/membership/bootstrap.py", "for index in self._restored_indexes.values():", "for index in ():"),
         (
             "raft/membership/bootstrap.py",
             "record.is_restored and ident.admitted_index != record.admitted_index",
@@ -49,7 +49,7 @@ MUTANTS = (
     # ---- new nodes, and those that were removed ----------------------------------------------------------
     _broker(
         "a node that waits to be added to one cluster founds another",
-        ("raft/membership/bootstrap.py", "        if self.waits_to_be_added:\n            return\n", ""),
+        ("raft/membership/bootstrap.py", "        if self.is_waiting_to_join:\n            return\n", ""),
     ),
     _broker(
         "a directory that was removed is heard",
@@ -96,8 +96,8 @@ MUTANTS = (
         "a new address forgets that its node only follows",
         (
             "raft/membership/changes.py",
-            "id: attrs.evolve(seat, addresses=",
-            "id: Admission(seat.incarnation, seat.index, addresses=",
+            "id: attrs.evolve(record, addresses=",
+            "id: MemberRecord(record.incarnation, record.index, addresses=",
         ),
     ),
     # ---- the relay --------------------------------------------------------------------------------------
@@ -299,8 +299,8 @@ MUTANTS = (
         "a jump of the own clock is taken for one of the members that are silent",
         (
             "raft/node.py",
-            "        ours_ms = self._clock.wall_ms() - self._clock.monotonic_ms()\n",
-            "        ours_ms = 1_700_000_000_000 - 1_000\n",
+            "        own_offset_ms = self._clock.wall_ms() - self._clock.monotonic_ms()\n",
+            "        own_offset_ms = 1_700_000_000_000 - 1_000\n",
         ),
     ),
     _broker(
@@ -352,36 +352,36 @@ MUTANTS = (
         "settings of queues are lost with a process, and with a snapshot",
         (
             "statemachine/queues/queue_settings.py",
-            "in stored(txn).items():\n            self._lay_out",
-            "in ():\n            self._lay_out",
+            "in read_all(txn).items():\n            self._index",
+            "in ():\n            self._index",
         ),
     ),
     _broker(
         "now and then a paused queue is claimed from",
         (
             "statemachine/attempts/claim.py",
-            "for number in queues if free[number]]",
-            "for number in queues if free[number] or entry.index % 5 == 0]",
+            "for number in queues if queue_capacity[number]]",
+            "for number in queues if queue_capacity[number] or ctx.index % 5 == 0]",
         ),
     ),
     _broker(
         "a full queue takes one more",
         (
             "statemachine/tasks/submit.py",
-            "    return sum(map(entry.counts.value, counted))\n",
-            "    return sum(map(entry.counts.value, counted)) - 1\n",
+            "    return sum(map(ctx.counts.value, counted))\n",
+            "    return sum(map(ctx.counts.value, counted)) - 1\n",
         ),
     ),
     _broker(
         "who waits is not told that a queue is resumed",
-        ("statemachine/queues/update_settings.py", "            _wake(entry, number)\n", "            pass\n"),
+        ("statemachine/queues/update_settings.py", "            _wake_claims(ctx, number)\n", "            pass\n"),
     ),
     _broker(
         "what is told of a resumed queue is in the order of a node's life",
         (
             "statemachine/queues/update_settings.py",
-            "in sorted(entry.ready.types_by_queue.get(number, ())):",
-            "in entry.ready.types_by_queue.get(number, ()):",
+            "in sorted(ctx.ready_index.types_by_queue.get(number, ())):",
+            "in ctx.ready_index.types_by_queue.get(number, ()):",
         ),
     ),
     # ---- what tasks remember -------------------------------------------------------------------------------
@@ -398,29 +398,33 @@ MUTANTS = (
         "who remembers much gets the first page of it",
         (
             "statemachine/durable/step_log.py",
-            "return rows, keys.U32.pack(number), read_bytes",
-            "return rows, None, read_bytes",
+            "return records, keys.U32.pack(number), read_bytes",
+            "return records, None, read_bytes",
         ),
     ),
     _broker(
         "what a task remembers is left behind by a purge",
-        ("statemachine/tasks/retention.py", "    step_log.forget(entry, task)\n", ""),
+        ("statemachine/tasks/retention.py", "    step_log.delete(ctx, task)\n", ""),
     ),
     _broker(
         "attempts are counted anew with each thing that is remembered",
-        ("statemachine/durable/step_log.py", "    if further:\n", "    if True:\n"),
+        ("statemachine/durable/step_log.py", "    if has_progressed:\n", "    if True:\n"),
     ),
     _broker(
         "the first step is undone first",
-        ("statemachine/durable/step_log.py", "_PAGE_ROWS, is_back=True)", "_PAGE_ROWS)"),
+        ("statemachine/durable/step_log.py", "_PAGE_ROWS, is_reversed=True\n    )", "_PAGE_ROWS)"),
     ),
     _broker(
         "what a task took over is undone for the one that it runs again, too",
-        ("statemachine/durable/undo.py", "is_undone=True, heir=heir.id), 0)", "heir=heir.id), known.undo_ms)"),
+        (
+            "statemachine/durable/undo.py",
+            "is_undone=True, successor=successor.id), 0)",
+            "successor=successor.id), header.undo_ms)",
+        ),
     ),
     _broker(
         "a task runs again before the old one is undone",
-        ("statemachine/durable/run_again.py", "({last} if last is not None else set())", "set()"),
+        ("statemachine/durable/run_again.py", "({final_undo} if final_undo is not None else set())", "set()"),
     ),
     # ---- functions that wait, and promises ----------------------------------------------------------------
     _broker(
@@ -431,7 +435,7 @@ MUTANTS = (
         "a function waits for what has ended",
         (
             "statemachine/durable/suspend.py",
-            "        if state in ENDS:\n            is_over = True\n        else:\n",
+            "        if state in FINAL_STATES:\n            is_due = True\n        else:\n",
             "        if True:\n",
         ),
     ),
@@ -439,18 +443,18 @@ MUTANTS = (
         "what a function has waited for wakes it out of its next wait",
         (
             "statemachine/durable/suspend.py",
-            "        txn.delete(Table.KEYS, keys.child(id, ENDED, last.place, task.id, ON_DONE))\n",
+            "        txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))\n",
             "",
         ),
         (
             "statemachine/workflows/dependencies.py",
-            "if child is None or keys.PLACE.pack(child.ready_index, child.ready_ordinal) != place:",
+            "if child is None or keys.POSITION.pack(child.ready_index, child.ready_ordinal) != position:",
             "if child is None:",
         ),
     ),
     _broker(
         "the time until which a function waits outlives its wait",
-        ("statemachine/tasks/transitions.py", "if task.reason == Reason.ASLEEP and task.due:", "if False:"),
+        ("statemachine/tasks/transitions.py", "if task.reason == Reason.ASLEEP and task.due_ms:", "if False:"),
     ),
     _broker(
         "a promise takes another answer",
@@ -463,11 +467,19 @@ MUTANTS = (
     # ---- limits of keys ------------------------------------------------------------------------------------
     _broker(
         "a key lets one more run than it says",
-        ("statemachine/limits/key_limits.py", "return self.running < self.slots", "return self.running <= self.slots"),
+        (
+            "statemachine/limits/key_limits.py",
+            "return self.running < self.effective_concurrency",
+            "return self.running <= self.effective_concurrency",
+        ),
     ),
     _broker(
         "a slot is lost with the lease that had it",
-        ("statemachine/limits/key_limits.py", "        _use(entry, _limit(entry, own.slots), -1)\n", "        pass\n"),
+        (
+            "statemachine/limits/key_limits.py",
+            "        _consume(ctx, _load_limit(ctx, limit_ids.slots), -1)\n",
+            "        pass\n",
+        ),
     ),
     _broker(
         "who has the same order key starts at once",
@@ -477,23 +489,23 @@ MUTANTS = (
         "the next one with an order key is not told that it is its turn",
         (
             "statemachine/limits/key_limits.py",
-            "    next_ = first_in_order(entry.txn, own.order)\n    if next_ is None:",
-            "    next_ = None\n    if next_ is None:",
+            "    next_id = find_order_holder(ctx.txn, limit_ids.order)\n    if next_id is None:",
+            "    next_id = None\n    if next_id is None:",
         ),
     ),
     _broker(
         "a rate counts every second start",
         (
             "statemachine/limits/key_limits.py",
-            "rate.taken(limit.moment_ns, entry.time_ms, count)",
-            "rate.taken(limit.moment_ns, entry.time_ms, count * (entry.index % 2))",
+            "rate.consume(limit.moment_ns, ctx.time_ms, count)",
+            "rate.consume(limit.moment_ns, ctx.time_ms, count * (ctx.index % 2))",
         ),
     ),
     _broker(
         "a rate that opens by itself wakes nobody",
         (
             "statemachine/limits/key_limits.py",
-            "            _set_timer(entry, limit, rate.opens_ms(limit.moment_ns))\n",
+            "            _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))\n",
             "            pass\n",
         ),
     ),
@@ -502,15 +514,15 @@ MUTANTS = (
         "that a process ended is not noticed",
         (
             "raft/transport/peer_table.py",
-            "dialed.is_refused, dialed.is_tried = is_refused, False",
-            "dialed.is_tried = False",
+            "outbound.is_refused, outbound.is_active = is_refused, False",
+            "outbound.is_active = False",
         ),
     ),
     _broker(
         "who has changed does not say so to the others",
         (
             "raft/transport/peer_table.py",
-            "        for dialed in self._dialed.values():\n            self._begin_anew(dialed)\n",
+            "        for outbound in self._outbound.values():\n            self._reconnect(outbound)\n",
             "        pass\n",
         ),
     ),
@@ -518,15 +530,15 @@ MUTANTS = (
         "a node that came back is not dialed before the pause is over",
         (
             "raft/transport/peer_table.py",
-            "peer_is_there():\n            self._stop(peer)\n",
-            "peer_is_there():\n            pass\n",
+            "on_inbound_connection():\n            self._stop(peer)\n",
+            "on_inbound_connection():\n            pass\n",
         ),
         ("raft/transport/reconnect.py", "        self.due_ms = min(self.due_ms, now_ms)\n", ""),
     ),
     _broker(
         "a connection with a directory that was replaced goes on",
-        ("raft/transport/peer_table.py", "                connection.end()\n", "                pass\n"),
-        ("raft/transport/peer_table.py", "                self._begin_anew(dialed)\n", "                pass\n"),
+        ("raft/transport/peer_table.py", "                connection.close()\n", "                pass\n"),
+        ("raft/transport/peer_table.py", "                self._reconnect(outbound)\n", "                pass\n"),
     ),
     # ---- who belongs to it -----------------------------------------------------------------------------------
     _broker(
@@ -538,13 +550,13 @@ MUTANTS = (
         ),
         (
             "raft/membership/changes.py",
-            "        if known is None or known.incarnation == incarnation or index > committed_index:\n",
+            "        if committed_record is None or committed_record.incarnation == incarnation or index > committed_index:\n",
             "        if True:\n",
         ),
         (
             "raft/membership/changes.py",
-            "return is_one and (known is None or known.incarnation == incarnation)",
-            "return is_one",
+            "return is_eligible and (record is None or record.incarnation == incarnation)",
+            "return is_eligible",
         ),
     ),
 )

@@ -44,9 +44,11 @@ MUTANTS = (
         (
             (
                 "tq/broker/handlers/writes.py",
-                "self._leadership.propose(commands.Submit(specs, message.atomic), len(specs), size, replying(asker, rid, reply))\n",
-                "self._leadership.propose(commands.Submit(specs, message.atomic), len(specs), size, lambda answer, index: None)\n"
-                "        asker.send(reply([0] * len(specs), 1))\n",
+                "self._leadership.propose(\n"
+                "            commands.Submit(specs, message.atomic), len(specs), size, make_responder(requester, rid, reply)\n"
+                "        )\n",
+                "self._leadership.propose(commands.Submit(specs, message.atomic), len(specs), size, lambda result, index: None)\n"
+                "        requester.send(reply([0] * len(specs), 1))\n",
             ),
         ),
     ),
@@ -89,7 +91,11 @@ MUTANTS = (
         "fence-unchecked",
         "an outcome under an older fence ends the task",
         (
-            ("tq/statemachine/attempts/report.py", "if kind is None or current != fence:", "if kind is None:"),
+            (
+                "tq/statemachine/attempts/report.py",
+                "if header_class is None or current_fence != fence:",
+                "if header_class is None:",
+            ),
             (
                 "tq/statemachine/attempts/report.py",
                 "if task.state is State.RUNNING and task.fence == fence:",
@@ -103,8 +109,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/report.py",
-                "    if is_known:\n        return _ALREADY if _is_same(",
-                "    if True:\n        return _ALREADY if True or _is_same(",
+                "    if was_reported:\n        return _ALREADY if _matches_recorded_outcome(",
+                "    if True:\n        return _ALREADY if True or _matches_recorded_outcome(",
             ),
         ),
     ),
@@ -114,15 +120,15 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/claim.py",
-                "first = entry.index * limits.FENCE_ORDINALS + entry.grants",
-                "first = (entry.index % 256) * limits.FENCE_ORDINALS + entry.grants",
+                "first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count",
+                "prefix = (ctx.index % 256) * limits.FENCE_ORDINALS + ctx.grant_count",
             ),
         ),
     ),
     Mutant(
         "fence-shared",
         "two claims in one entry grant under the same fences",
-        (("tq/statemachine/attempts/claim.py", "    entry.grants += len(ids)\n", ""),),
+        (("tq/statemachine/attempts/claim.py", "    ctx.grant_count += len(ids)\n", ""),),
     ),
     Mutant(
         "grant-twice",
@@ -130,8 +136,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/claim.py",
-                "        lines_left.append(lines[n][0])\n",
-                "        if n % 50:\n            lines_left.append(lines[n][0])\n",
+                "        ready_keys.append(ready_rows[index][0])\n",
+                "        if index % 50:\n            ready_keys.append(ready_rows[index][0])\n",
             ),
             (
                 "tq/statemachine/attempts/claim.py",
@@ -146,10 +152,14 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/session_lifecycle.py",
-                "            crash(entry, task)\n",
+                "            record_crash(ctx, task)\n",
                 "            pass\n",
             ),
-            ("tq/statemachine/attempts/session_lifecycle.py", "        _end(entry, id, crash)\n", "        pass\n"),
+            (
+                "tq/statemachine/attempts/session_lifecycle.py",
+                "        _end_session(ctx, id, record_crash)\n",
+                "        pass\n",
+            ),
         ),
     ),
     Mutant(
@@ -169,8 +179,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/report.py",
-                "    task.attempt -= 1\n    if not answers_cancel:",
-                "    if not answers_cancel:",
+                "    task.attempt -= 1\n    if not confirms_cancel:",
+                "    if not confirms_cancel:",
             ),
         ),
     ),
@@ -188,8 +198,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/claim.py",
-                "    ids = [id for _, id in lines]\n",
-                "    lines = lines[::-1]\n    ids = [id for _, id in lines]\n",
+                "    ids = [id for _, id in ready_rows]\n",
+                "    ready_rows = ready_rows[::-1]\n    ids = [id for _, id in ready_rows]\n",
             ),
         ),
     ),
@@ -199,8 +209,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/report.py",
-                "results.append((id, head + dumps_bytes(result)))",
-                "results.append((id, results[0][1] if results else head + dumps_bytes(result)))",
+                "result_rows.append((id, result_prefix + dumps_bytes(result)))",
+                "result_rows.append((id, result_rows[0][1] if result_rows else result_prefix + dumps_bytes(result)))",
             ),
         ),
     ),
@@ -210,7 +220,7 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/cancel.py",
-                "        to_end(entry, task, Event.CANCEL, State.CANCELLED)\n",
+                "        to_final(ctx, task, Event.CANCEL, State.CANCELLED)\n",
                 "        return [int(State.CANCELLED), None]\n",
             ),
         ),
@@ -221,9 +231,11 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/retries.py",
-                "        to_end(entry, task, Event.FAIL, State.DEAD, over)\n",
-                "        to_end(entry, task, Event.FAIL, State.DEAD, over)\n"
-                "        from tq.statemachine.tasks.retention import bury\n\n        bury(entry, task)\n",
+                "        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason)\n",
+                "        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason)\n"
+                "        from tq.statemachine.tasks.retention import purge_task\n"
+                "\n"
+                "        purge_task(ctx, task)\n",
             ),
         ),
     ),
@@ -249,8 +261,8 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/submit.py",
-                "entry.time_ms + spec.delay_ms if",
-                "entry.time_ms + spec.delay_ms // 2 if",
+                "ctx.time_ms + spec.delay_ms if",
+                "ctx.time_ms + spec.delay_ms // 2 if",
             ),
         ),
     ),
@@ -271,7 +283,7 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/submit.py",
-                "        holder = _find_holder(entry.txn, overlay, spec.unique[0])\n",
+                "        holder = _find_unique_holder(ctx.txn, overlay, spec.unique[0])\n",
                 "        holder = None\n",
             ),
         ),
@@ -282,7 +294,7 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/tasks/submit.py",
-                "        return known == raw or parse(known)[1:] == _bare(spec)[1:]\n",
+                "        return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]\n",
                 "        return True\n",
             ),
         ),
@@ -293,12 +305,13 @@ MUTANTS = (
         (
             (
                 "tq/broker/handlers/reads.py",
-                "    def get(self, asker: Asker, message: m.GetTask) -> None:\n",
-                "    def get(self, asker: Asker, message: m.GetTask) -> None:\n"
+                "    def get_task(self, requester: Requester, message: m.GetTask) -> None:\n",
+                "    def get_task(self, requester: Requester, message: m.GetTask) -> None:\n"
                 "        old = globals().setdefault('old', {})\n"
-                "        if len(old) > 300:\n            old.clear()\n"
+                "        if len(old) > 300:\n"
+                "            old.clear()\n"
                 "        if message.id in old:\n"
-                "            asker.send(m.GetReply(message.rid, self._applier.applied_index, old[message.id]))\n"
+                "            requester.send(m.GetReply(message.rid, self._applier.applied_index, old[message.id]))\n"
                 "            return\n"
                 "        old[message.id] = queries.get_task(self._applier.txn, message.id, message.parts)\n",
             ),
@@ -310,8 +323,8 @@ MUTANTS = (
         (
             (
                 "tq/worker/attempts/tracker.py",
-                "            start(job)\n",
-                "            start(job)\n            if fence % 97 == 0:\n                start(job)\n",
+                "            start(attempt)\n",
+                "            start(attempt)\n            if fence % 97 == 0:\n                start(attempt)\n",
             ),
             (
                 "tq/worker/attempts/tracker.py",
@@ -326,8 +339,10 @@ MUTANTS = (
         (
             (
                 "tq/statemachine/attempts/report.py",
-                "    session, draw = command.session, command.draw\n",
-                "    import os\n\n    session, draw = command.session, (command.draw + os.getpid() * 0x9E3779B1) % (1 << 32)\n",
+                "    session, random_bits = command.session, command.draw\n",
+                "    import os\n"
+                "\n"
+                "    session, random_bits = command.session, (command.draw + os.getpid() * 0x9E3779B1) % (1 << 32)\n",
             ),
         ),
         nodes=3,
@@ -338,8 +353,8 @@ MUTANTS = (
         (
             (
                 "tq/broker/replica/replica.py",
-                "        if min_index <= self.applied_index:\n            go_on()\n            return\n",
-                "        if True:\n            go_on()\n            return\n",
+                "        if min_index <= self.applied_index:\n            proceed()\n            return\n",
+                "        if True:\n            proceed()\n            return\n",
             ),
         ),
         nodes=3,
@@ -358,7 +373,7 @@ MUTANTS = (
     Mutant(
         "first-undone-first",
         "what a function did is undone in the order in which it was done",
-        (("tq/statemachine/durable/step_log.py", "_PAGE_ROWS, is_back=True)", "_PAGE_ROWS)"),),
+        (("tq/statemachine/durable/step_log.py", "_PAGE_ROWS, is_reversed=True\n    )", "_PAGE_ROWS)"),),
     ),
 )
 
