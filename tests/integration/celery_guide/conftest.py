@@ -1,5 +1,7 @@
-"""Each page has a program, ``calling.py`` beside ``test_calling.py``, that knows nothing but the address of its broker,
-and workers that run it."""
+"""Fixtures that run one Celery app, and its workers, for each page of Celery's user guide.
+
+``test_calling.py`` uses the app in ``calling.py``, and so on. An app's only input is the broker URL.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from typing import Any
 import attrs
 import pytest
 from celery import _state
-from celery.app import builtins  # noqa: F401  # fills the set of finalizers
+from celery.app import builtins  # noqa: F401  # Registers Celery's finalizers.
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Process, Sandbox, eventually, find_free_ports
 from tq import Client
@@ -30,9 +32,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if not IS_FULL_RUN:
-        left = [item for item in items if Path(__file__).parent in item.path.parents and not is_short(item)]
-        items[:] = [item for item in items if item not in set(left)]
-        config.hook.pytest_deselected(items=left)
+        deselected = [item for item in items if Path(__file__).parent in item.path.parents and not is_short(item)]
+        items[:] = [item for item in items if item not in set(deselected)]
+        config.hook.pytest_deselected(items=deselected)
 
 
 def is_short(item: pytest.Item) -> bool:
@@ -41,7 +43,7 @@ def is_short(item: pytest.Item) -> bool:
 
 @attrs.frozen(eq=False)
 class Backend:
-    """Where messages and results are.
+    """The broker and result backend under test.
 
     Attributes:
         name: ``tq`` or ``redis``.
@@ -58,7 +60,7 @@ class Backend:
 
 @attrs.define(eq=False)
 class GuideApp:
-    """A program of the guide, on one place. Its names are attributes."""
+    """An app module running on one backend. The module's names are available as attributes."""
 
     program: ModuleType
     backend: Backend
@@ -68,7 +70,7 @@ class GuideApp:
         return getattr(self.program, name)
 
     def run(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
-        """``celery -A PROGRAM ...``, begun."""
+        """Start ``celery -A PROGRAM ...`` and return the process."""
         name = f"{self.backend.name}-{len(self.backend.ground.processes)}-{arguments[0]}"
         argv = [sys.executable, "-m", "celery", "-A", self.program.__name__, *arguments]
         process = self.backend.ground.process(
@@ -78,15 +80,15 @@ class GuideApp:
         return process
 
     def start_worker(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
-        """One that is ready."""
+        """Start a worker and wait until it is ready."""
         name = f"w{len(self.workers)}@{self.backend.name}"
         process = self.run("worker", "-l", "INFO", "-n", name, *arguments, environ=environ)
         self.workers.append(process)
-        eventually("it is ready", lambda: " ready." in process.log.read_text(), process)
+        eventually("the process is ready", lambda: " ready." in process.log.read_text(), process)
         return process
 
     def wait_for_state(self, id: str) -> str | None:
-        """The state in which tq keeps the task; on Redis there is none."""
+        """Wait for the task to finish and return its state in tq. Returns None on Redis."""
         if not self.backend.is_tq:
             return None
         with self.client() as client:
@@ -96,9 +98,9 @@ class GuideApp:
         return Client(self.backend.url.removeprefix("tq://"))
 
     def wait_for_log(self, text: str, process: Process | None = None, *, skip: int = 0) -> None:
-        """Wait until a worker says it. skip: so much of its log is old."""
-        one = process or self.workers[0]
-        eventually(f"its log has {text!r}", lambda: text in one.log.read_text()[skip:], one)
+        """Wait until the log of ``process`` (default: the first worker) contains ``text`` after ``skip`` characters."""
+        source = process or self.workers[0]
+        eventually(f"the log contains {text!r}", lambda: text in source.log.read_text()[skip:], source)
 
 
 @pytest.fixture(scope="session")
@@ -109,13 +111,13 @@ def ground() -> Iterator[Sandbox]:
 
 @pytest.fixture(scope="session")
 def urls(ground: Sandbox) -> Callable[[str], str]:
-    """Of a place; it is started when somebody wants it."""
-    known: dict[str, str] = {}
+    """Return a function that gives a backend's URL and starts the backend on first use."""
+    started: dict[str, str] = {}
 
     def url(name: str) -> str:
-        if name not in known:
-            known[name] = start_tq(ground) if name == "tq" else start_redis(ground)
-        return known[name]
+        if name not in started:
+            started[name] = start_tq(ground) if name == "tq" else start_redis(ground)
+        return started[name]
 
     return url
 
@@ -131,7 +133,7 @@ def start_redis(ground: Sandbox) -> str:
     options = f"--port {port} --bind 127.0.0.1 --dir {ground.folder} --save '' --appendonly no"
     server = ground.process("redis", ["redis-server", *options.replace("''", "").split(" ")])
     server.start()
-    eventually("it is ready", lambda: "Ready to accept" in server.tail(), server)
+    eventually("the process is ready", lambda: "Ready to accept" in server.tail(), server)
     return f"redis://127.0.0.1:{port}/0"
 
 
@@ -142,13 +144,13 @@ def backend(request: pytest.FixtureRequest, ground: Sandbox, urls: Callable[[str
 
 @pytest.fixture(scope="module")
 def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]:
-    """The program of this test's page. Its worker has the arguments ``WORKER`` of the test's module; None: there is
-    none."""
+    """Load the test module's app and start a worker with the module's ``WORKER`` arguments, unless those are None."""
     file = Path(request.path)
     failed_before = request.session.testsfailed
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(URL_VARIABLE, backend.url)
-        patch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))  # which give tasks to later apps
+        # Finalizers would add these tasks to later apps.
+        patch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
         page = GuideApp(load(file.with_name(file.name.removeprefix("test_"))), backend)
         page.app.set_current()
         arguments = getattr(request.module, "WORKER", ("-c", "2"))
@@ -163,7 +165,7 @@ def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]
 
 
 def load(file: Path) -> ModuleType:
-    """Anew for each place, under the same name: so tasks have the names that the workers know."""
+    """Import a fresh copy of an app for each backend, under the same name so that task names match the workers'."""
     spec = importlib.util.spec_from_file_location(f"tests.integration.celery_guide.{file.stem}", file)
     assert spec is not None
     assert spec.loader is not None

@@ -10,7 +10,7 @@ WORKER = ("-c", "1", "--enable-my-option")
 
 
 @pytest.mark.short
-def test_consumers_and_steps_of_ones_own(page: GuideApp) -> None:
+def test_custom_consumers_and_bootsteps(page: GuideApp) -> None:
     page.wait_for_log("my option is True")
     page.wait_for_log("the timer works")
     page.send("world!", page.custom)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.celery_guide.conftest import GuideApp
 
-T = 30
+TIMEOUT_S = 30
 WORKER = ("-c", "2", "-E")
 
 
@@ -19,18 +19,18 @@ def test_events_in_real_time(page: GuideApp) -> None:
     failed: list[Any] = []
     sent: list[Any] = []
 
-    def hear(event: dict[str, Any]) -> None:
+    def on_event(event: dict[str, Any]) -> None:
         state.event(event)
         if event["type"] == "task-failed":
             failed.append(state.tasks.get(event["uuid"]))
             receiver.should_stop = True
 
     with page.app.connection() as connection:
-        receiver = page.app.events.Receiver(connection, handlers={"*": hear})
-        begin = threading.Timer(0.5, lambda: sent.extend([page.add.delay(1, 1), page.fail.delay()]))
-        begin.start()
-        receiver.capture(limit=None, timeout=T, wakeup=True)
-    begin.join()
+        receiver = page.app.events.Receiver(connection, handlers={"*": on_event})
+        timer = threading.Timer(0.5, lambda: sent.extend([page.add.delay(1, 1), page.fail.delay()]))
+        timer.start()
+        receiver.capture(limit=None, timeout=TIMEOUT_S, wakeup=True)
+    timer.join()
     (task,) = failed
     assert (task.uuid, task.name, task.state) == (sent[1].id, page.fail.name, "FAILURE")
     assert "ValueError" in task.exception
@@ -40,7 +40,7 @@ def test_events_in_real_time(page: GuideApp) -> None:
 def test_a_camera(page: GuideApp) -> None:
     camera = page.run("events", "-c", f"{page.program.__name__}:Camera", "--frequency=0.5")
     for _ in range(100):
-        page.add.delay(1, 1).get(timeout=T)
+        page.add.delay(1, 1).get(timeout=TIMEOUT_S)
         if "tasks, 1 workers" in camera.log.read_text():
             break
     page.wait_for_log("tasks, 1 workers", camera)

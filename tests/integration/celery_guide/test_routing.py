@@ -6,7 +6,7 @@ import pytest
 
 from tests.integration.celery_guide.conftest import GuideApp
 
-T = 30
+TIMEOUT_S = 30
 
 
 @pytest.mark.short
@@ -20,19 +20,19 @@ T = 30
     ],
 )
 def test_routes(page: GuideApp, task: str, key: str) -> None:
-    """By the default exchange, a pattern, a function, and an exchange without a queue."""
-    assert page.app.tasks[task].delay().get(timeout=T) == key
+    """Route by the default exchange, a pattern, a router function, and an exchange without a queue."""
+    assert page.app.tasks[task].delay().get(timeout=TIMEOUT_S) == key
 
 
-def test_a_queue_and_its_key_at_the_call(page: GuideApp) -> None:
+def test_queue_and_routing_key_as_call_options(page: GuideApp) -> None:
     sent = page.app.tasks["plain"].apply_async(queue="feed_tasks", routing_key="feed.other")
-    assert sent.get(timeout=T) == "feed.other"
+    assert sent.get(timeout=TIMEOUT_S) == "feed.other"
 
 
 @pytest.mark.short
 def test_a_broadcast_reaches_each_worker(page: GuideApp) -> None:
     if not page.backend.is_tq:
-        pytest.skip("who sends has to declare the exchange on Redis, and the guide's example does not")
+        pytest.skip("the publisher must declare the exchange on Redis, and the guide's example does not")
     second = page.start_worker("-c", "1")
     page.reload_cache.delay(7)
     page.wait_for_log(f"cache 7 reloaded by w0@{page.backend.name}")

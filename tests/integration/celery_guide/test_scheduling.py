@@ -12,11 +12,11 @@ from tests.integration.celery_guide.conftest import GuideApp
 @pytest.mark.parametrize("scheduler", ["celery.beat:PersistentScheduler", "tq"])
 def test_periodic_tasks(page: GuideApp, tmp_path: Path, scheduler: str) -> None:
     if scheduler == "tq" and not page.backend.is_tq:
-        pytest.skip("it hands the schedule to the brokers")
+        pytest.skip("this scheduler requires a tq broker")
     before = page.workers[0].log.read_text()
     beat = page.run("beat", "-l", "INFO", "--pidfile=", "-s", str(tmp_path / "schedule"), "-S", scheduler)
-    for what in ("hello", "world", "own"):
-        page.wait_for_log(f"says {what}", skip=len(before))
+    for text in ("hello", "world", "own"):
+        page.wait_for_log(f"says {text}", skip=len(before))
     beat.stop()
     if scheduler == "tq":
         with page.client() as client:

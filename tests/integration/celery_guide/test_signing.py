@@ -12,7 +12,7 @@ from tests.integration.cluster.processes import ROOT, eventually
 
 
 def test_signed_messages(backend: Backend, tmp_path: Path) -> None:
-    """In processes of their own: signing is for all apps of one."""
+    """Use separate processes, because message signing affects every app in a process."""
     issued = trustme.CA(key_type=trustme.KeyType.RSA).issue_cert("worker", key_type=trustme.KeyType.RSA)
     issued.private_key_pem.write_to_path(tmp_path / "worker.key")
     issued.cert_chain_pems[0].write_to_path(tmp_path / "worker.pem")
@@ -21,7 +21,7 @@ def test_signed_messages(backend: Backend, tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "celery", "-A", name, "worker", "-c", "1", "-l", "INFO"]
     worker = backend.ground.process(f"signing-{backend.name}", argv, [ROOT], environ)
     worker.start()
-    eventually("it is ready", lambda: " ready." in worker.log.read_text(), worker)
+    eventually("the process is ready", lambda: " ready." in worker.log.read_text(), worker)
     caller = backend.ground.process(f"signed-{backend.name}", [sys.executable, "-m", name], [ROOT], environ)
     caller.start()
     assert caller.wait(60) == 0, caller.tail() + worker.tail()

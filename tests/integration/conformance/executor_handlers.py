@@ -1,4 +1,4 @@
-"""The same handlers for each executor: what the suite of executors runs, and child processes import."""
+"""The handlers that the conformance suite runs on every executor. Child processes import this module."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
 
 class Layer(Middleware):
-    """Seen in the result: what it did around, and what it knew."""
+    """Middleware that appends a marker to the result and checks the current context."""
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
         result = call_next()
@@ -70,8 +70,18 @@ def verdict(payload: bytes, ctx: Context) -> bytes:
 
 def context(payload: bytes, ctx: Context) -> bytes:
     assert current() is ctx
-    said = (ctx.id, ctx.type, ctx.queue, ctx.attempt, ctx.crashes, ctx.fence, ctx.deadline, ctx.headers, ctx.cancelled)
-    return repr(said).encode()
+    fields = (
+        ctx.id,
+        ctx.type,
+        ctx.queue,
+        ctx.attempt,
+        ctx.crashes,
+        ctx.fence,
+        ctx.deadline,
+        ctx.headers,
+        ctx.cancelled,
+    )
+    return repr(fields).encode()
 
 
 def variable(payload: bytes, ctx: Context) -> bytes:
@@ -88,18 +98,18 @@ PLAIN = [echo, nothing, number, fails, exits, gives_up, verdict, context, variab
 
 
 def hold(payload: bytes, ctx: Context) -> bytes:
-    """Touch the file of the payload, wait for the stop, say what was known when it came, and clean up."""
+    """Create the file named by the payload and wait to be stopped. Then write the stop reason to the file."""
     path = Path(payload.decode())
     path.touch()
     try:
         while True:
-            threading.Event().wait(0.01)  # where a plain handler can be interrupted
+            threading.Event().wait(0.01)  # A synchronous handler can be interrupted here.
     finally:
         path.write_text(f"cancelled={ctx.cancelled} lost={ctx.lost}")
 
 
 def outruns(payload: bytes, ctx: Context) -> bytes:
-    """Returns in spite of the stop."""
+    """Return a result even though the attempt was stopped."""
     Path(payload.decode()).touch()
     while not ctx.wait_cancelled(0.01):
         pass

@@ -1,5 +1,4 @@
-"""One suite for the clients: blocking, on trio, on asyncio; against one real
-broker, and a cluster whose leader dies."""
+"""The synchronous, trio and asyncio clients must behave identically, with one broker and during failover."""
 
 from __future__ import annotations
 
@@ -43,15 +42,15 @@ from tq.errors import (
 
 KINDS = ["blocking", "trio", "asyncio"]
 SCENARIO_SECONDS_MAX = 60
-LATE_SECONDS = 2.0  # a call may come back so much behind its time-out, on a busy machine
+LATE_SECONDS = 2.0  # On a busy machine, a call may return this long after its timeout.
 NOW = Retry(max_attempts=3, backoff_base=0.01)
 
 
-# ---- the three clients, used alike -------------------------------------------------------------------
+# ---- one interface for the three clients ----
 
 
-class InThreads:
-    """A blocking client, session or iterator over events, used as the asynchronous one: each call has a thread."""
+class AsyncAdapter:
+    """Gives a synchronous client, session or event iterator the async interface by running each call in a thread."""
 
     def __init__(self, blocking: Any) -> None:
         self._blocking = blocking
@@ -63,22 +62,22 @@ class InThreads:
         if name == "list_all":
             return functools.partial(_each, value)
         if name == "once":
-            return lambda key: InThreads(value(key))
+            return lambda key: AsyncAdapter(value(key))
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             result = await in_thread(value, *args, **kwargs)
-            return InThreads(result) if isinstance(result, (Session, Events)) else result
+            return AsyncAdapter(result) if isinstance(result, (Session, Events)) else result
 
         return call
 
-    def __aiter__(self) -> InThreads:
+    def __aiter__(self) -> AsyncAdapter:
         return self
 
     async def __anext__(self) -> Any:
-        found = await in_thread(next, self._blocking, None)
-        if found is None:
+        item = await in_thread(next, self._blocking, None)
+        if item is None:
             raise StopAsyncIteration
-        return found
+        return item
 
 
 async def in_thread(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -87,12 +86,12 @@ async def in_thread(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
 
 
 async def _each(list_all: Callable[..., Iterator[Any]], **filter: Any) -> AsyncIterator[Any]:
-    for found in await in_thread(lambda: list(list_all(**filter))):
-        yield found
+    for item in await in_thread(lambda: list(list_all(**filter))):
+        yield item
 
 
-class Kind:
-    """One of the three. ``run`` gives a scenario a loop, ``client`` gives it clients."""
+class ClientKind:
+    """One client implementation. ``run`` runs a scenario on its event loop, and ``client`` opens a client."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -112,14 +111,14 @@ class Kind:
             return
         blocking = Client(brokers, **options)
         try:
-            yield InThreads(blocking)  # type: ignore[misc]  # plays it
+            yield AsyncAdapter(blocking)  # type: ignore[misc]  # The adapter has the same interface.
         finally:
             blocking.close()
 
 
 @pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> Kind:
-    return Kind(request.param)
+def kind(request: pytest.FixtureRequest) -> ClientKind:
+    return ClientKind(request.param)
 
 
 @pytest.fixture(scope="module")
@@ -144,7 +143,7 @@ def nodes(ground: Sandbox) -> list[Broker]:
 
 @pytest.fixture
 def queue(request: pytest.FixtureRequest) -> str:
-    """That no other test has."""
+    """Return a queue name that no other test uses."""
     return request.node.name[:100]
 
 
@@ -153,7 +152,7 @@ def new_id() -> str:
 
 
 class Background:
-    """A call in a task of ``group``; ``result`` waits for it."""
+    """Runs a call as a task in ``group``. ``result`` waits for its return value."""
 
     def __init__(self, group: Any, call: Callable[[], Awaitable[Any]]) -> None:
         self._call = call
@@ -180,24 +179,24 @@ class Background:
         return self._value
 
 
-async def parked(client: AsyncClient, what: str, count: int) -> None:
-    """Until the broker says so many wait."""
-    while (await client.stats())[what] != count:
+async def wait_for_stat(client: AsyncClient, name: str, count: int) -> None:
+    """Wait until the broker statistic ``name`` equals ``count``."""
+    while (await client.stats())[name] != count:
         await anyio.lowlevel.checkpoint()
 
 
-# ---- verbs -----------------------------------------------------------------------------------------
+# ---- client methods ----
 
 
 @pytest.mark.parametrize(("name", "cls"), [("client", Client), ("session", Session)])
-def test_each_verb_is_in_the_suite(name: str, cls: type) -> None:
+def test_suite_calls_every_public_method(name: str, cls: type) -> None:
     text = Path(__file__).read_text(encoding="utf-8")
-    verbs = [verb for verb in dir(cls) if not verb.startswith("_") and callable(getattr(cls, verb))]
-    assert len(verbs) > 10
-    assert [verb for verb in verbs if not re.search(rf"\b(?:{name}|other|one|two)\.{verb}\b", text)] == []
+    methods = [method for method in dir(cls) if not method.startswith("_") and callable(getattr(cls, method))]
+    assert len(methods) > 10
+    assert [method for method in methods if not re.search(rf"\b(?:{name}|other|one|two)\.{method}\b", text)] == []
 
 
-def test_the_life_of_a_task(kind: Kind, broker: Broker, queue: str) -> None:
+def test_task_lifecycle(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address, name="suite") as client:
             task = await client.submit("t", b"p", queue=queue, priority=7, tags=["x"], headers={"h": "v"}, retry=NOW)
@@ -244,7 +243,7 @@ def test_the_life_of_a_task(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_questions(kind: Kind, broker: Broker, queue: str) -> None:
+def test_promises(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             good = await client.submit("allowed", queue=queue, promise=True)
@@ -261,7 +260,7 @@ def test_questions(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_run_again(kind: Kind, broker: Broker, queue: str) -> None:
+def test_run_again(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             old = await client.submit("t", b"x", queue=queue)
@@ -272,7 +271,7 @@ def test_run_again(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_streamed(kind: Kind, broker: Broker, queue: str) -> None:
+def test_streamed(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             id = (await client.submit("t", queue=queue)).id
@@ -287,7 +286,7 @@ def test_streamed(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_schedules(kind: Kind, broker: Broker, queue: str) -> None:
+def test_schedules(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             made = await client.set_cron(f"{queue}-1", "@yearly", "t", b"x", queue=queue, tz="Europe/Berlin")
@@ -311,7 +310,7 @@ def test_schedules(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_cancel_retry_purge_and_lists(kind: Kind, broker: Broker, queue: str) -> None:
+def test_cancel_retry_purge_and_lists(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             ids = [item.id for item in await client.submit_many([TaskSpec("t", queue=queue) for _ in range(7)])]
@@ -329,11 +328,11 @@ def test_cancel_retry_purge_and_lists(kind: Kind, broker: Broker, queue: str) ->
             assert len((await client.list(queue=queue, limit=3)).tasks) == 3
             assert {task.id async for task in client.list_all(state="cancelled", queue=queue)} == set(ids)
             assert [one.state for one in await client.retry_many(ids[:2])] == ["pending"] * 2
-            told: list[int] = []
+            progress_counts: list[int] = []
             job = await client.retry_where(
-                queue=queue, state="cancelled", limit=2, progress=lambda j: told.append(j.done)
+                queue=queue, state="cancelled", limit=2, progress=lambda j: progress_counts.append(j.done)
             )
-            assert (job.done, job.finished, told[-1]) == (2, True, 2)
+            assert (job.done, job.finished, progress_counts[-1]) == (2, True, 2)
             (row,) = [row for row in await client.queues() if row.name == queue]
             assert (row.pending_total, row.cancelled) == (4, 3)
             assert (await client.purge_where(queue=queue, state="cancelled", limit=2)).done == 2
@@ -360,7 +359,7 @@ def test_cancel_retry_purge_and_lists(kind: Kind, broker: Broker, queue: str) ->
     kind.run(scenario)
 
 
-def test_batches_of_outcomes(kind: Kind, broker: Broker, queue: str) -> None:
+def test_batches_of_outcomes(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             await client.submit_many([TaskSpec("t", queue=queue) for _ in range(6)])
@@ -382,7 +381,7 @@ def test_batches_of_outcomes(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_batches_of_tasks(kind: Kind, broker: Broker, queue: str) -> None:
+def test_batches_of_tasks(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             specs = [TaskSpec("t", b"%d" % n, queue=queue, id=new_id()) for n in range(2_500)]
@@ -406,7 +405,7 @@ def test_batches_of_tasks(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_groups(kind: Kind, broker: Broker, queue: str) -> None:
+def test_groups(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             tasks = [TaskSpec("echo", queue=queue, id=new_id()) for _ in range(2)]
@@ -424,7 +423,7 @@ def test_groups(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_errors_have_types(kind: Kind, broker: Broker, queue: str) -> None:
+def test_errors_have_types(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
 
@@ -460,7 +459,7 @@ def test_errors_have_types(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_queues_are_paused_and_bounded(kind: Kind, broker: Broker, queue: str) -> None:
+def test_queue_pause_and_length_limit(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client, anyio.create_task_group() as group:
             paused = await client.pause(queue, "repairs", by="ann")
@@ -471,7 +470,7 @@ def test_queues_are_paused_and_bounded(kind: Kind, broker: Broker, queue: str) -
             session = await client.register_worker(["t"], [queue])
             assert await session.claim() == []
             claim = Background(group, lambda: session.claim(1, 20))
-            await parked(client, "claims_parked", 1)
+            await wait_for_stat(client, "claims_parked", 1)
             assert (await client.resume(queue)).paused is None
             (grant,) = await claim.result()
             await session.release(grant)
@@ -484,7 +483,7 @@ def test_queues_are_paused_and_bounded(kind: Kind, broker: Broker, queue: str) -
     kind.run(scenario)
 
 
-def test_progress_checkpoints_and_mixed_reports(kind: Kind, broker: Broker, queue: str) -> None:
+def test_progress_checkpoints_and_mixed_reports(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             first, second = await client.submit_many([TaskSpec("t", queue=queue) for _ in range(2)])
@@ -508,7 +507,7 @@ def test_progress_checkpoints_and_mixed_reports(kind: Kind, broker: Broker, queu
     kind.run(scenario)
 
 
-def test_words_in_passing_and_notes(kind: Kind, broker: Broker, queue: str) -> None:
+def test_transient_messages_and_notes(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             ear, topics = uuid.uuid4(), [(queue, None)]
@@ -524,7 +523,7 @@ def test_words_in_passing_and_notes(kind: Kind, broker: Broker, queue: str) -> N
     kind.run(scenario)
 
 
-def test_keys_name_one_task(kind: Kind, broker: Broker, queue: str) -> None:
+def test_deduplication_keys(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             first = await client.submit("t", b"1", queue=queue, idempotency_key=queue)
@@ -543,7 +542,7 @@ def test_keys_name_one_task(kind: Kind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
-def test_keys_and_who_changed_them(kind: Kind, broker: Broker) -> None:
+def test_api_keys_and_audit_log(kind: ClientKind, broker: Broker) -> None:
     async def scenario() -> None:
         name = f"ci-{kind.name}"
         async with kind.client(broker.address) as client:
@@ -557,11 +556,11 @@ def test_keys_and_who_changed_them(kind: Kind, broker: Broker) -> None:
     kind.run(scenario)
 
 
-def test_a_backup_is_read_in_parts(kind: Kind, broker: Broker) -> None:
+def test_a_backup_is_read_in_parts(kind: ClientKind, broker: Broker) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             part = await client.read_backup()
-            while part.size is None:  # it is being made
+            while part.size is None:  # The broker is still writing the backup.
                 part = await client.read_backup(part.backup)
             read = 0
             while part.data:
@@ -574,7 +573,7 @@ def test_a_backup_is_read_in_parts(kind: Kind, broker: Broker) -> None:
     kind.run(scenario)
 
 
-def test_middleware(kind: Kind, broker: Broker, queue: str) -> None:
+def test_middleware(kind: ClientKind, broker: Broker, queue: str) -> None:
     class Tag(ClientMiddleware):
         def before_submit(self, spec: TaskSpec) -> TaskSpec:
             return TaskSpec(spec.type, spec.payload, queue=spec.queue, tags=["seen"])
@@ -590,7 +589,7 @@ def test_middleware(kind: Kind, broker: Broker, queue: str) -> None:
 # ---- waiting ---------------------------------------------------------------------------------------
 
 
-def test_waits_claims_and_events_are_pushed(kind: Kind, broker: Broker, queue: str) -> None:
+def test_waits_claims_and_events_are_pushed(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with (
             kind.client(broker.address) as client,
@@ -601,13 +600,13 @@ def test_waits_claims_and_events_are_pushed(kind: Kind, broker: Broker, queue: s
             events = await other.events(key, timeout=10)
             session = await other.register_worker(["t"], [queue])
             claim = Background(group, lambda: session.claim(5, 20))
-            await parked(client, "claims_parked", 1)
+            await wait_for_stat(client, "claims_parked", 1)
             task = await client.submit("t", b"x", queue=queue, id=key, retry=NOW)
             (grant,) = await claim.result()
             await session.fail(grant, ValueError("no"))
             (grant,) = await session.claim(1, 10)
             waiting = Background(group, lambda: other.wait(task.id, 20))
-            await parked(client, "waits", 1)
+            await wait_for_stat(client, "waits", 1)
             requests = (await client.stats())["requests"]
             began = time.monotonic()
             await session.complete(grant, b"end")
@@ -633,7 +632,7 @@ def test_waits_claims_and_events_are_pushed(kind: Kind, broker: Broker, queue: s
     kind.run(scenario)
 
 
-def test_many_calls_at_once_share_one_connection(kind: Kind, broker: Broker, queue: str) -> None:
+def test_concurrent_calls_share_one_connection(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             connections = (await client.stats())["connections"]
@@ -658,7 +657,7 @@ def test_many_calls_at_once_share_one_connection(kind: Kind, broker: Broker, que
     kind.run(scenario)
 
 
-def test_time_outs_of_asyncio_itself_cancel_calls(broker: Broker, queue: str) -> None:
+def test_asyncio_timeouts_cancel_calls(broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with AsyncClient(broker.address) as client:
             task = await client.submit("t", queue=queue)
@@ -669,7 +668,7 @@ def test_time_outs_of_asyncio_itself_cancel_calls(broker: Broker, queue: str) ->
                 async with asyncio.timeout(0.1):
                     await client.wait(task.id)
             ended = asyncio.create_task(client.wait(task.id))
-            await parked(client, "waits", 2)  # the broker has let go what was cancelled
+            await wait_for_stat(client, "waits", 2)  # The broker has dropped the cancelled wait.
             ended.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await ended
@@ -683,7 +682,7 @@ def test_time_outs_of_asyncio_itself_cancel_calls(broker: Broker, queue: str) ->
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_cancelled_calls_are_forgotten(backend: str, broker: Broker, queue: str) -> None:
-    kind = Kind(backend)
+    kind = ClientKind(backend)
 
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
@@ -694,11 +693,11 @@ def test_cancelled_calls_are_forgotten(backend: str, broker: Broker, queue: str)
                 for _ in range(50):
                     group.start_soon(client.wait, task.id, 20)
                 group.start_soon(session.claim, 1, 20)
-                await parked(client, "waits", 50)
-                await parked(client, "claims_parked", 1)
+                await wait_for_stat(client, "waits", 50)
+                await wait_for_stat(client, "claims_parked", 1)
                 group.cancel_scope.cancel()
-            await parked(client, "waits", 0)
-            await parked(client, "claims_parked", 0)
+            await wait_for_stat(client, "waits", 0)
+            await wait_for_stat(client, "claims_parked", 0)
             assert (await client.cancel(task.id)) == "cancelled"
             assert (await client.wait(task.id, 5)).state == "cancelled"
             assert (await client.stats())["connections"] == connections
@@ -709,7 +708,7 @@ def test_cancelled_calls_are_forgotten(backend: str, broker: Broker, queue: str)
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_a_cancelled_claim_takes_no_task_from_the_next_one(backend: str, broker: Broker, queue: str) -> None:
-    kind = Kind(backend)
+    kind = ClientKind(backend)
 
     async def scenario() -> None:
         async with kind.client(broker.address) as client, anyio.create_task_group() as group:
@@ -718,11 +717,11 @@ def test_a_cancelled_claim_takes_no_task_from_the_next_one(backend: str, broker:
                 with anyio.CancelScope() as scope:
                     async with anyio.create_task_group() as claims:
                         claims.start_soon(session.claim, 1, 20)
-                        await parked(client, "claims_parked", 1)
+                        await wait_for_stat(client, "claims_parked", 1)
                         scope.cancel()
                 again = Background(group, lambda: session.claim(1, 20))
                 if is_parked:
-                    await client.stats()  # the claim was there before
+                    await client.stats()  # The broker has now received the claim.
                 task = await client.submit("t", queue=queue)
                 (grant,) = await again.result()
                 assert grant.id == task.id
@@ -733,9 +732,9 @@ def test_a_cancelled_claim_takes_no_task_from_the_next_one(backend: str, broker:
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_what_a_cancelled_claim_was_granted_goes_back(backend: str, broker: Broker, queue: str) -> None:
-    """Cancelled at any moment: before it is sent, parked, in the log, or when the grant is on its way or here."""
-    kind = Kind(backend)
+def test_cancelled_claim_releases_its_grants(backend: str, broker: Broker, queue: str) -> None:
+    """Cancel a claim before it is sent, while it waits, while it is in the log, and during and after its response."""
+    kind = ClientKind(backend)
 
     async def scenario() -> None:
         async with kind.client(broker.address) as client, kind.client(broker.address) as other:
@@ -745,7 +744,7 @@ def test_what_a_cancelled_claim_was_granted_goes_back(backend: str, broker: Brok
                 async with anyio.create_task_group() as group:
                     group.start_soon(session.claim, 1, 20)
                     if task is None:
-                        await parked(other, "claims_parked", 1)
+                        await wait_for_stat(other, "claims_parked", 1)
                         task = await other.submit("t", queue=queue)
                     for _ in range(turns):
                         await anyio.lowlevel.checkpoint()
@@ -754,15 +753,15 @@ def test_what_a_cancelled_claim_was_granted_goes_back(backend: str, broker: Brok
                 assert len(held) <= 1
                 if held:  # it was granted before it was cancelled
                     assert await session.release((task.id, held[task.id])) == "applied"
-                while (found := await other.get(task.id)).state != "pending":
+                while (item := await other.get(task.id)).state != "pending":
                     await anyio.lowlevel.checkpoint()
-                assert (found.attempt, found.crashes) == (0, 0)
+                assert (item.attempt, item.crashes) == (0, 0)
             await session.close()
 
     kind.run(scenario)
 
 
-def test_a_call_that_is_interrupted_is_given_up(broker: Broker, queue: str) -> None:
+def test_interrupted_call_is_abandoned(broker: Broker, queue: str) -> None:
     """Ctrl-C in a blocking call."""
     with Client(broker.address) as client, Client(broker.address) as other:
         task = other.submit("t", queue=queue)
@@ -780,10 +779,10 @@ def _interrupt_when_parked(broker: Broker, client: Client) -> None:
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
 
-# ---- brokers that cannot ---------------------------------------------------------------------------
+# ---- unavailable and overloaded brokers ----
 
 
-def test_without_a_broker_calls_fail_in_time(kind: Kind) -> None:
+def test_without_a_broker_calls_fail_in_time(kind: ClientKind) -> None:
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
 
     async def scenario() -> None:
@@ -815,7 +814,7 @@ def test_without_a_broker_calls_fail_in_time(kind: Kind) -> None:
     kind.run(scenario)
 
 
-def test_a_closed_client_says_so(kind: Kind, broker: Broker) -> None:
+def test_closed_client_raises(kind: ClientKind, broker: Broker) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:
             await client.stats()
@@ -823,7 +822,7 @@ def test_a_closed_client_says_so(kind: Kind, broker: Broker) -> None:
                 task = await client.submit("t", queue="closed")
                 waiting = Background(group, lambda: client.wait(task.id))
                 async with kind.client(broker.address) as other:
-                    await parked(other, "waits", 1)
+                    await wait_for_stat(other, "waits", 1)
                 await client.close()
                 with pytest.raises(BrokerUnavailable, match="closed"):
                     await waiting.result()
@@ -840,7 +839,7 @@ def full_broker(ground: Sandbox) -> Broker:
     return broker
 
 
-def test_overload_is_told_and_not_retried(kind: Kind, full_broker: Broker) -> None:
+def test_overload_is_raised_without_retry(kind: ClientKind, full_broker: Broker) -> None:
     async def scenario() -> None:
         async with kind.client(full_broker.address) as client:
             for call in (lambda: client.submit("t"), lambda: client.submit_many([TaskSpec("t")])):
@@ -859,17 +858,17 @@ def test_overload_is_told_and_not_retried(kind: Kind, full_broker: Broker) -> No
 
 
 def leader_of(nodes: list[Broker]) -> Broker:
-    found: list[Broker] = []
+    leaders: list[Broker] = []
 
     def look() -> bool:
-        found[:] = [node for node in nodes if node.alive and node.is_leader()]
-        return len(found) == 1
+        leaders[:] = [node for node in nodes if node.alive and node.is_leader()]
+        return len(leaders) == 1
 
     eventually("one node leads", look, next(node for node in nodes if node.alive))
-    return found[0]
+    return leaders[0]
 
 
-def test_who_wrote_reads_it_at_any_node(kind: Kind, nodes: list[Broker], queue: str) -> None:
+def test_client_reads_own_writes_on_any_node(kind: ClientKind, nodes: list[Broker], queue: str) -> None:
     async def scenario() -> None:
         async with (
             kind.client(nodes[0].address) as writer,
@@ -890,7 +889,7 @@ def test_who_wrote_reads_it_at_any_node(kind: Kind, nodes: list[Broker], queue: 
     kind.run(scenario)
 
 
-def test_all_goes_on_when_another_node_is_told_to_lead(kind: Kind, nodes: list[Broker], queue: str) -> None:
+def test_calls_survive_leadership_transfer(kind: ClientKind, nodes: list[Broker], queue: str) -> None:
     for node in nodes:
         if not node.alive:
             node.start_ready()
@@ -909,7 +908,7 @@ def test_all_goes_on_when_another_node_is_told_to_lead(kind: Kind, nodes: list[B
             assert await client.transfer_leadership() != leader.name
             with pytest.raises(InvalidRequest):
                 await client.transfer_leadership("nobody")
-            with pytest.raises(InvalidRequest, match="is running"):
+            with pytest.raises(InvalidRequest, match="still running"):
                 await client.replace_node(leader.name, None)
             with pytest.raises(InvalidRequest, match="cannot add n4: no node with that ID"):
                 await client.add_node("n4")
@@ -921,9 +920,11 @@ def test_all_goes_on_when_another_node_is_told_to_lead(kind: Kind, nodes: list[B
     kind.run(scenario)
 
 
-def test_all_goes_on_when_the_leader_dies(kind: Kind, nodes: list[Broker], queue: str) -> None:
-    """Submits, a wait, a parked claim, events and a session; half of it at a
-    follower, half at whom the client finds."""
+def test_calls_survive_leader_crash(kind: ClientKind, nodes: list[Broker], queue: str) -> None:
+    """Submissions, a wait, a waiting claim, events and a session all continue.
+
+    Half of them use a follower, and half use the node that the client chooses.
+    """
     for node in nodes:
         if not node.alive:
             node.start_ready()
@@ -964,7 +965,7 @@ def test_all_goes_on_when_the_leader_dies(kind: Kind, nodes: list[Broker], queue
             assert (await waiting.result()).result == b"end"
             seen: list[str] = []
             async for event in events:
-                # Its node may have heard of the first task after it was asked for events.
+                # The node may have applied the first task after the subscription started.
                 if event.queue == queue and event.kind == "created" and event.id != first.id:
                     seen.append(event.id)
                 if event.kind == "completed" and event.id == first.id:
@@ -979,8 +980,8 @@ def test_all_goes_on_when_the_leader_dies(kind: Kind, nodes: list[Broker], queue
     leader.start_ready()
 
 
-def test_one_address_is_enough_for_who_was_connected_once(kind: Kind, nodes: list[Broker], queue: str) -> None:
-    """Its node dies without a word, and does not come back: the cluster has told where the others are."""
+def test_client_fails_over_to_discovered_nodes(kind: ClientKind, nodes: list[Broker], queue: str) -> None:
+    """The only configured node crashes permanently, but the client has learned the other addresses from the cluster."""
     for node in nodes:
         if not node.alive:
             node.start_ready()

@@ -1,5 +1,4 @@
-"""The real disk and the simulated one are used by the same code, so they must
-answer alike: also in what they refuse."""
+"""The real disk and the simulated disk must behave identically, including their errors."""
 
 from __future__ import annotations
 
@@ -39,7 +38,7 @@ def content(disk: Disk, path: str) -> bytes:
 # ---- files -----------------------------------------------------------------------------------------
 
 
-def test_what_is_appended_is_read(disk: Disk) -> None:
+def test_append_then_read(disk: Disk) -> None:
     file = disk.open("a", create=True)
     file.append(b"hello")
     file.append(b"")
@@ -56,7 +55,7 @@ def test_what_is_appended_is_read(disk: Disk) -> None:
     assert content(disk, "a") == b"hello world"
 
 
-def test_a_cut_file_grows_at_its_new_end(disk: Disk) -> None:
+def test_append_after_truncate_writes_at_new_end(disk: Disk) -> None:
     file = disk.open("a", create=True)
     file.append(b"hello world")
     file.truncate(5)
@@ -66,7 +65,7 @@ def test_a_cut_file_grows_at_its_new_end(disk: Disk) -> None:
     assert file.read(0, 100) == b"hello!\0\0"
 
 
-def test_what_stands_there_is_written_over(disk: Disk) -> None:
+def test_write_overwrites_existing_bytes(disk: Disk) -> None:
     file = disk.open("a", create=True)
     file.append(b"hello world")
     file.write(0, b"J")
@@ -85,7 +84,7 @@ def test_two_handles_see_one_file(disk: Disk) -> None:
     assert one.read(0, 9) == other.read(0, 9) == b"123"
 
 
-def test_a_removed_file_lives_as_long_as_its_handle(disk: Disk) -> None:
+def test_removed_file_stays_usable_through_open_handle(disk: Disk) -> None:
     file = disk.open("a", create=True)
     file.append(b"1")
     disk.remove("a")
@@ -94,7 +93,7 @@ def test_a_removed_file_lives_as_long_as_its_handle(disk: Disk) -> None:
     assert not disk.exists("a")
 
 
-def test_a_closed_file_is_closed(disk: Disk) -> None:
+def test_closed_file_rejects_operations(disk: Disk) -> None:
     file = disk.open("a", create=True)
     file.close()
     file.close()
@@ -106,7 +105,7 @@ def test_a_closed_file_is_closed(disk: Disk) -> None:
 # ---- names -----------------------------------------------------------------------------------------
 
 
-def test_names(disk: Disk) -> None:
+def test_directory_operations(disk: Disk) -> None:
     assert disk.list() == []
     write(disk, "b")
     write(disk, "a")
@@ -144,7 +143,9 @@ def test_names(disk: Disk) -> None:
         (lambda disk: disk.remove("d/../../x"), ValueError),
     ],
 )
-def test_refused(disk: Disk, use: Callable[[Disk], Any], kind: type[Exception]) -> None:
+def test_invalid_operation_raises_and_changes_nothing(
+    disk: Disk, use: Callable[[Disk], Any], kind: type[Exception]
+) -> None:
     write(disk, "f", b"kept")
     disk.make_directory("d")
     with pytest.raises(kind):
@@ -153,14 +154,14 @@ def test_refused(disk: Disk, use: Callable[[Disk], Any], kind: type[Exception]) 
     assert content(disk, "f") == b"kept"
 
 
-def test_a_full_directory_is_not_removed(disk: Disk) -> None:
+def test_remove_rejects_nonempty_directory(disk: Disk) -> None:
     disk.make_directory("d")
     write(disk, "d/x")
     with pytest.raises(OSError, match=str(errno.ENOTEMPTY)):
         disk.remove("d")
 
 
-def test_one_lock(disk: Disk) -> None:
+def test_lock_is_exclusive(disk: Disk) -> None:
     disk.lock()
     with pytest.raises(BlockingIOError):
         disk.lock()
@@ -192,19 +193,19 @@ STEPS = st.lists(
 
 
 def outcome(disk: Disk, step: tuple[Any, ...]) -> object:
-    """What a step gives: a value, or the kind of its error."""
-    verb, path, *rest = step
+    """Run one operation and return its value, or the name of its error code."""
+    operation, path, *rest = step
     opened: File | None = None
     try:
-        match verb:
+        match operation:
             case "create":
                 opened = disk.open(path, create=True)
                 return opened.size()
             case "append" | "write" | "truncate" | "read" | "sync":
                 opened = disk.open(path)
-                return getattr(opened, verb)(*rest), opened.size()
+                return getattr(opened, operation)(*rest), opened.size()
             case _:
-                return getattr(disk, verb)(path, *rest)
+                return getattr(disk, operation)(path, *rest)
     except OSError as error:
         return errno.errorcode[error.errno or 0]
     finally:
@@ -213,24 +214,24 @@ def outcome(disk: Disk, step: tuple[Any, ...]) -> object:
 
 
 def tree(disk: Disk, path: str = "") -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    entries: dict[str, Any] = {}
     for name in disk.list(path):
         full = f"{path}/{name}" if path else name
         try:
-            found[name] = content(disk, full)
+            entries[name] = content(disk, full)
         except IsADirectoryError:
-            found[name] = tree(disk, full)
-    return found
+            entries[name] = tree(disk, full)
+    return entries
 
 
 @given(STEPS)
 @example([("create", "a"), ("write", "a", 1, b"")])
-def test_any_steps_have_the_same_outcome(steps: list[tuple[Any, ...]]) -> None:
-    folder = tempfile.mkdtemp(prefix="tq-disk-")
+def test_random_operations_behave_identically(steps: list[tuple[Any, ...]]) -> None:
+    directory = tempfile.mkdtemp(prefix="tq-disk-")
     try:
-        real, simulated = RealDisk(folder), SimDisk()
+        real, simulated = RealDisk(directory), SimDisk()
         for step in steps:
             assert outcome(real, step) == outcome(simulated, step), step
         assert tree(real) == tree(simulated)
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)

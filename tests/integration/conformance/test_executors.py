@@ -1,5 +1,7 @@
-"""One suite for the four executors: a handler in a thread, in a child process, on trio and on asyncio is run, stopped
-and reported alike. The tables of handlers are in ``executor_handlers``."""
+"""The thread, process, trio and asyncio executors must run, stop and report handlers identically.
+
+The handlers are in ``executor_handlers.py``.
+"""
 
 from __future__ import annotations
 
@@ -31,38 +33,38 @@ TARGET = "tests.integration.conformance.executor_handlers:PROCESS"
 
 
 class Rig:
-    def __init__(self, executor: Executor, handlers: Handlers, ends: OutcomeRecorder) -> None:
+    def __init__(self, executor: Executor, handlers: Handlers, recorder: OutcomeRecorder) -> None:
         self.executor = executor
         self.handlers = handlers
-        self.ends = ends
+        self.recorder = recorder
 
     def start(self, type: str, payload: bytes = b"", number: int = 1) -> RunningAttempt:
         handler = self.handlers.get(type)
         assert handler is not None
         context = Context(number.to_bytes(16, "big"), type, "default", 2, 1, 1_000 + number, 5.5, {"a": "b"})
-        job = RunningAttempt(context.id_bytes, context.fence, payload, handler, context)
-        self.executor.start(job)
-        return job
+        attempt = RunningAttempt(context.id_bytes, context.fence, payload, handler, context)
+        self.executor.start(attempt)
+        return attempt
 
-    async def end_of(self, number: int = 1) -> Any:
-        await until(lambda: number in [n for n, _said in self.ends.outcomes])
-        return self.ends.outcome_of(number)
+    async def wait_for_outcome(self, number: int = 1) -> Any:
+        await until(lambda: number in [n for n, _said in self.recorder.outcomes])
+        return self.recorder.outcome_of(number)
 
     async def run(self, type: str, payload: bytes = b"", number: int = 1) -> Any:
         self.start(type, payload, number)
-        return await self.end_of(number)
+        return await self.wait_for_outcome(number)
 
 
-async def until(look: Any) -> None:
+async def until(condition: Any) -> None:
     with trio.fail_after(60):
-        while not look():
+        while not condition():
             await trio.sleep(0.002)
 
 
 @pytest.fixture(params=EXECUTORS)
 async def rig(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[Rig]:
     name = request.param
-    token, ends = trio.lowlevel.current_trio_token(), OutcomeRecorder()
+    token, recorder = trio.lowlevel.current_trio_token(), OutcomeRecorder()
     handlers = table(name)
     with ExitStack() as stack:
         if name != "process":
@@ -71,27 +73,27 @@ async def rig(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIte
         executor: Any
         match name:
             case "thread":
-                executor = ThreadExecutor(ends, token.run_sync_soon)
+                executor = ThreadExecutor(recorder, token.run_sync_soon)
             case "process":
-                executor = ProcessExecutor(ends, nursery, TARGET, NO_RECYCLING, SeededRandom(7))
+                executor = ProcessExecutor(recorder, nursery, TARGET, NO_RECYCLING, SeededRandom(7))
             case "async":
-                executor = TrioExecutor(ends, nursery)
+                executor = TrioExecutor(recorder, nursery)
             case "asyncio":
-                executor = AsyncioExecutor(ends, token.run_sync_soon, lambda error: None)
+                executor = AsyncioExecutor(recorder, token.run_sync_soon, lambda error: None)
                 executor.open({})
-        yield Rig(executor, handlers, ends)
+        yield Rig(executor, handlers, recorder)
         nursery.cancel_scope.cancel()
         executor.close()
 
 
-async def test_what_is_returned_is_the_result(rig: Rig) -> None:
+async def test_return_value_becomes_result(rig: Rig) -> None:
     assert await rig.run("echo", b"in", 1) == (COMPLETE, ["text/plain", b"in"])
     assert await rig.run("nothing", b"in", 2) == (COMPLETE, ["text/plain", b""])
     outcome, (error, permanent, _after) = await rig.run("number", b"", 3)
     assert (outcome, error[0], permanent) == (FAIL, "TypeError", True)
 
 
-async def test_what_is_raised_is_the_error_with_the_users_frames_alone(rig: Rig) -> None:
+async def test_exception_becomes_error_with_traceback(rig: Rig) -> None:
     outcome, (error, permanent, after_ms) = await rig.run("fails", number=1)
     assert (outcome, error[:2], permanent, after_ms) == (FAIL, ["LookupError", "no luck"], False, None)
     assert "in fails" in error[2]
@@ -100,65 +102,63 @@ async def test_what_is_raised_is_the_error_with_the_users_frames_alone(rig: Rig)
     assert await rig.run("echo", b"on", 3) == (COMPLETE, ["text/plain", b"on"])
 
 
-async def test_verdicts_and_errors_that_are_for_good(rig: Rig) -> None:
+async def test_verdicts_and_permanent_errors(rig: Rig) -> None:
     assert (await rig.run("verdict", b"fatal", 1))[1][1:] == [True, None]
     assert (await rig.run("verdict", b"after", 2))[1][1:] == [False, 2_000]
     assert await rig.run("verdict", b"snooze", 3) == (SNOOZE, 3_000)
     assert (await rig.run("gives_up", b"", 4))[1][1] is True
 
 
-async def test_the_context_is_whole_and_found_by_current(rig: Rig) -> None:
-    said = "('00000000-0000-0000-0000-000000000001', 'context', 'default', 2, 1, 1001, 5.5, {'a': 'b'}, False)"
-    assert (await rig.run("context"))[1][1].decode() == said
+async def test_current_returns_complete_context(rig: Rig) -> None:
+    expected = "('00000000-0000-0000-0000-000000000001', 'context', 'default', 2, 1, 1001, 5.5, {'a': 'b'}, False)"
+    assert (await rig.run("context"))[1][1].decode() == expected
 
 
-async def test_variables_that_a_handler_sets_end_with_it(rig: Rig) -> None:
+async def test_context_variables_do_not_leak_between_attempts(rig: Rig) -> None:
     assert [(await rig.run("variable", b"", number))[1][1] for number in (1, 2, 3)] == [b"none"] * 3
 
 
-async def test_resources_are_given_and_layers_put_round(rig: Rig) -> None:
+async def test_resources_and_middleware_are_applied(rig: Rig) -> None:
     assert await rig.run("given") == (COMPLETE, ["text/plain", b"made layer"])
 
 
 @pytest.mark.parametrize("why", [StopReason.CANCEL, StopReason.LOST])
-async def test_a_running_handler_is_stopped_cleans_up_and_others_go_on(
-    rig: Rig, why: StopReason, tmp_path: Path
-) -> None:
+async def test_stop_runs_cleanup_and_affects_only_its_attempt(rig: Rig, why: StopReason, tmp_path: Path) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
-    jobs = [rig.start("hold", str(path).encode(), number) for number, path in enumerate(paths, 1)]
+    attempts = [rig.start("hold", str(path).encode(), number) for number, path in enumerate(paths, 1)]
     await until(lambda: all(path.exists() for path in paths))
-    request_stop(jobs[0], why)
-    rig.executor.stop(jobs[0])
-    assert await rig.end_of(1) == STOPPED_OUTCOME
+    request_stop(attempts[0], why)
+    rig.executor.stop(attempts[0])
+    assert await rig.wait_for_outcome(1) == STOPPED_OUTCOME
     assert paths[0].read_text() == f"cancelled=True lost={why is StopReason.LOST}"
-    assert not jobs[1].context.cancelled
+    assert not attempts[1].context.cancelled
     assert await rig.run("echo", b"on", 3) == (COMPLETE, ["text/plain", b"on"])
-    rig.executor.stop(jobs[0])  # late: it hits nobody
-    request_stop(jobs[1])
-    rig.executor.stop(jobs[1])
-    assert await rig.end_of(2) == STOPPED_OUTCOME
+    rig.executor.stop(attempts[0])  # A late stop must not affect another attempt.
+    request_stop(attempts[1])
+    rig.executor.stop(attempts[1])
+    assert await rig.wait_for_outcome(2) == STOPPED_OUTCOME
 
 
-async def test_one_that_completes_in_spite_of_the_stop_has_completed(rig: Rig, tmp_path: Path) -> None:
+async def test_handler_that_returns_despite_stop_completes(rig: Rig, tmp_path: Path) -> None:
     if isinstance(rig.executor, (ThreadExecutor, ProcessExecutor)):
-        pytest.skip("Stopped comes at any moment there: test_threads.py and test_child.py")
-    job = rig.start("outruns", str(tmp_path / "begun").encode())
+        pytest.skip("these executors can raise Stopped at any point; their unit tests cover this")
+    attempt = rig.start("outruns", str(tmp_path / "begun").encode())
     await until((tmp_path / "begun").exists)
-    request_stop(job)
-    rig.executor.stop(job)
-    assert (await rig.end_of())[1][1] == b"done"
+    request_stop(attempt)
+    rig.executor.stop(attempt)
+    assert (await rig.wait_for_outcome())[1][1] == b"done"
 
 
-async def test_one_that_is_stopped_before_it_begins_is_not_run(rig: Rig, tmp_path: Path) -> None:
-    job = rig.start("hold", str(tmp_path / "never").encode())
-    request_stop(job)
-    rig.executor.stop(job)
-    assert await rig.end_of() == STOPPED_OUTCOME
+async def test_attempt_stopped_before_start_reports_stopped(rig: Rig, tmp_path: Path) -> None:
+    attempt = rig.start("hold", str(tmp_path / "never").encode())
+    request_stop(attempt)
+    rig.executor.stop(attempt)
+    assert await rig.wait_for_outcome() == STOPPED_OUTCOME
 
 
-async def test_many_at_once_all_end_once(rig: Rig) -> None:
+async def test_concurrent_attempts_each_report_once(rig: Rig) -> None:
     count = 4 if isinstance(rig.executor, ProcessExecutor) else 200
     for number in range(1, count + 1):
         rig.start("echo", b"%d" % number, number)
-    await until(lambda: len(rig.ends.outcomes) >= count)
-    assert sorted(int(said[1][1]) for _number, said in rig.ends.outcomes) == list(range(1, count + 1))
+    await until(lambda: len(rig.recorder.outcomes) >= count)
+    assert sorted(int(reported[1][1]) for _number, reported in rig.recorder.outcomes) == list(range(1, count + 1))

@@ -1,4 +1,4 @@
-"""One suite for every store: what holds for LMDB holds for its twin in memory, to the letter."""
+"""The LMDB store and the in-memory store must behave identically."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tq.system import RealDisk
 LONG = os.environ.get("TQ_LONG") == "1"
 TASKS, READY, META = Table.TASKS, Table.READY, Table.META
 
-Make = Callable[[], Store]
+StoreFactory = Callable[[], Store]
 
 
 @pytest.fixture
@@ -32,26 +32,26 @@ def clock() -> VirtualClock:
 
 
 @pytest.fixture(params=["lmdb", "memory"])
-def make(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualClock) -> Iterator[Make]:
-    """Makes a new, empty store at each call."""
-    made: list[Store] = []
+def new_store(request: pytest.FixtureRequest, tmp_path: Path, clock: VirtualClock) -> Iterator[StoreFactory]:
+    """Return a function that creates an empty store."""
+    stores: list[Store] = []
 
     def new() -> Store:
         if request.param == "memory":
             store: Store = MemoryStore(clock=clock)
         else:
-            store = LmdbStore.open(RealDisk(str(tmp_path / str(len(made)))), "store", clock)
-        made.append(store)
+            store = LmdbStore.open(RealDisk(str(tmp_path / str(len(stores)))), "store", clock)
+        stores.append(store)
         return store
 
     yield new
-    for store in made:
+    for store in stores:
         store.close()
 
 
 @pytest.fixture
-def store(make: Make) -> Store:
-    return make()
+def store(new_store: StoreFactory) -> Store:
+    return new_store()
 
 
 def fill(store: Store, table: Table, *keys: bytes) -> None:
@@ -63,7 +63,7 @@ def keys(pairs: list[tuple[bytes, bytes]]) -> list[bytes]:
     return [key for key, _ in pairs]
 
 
-def test_a_row_is_seen_at_once_and_can_be_replaced_and_deleted(store: Store) -> None:
+def test_put_get_replace_and_delete(store: Store) -> None:
     assert store.txn.get(TASKS, b"a") is None
     store.txn.put(TASKS, b"a", b"1")
     store.txn.put(TASKS, b"a", b"2")
@@ -75,7 +75,7 @@ def test_a_row_is_seen_at_once_and_can_be_replaced_and_deleted(store: Store) -> 
     assert store.txn.count(TASKS) == 0
 
 
-def test_many_are_deleted_in_any_order_and_nothing_beside_them(store: Store) -> None:
+def test_delete_many_removes_only_given_keys(store: Store) -> None:
     fill(store, TASKS, b"a", b"b", b"c", b"d", b"e")
     assert store.txn.delete_many(TASKS, []) == 0
     assert store.txn.delete_many(TASKS, [b"b", b"c"]) == 2
@@ -88,7 +88,7 @@ def test_many_are_deleted_in_any_order_and_nothing_beside_them(store: Store) -> 
         store.txn.delete_many(TASKS, [b""])
 
 
-def test_an_empty_value_is_a_value(store: Store) -> None:
+def test_empty_value_is_stored(store: Store) -> None:
     store.txn.put(TASKS, b"a", b"")
     assert store.txn.get(TASKS, b"a") == b""
     assert store.txn.scan(TASKS, b"", None, 9) == [(b"a", b"")]
@@ -96,7 +96,7 @@ def test_an_empty_value_is_a_value(store: Store) -> None:
     assert store.txn.delete(TASKS, b"a")
 
 
-def test_tables_do_not_see_each_other(store: Store) -> None:
+def test_tables_are_independent(store: Store) -> None:
     for table in Table:
         store.txn.put(table, b"k", table.name.encode())
     for table in Table:
@@ -135,7 +135,7 @@ def test_first_is_the_lowest_of_a_range(store: Store) -> None:
     assert store.txn.first(READY, b"e", b"z") is None
 
 
-def test_the_table_may_change_while_a_result_is_walked(store: Store) -> None:
+def test_table_may_change_while_iterating_scan_result(store: Store) -> None:
     fill(store, READY, *(b"%03d" % n for n in range(300)))
     walked = []
     while rows := store.txn.scan(READY, b"", None, 7):
@@ -147,7 +147,7 @@ def test_the_table_may_change_while_a_result_is_walked(store: Store) -> None:
     assert store.txn.count(TASKS) == 300
 
 
-def test_many_rows_at_once(store: Store) -> None:
+def test_put_many_and_get_many(store: Store) -> None:
     store.txn.put(TASKS, b"b", b"old")
     store.txn.put_many(TASKS, ((key, b"new") for key in (b"c", b"a", b"b")))
     assert store.txn.get_many(TASKS, iter([b"b", b"x", b"c", b"b"])) == {b"b": b"new", b"c": b"new"}
@@ -156,7 +156,7 @@ def test_many_rows_at_once(store: Store) -> None:
     assert store.txn.count(TASKS) == 3
 
 
-def test_a_value_of_megabytes(store: Store) -> None:
+def test_large_value_round_trips(store: Store) -> None:
     payload = bytes(range(256)) * 4 * 1024 * 10
     store.txn.put(Table.SPECS, b"big", payload)
     store.checkpoint(1)
@@ -164,7 +164,7 @@ def test_a_value_of_megabytes(store: Store) -> None:
     assert store.txn.scan(Table.SPECS, b"", None, 1) == [(b"big", payload)]
 
 
-def test_keys_have_bounds(store: Store) -> None:
+def test_key_length_is_limited(store: Store) -> None:
     longest = b"k" * KEY_BYTES_MAX
     store.txn.put(TASKS, longest, b"1")
     assert store.txn.get(TASKS, longest) == b"1"
@@ -183,7 +183,7 @@ def test_keys_have_bounds(store: Store) -> None:
     assert store.txn.count(TASKS) == 1
 
 
-def test_rollback_falls_back_to_the_checkpoint(store: Store) -> None:
+def test_rollback_restores_checkpoint(store: Store) -> None:
     txn = store.txn
     fill(store, TASKS, b"kept", b"changed", b"deleted")
     store.checkpoint(7)
@@ -239,7 +239,7 @@ def test_dirty_bytes_rise_with_changes_and_fall_at_checkpoints(store: Store) -> 
     assert store.dirty_bytes == 0
 
 
-def test_growth_keeps_the_rows_and_ends_copies(store: Store) -> None:
+def test_grow_keeps_rows_and_aborts_copies(store: Store) -> None:
     fill(store, TASKS, b"a")
     store.checkpoint(1)
     copy = store.copy(1_000)
@@ -259,20 +259,20 @@ def test_statistics_count_rows(store: Store) -> None:
     fill(store, TASKS, b"a", b"b")
     fill(store, READY, b"a")
     store.checkpoint(5)
-    facts = store.statistics()
-    assert facts.rows["tasks"] == 2
-    assert facts.rows["ready"] == 1
-    assert set(facts.rows) == {table.name.lower() for table in Table}
-    assert facts.used_bytes > 0
-    assert facts.checkpointed_index == 5
+    statistics = store.statistics()
+    assert statistics.rows["tasks"] == 2
+    assert statistics.rows["ready"] == 1
+    assert set(statistics.rows) == {table.name.lower() for table in Table}
+    assert statistics.used_bytes > 0
+    assert statistics.checkpointed_index == 5
 
 
-def test_closing_twice_is_fine(store: Store) -> None:
+def test_close_is_idempotent(store: Store) -> None:
     store.close()
     store.close()
 
 
-def test_a_closed_store_makes_nothing_durable(store: Store) -> None:
+def test_closed_store_rejects_operations(store: Store) -> None:
     store.checkpoint(1)
     store.close()
     calls = (lambda: store.checkpoint(2), store.rollback, store.grow, store.statistics, lambda: store.copy(1_000))
@@ -282,10 +282,10 @@ def test_a_closed_store_makes_nothing_durable(store: Store) -> None:
     assert store.checkpointed_index == 1
 
 
-def test_the_digest_tells_states_apart_and_not_nodes(make: Make) -> None:
+def test_digest_covers_replicated_state_only(new_store: StoreFactory) -> None:
     digests = set()
     for changes in ([], [(TASKS, b"a", b"b")], [(READY, b"a", b"b")], [(TASKS, b"ab", b"")], [(TASKS, b"a", b"c")]):
-        store = make()
+        store = new_store()
         for change in changes:
             store.txn.put(*change)
         digest = state_digest(store.txn)
@@ -296,7 +296,7 @@ def test_the_digest_tells_states_apart_and_not_nodes(make: Make) -> None:
     assert len(digests) == 5
 
 
-# ---- any sequence, against a plain dict -----------------------------------------------------------
+# ---- random operations, compared with a dict ----
 
 KEYS = st.binary(min_size=1, max_size=3) | st.sampled_from([b"a", b"b", b"ab", b"\xff", b"k" * KEY_BYTES_MAX])
 BOUNDS = st.just(b"") | KEYS
@@ -325,7 +325,7 @@ def copied(model: Model) -> Model:
     return {table: dict(rows) for table, rows in model.items()}
 
 
-def run_on(store: Store, steps: list[tuple[object, ...]]) -> None:
+def compare_with_model(store: Store, steps: list[tuple[object, ...]]) -> None:
     model: Model = {TASKS: {}, READY: {}}
     saved = copied(model)
     index = 0
@@ -339,10 +339,10 @@ def run_on(store: Store, steps: list[tuple[object, ...]]) -> None:
                 model[table].update(pairs)
             case ("delete", Table() as table, bytes() as key):
                 assert store.txn.delete(table, key) == (model[table].pop(key, None) is not None)
-            case ("delete_many", Table() as table, list() as gone):
-                known = len(model[table])
-                model[table] = {key: value for key, value in model[table].items() if key not in gone}
-                assert store.txn.delete_many(table, gone) == known - len(model[table])
+            case ("delete_many", Table() as table, list() as deleted):
+                count_before = len(model[table])
+                model[table] = {key: value for key, value in model[table].items() if key not in deleted}
+                assert store.txn.delete_many(table, deleted) == count_before - len(model[table])
             case ("scan", Table() as table, bytes() as start, stop, int() as limit):
                 assert stop is None or isinstance(stop, bytes)
                 rows = [(k, v) for k, v in sorted(model[table].items()) if start <= k and (stop is None or k < stop)]
@@ -351,8 +351,10 @@ def run_on(store: Store, steps: list[tuple[object, ...]]) -> None:
             case ("first", Table() as table, bytes() as start, bytes() as stop):
                 rows = [(k, v) for k, v in sorted(model[table].items()) if start <= k < stop]
                 assert store.txn.first(table, start, stop) == (rows[0] if rows else None)
-            case ("get_many", Table() as table, list() as wanted):
-                assert store.txn.get_many(table, wanted) == {k: model[table][k] for k in wanted if k in model[table]}
+            case ("get_many", Table() as table, list() as requested):
+                assert store.txn.get_many(table, requested) == {
+                    k: model[table][k] for k in requested if k in model[table]
+                }
             case ("checkpoint",):
                 index += 1
                 store.checkpoint(index)
@@ -369,25 +371,25 @@ def run_on(store: Store, steps: list[tuple[object, ...]]) -> None:
 
 @settings(max_examples=2000 if LONG else 150, deadline=None)
 @given(steps=st.lists(STEPS, max_size=40))
-def test_memory_is_a_dict_in_order(steps: list[tuple[object, ...]]) -> None:
-    run_on(MemoryStore(), steps)
+def test_memory_store_matches_sorted_dict(steps: list[tuple[object, ...]]) -> None:
+    compare_with_model(MemoryStore(), steps)
 
 
 @settings(max_examples=400 if LONG else 40, deadline=None)
 @given(steps=st.lists(STEPS, max_size=40))
-def test_lmdb_is_a_dict_in_order(steps: list[tuple[object, ...]]) -> None:
+def test_lmdb_store_matches_sorted_dict(steps: list[tuple[object, ...]]) -> None:
     with TemporaryDirectory() as root:
         store = LmdbStore.open(RealDisk(root), "store", VirtualClock())
         try:
-            run_on(store, steps)
+            compare_with_model(store, steps)
         finally:
             store.close()
 
 
-# ---- a state that goes from node to node ------------------------------------------------------------------
+# ---- snapshot transfer ----
 
 
-def pieces_of(store: Store) -> list[bytes]:
+def read_snapshot(store: Store) -> list[bytes]:
     copy = store.copy(60_000)
     try:
         return list(iter(copy.read, b""))
@@ -395,7 +397,7 @@ def pieces_of(store: Store) -> list[bytes]:
         copy.close()
 
 
-def take(store: Store, pieces: list[bytes], index: int) -> None:
+def install_snapshot(store: Store, pieces: list[bytes], index: int) -> None:
     intake = store.intake()
     for piece in pieces:
         intake.write(piece)
@@ -403,8 +405,8 @@ def take(store: Store, pieces: list[bytes], index: int) -> None:
     store.adopt(intake)
 
 
-def test_a_copy_is_the_last_checkpoint_whatever_comes_after(make: Make) -> None:
-    store, other = make(), make()
+def test_copy_contains_checkpoint_despite_later_writes(new_store: StoreFactory) -> None:
+    store, other = new_store(), new_store()
     for number in range(300):
         store.txn.put(TASKS, b"%04d" % number, bytes(1000))
     store.checkpoint(7)
@@ -418,19 +420,19 @@ def test_a_copy_is_the_last_checkpoint_whatever_comes_after(make: Make) -> None:
     copy.close()
     other.txn.put(READY, b"gone", b"1")
     other.checkpoint(3)
-    take(other, pieces, 7)
+    install_snapshot(other, pieces, 7)
     assert (state_digest(other.txn), other.checkpointed_index) == (digest, 7)
     assert store.checkpointed_index == 8
 
 
-def test_an_adopted_state_is_durable_and_written_on(make: Make) -> None:
-    store, other = make(), make()
+def test_adopted_state_is_durable_and_writable(new_store: StoreFactory) -> None:
+    store, other = new_store(), new_store()
     fill(store, TASKS, b"a", b"b")
     store.checkpoint(5)
     txn = other.txn
     fill(other, TASKS, b"x")
     copy = other.copy(60_000)
-    take(other, pieces_of(store), 5)
+    install_snapshot(other, read_snapshot(store), 5)
     with pytest.raises(CopyAborted):
         copy.read()
     assert other.txn is txn
@@ -443,31 +445,31 @@ def test_an_adopted_state_is_durable_and_written_on(make: Make) -> None:
     fill(store, TASKS, b"c")
     store.checkpoint(6)
     assert state_digest(other.txn) == state_digest(store.txn)
-    take(store, pieces_of(other), 6)
+    install_snapshot(store, read_snapshot(other), 6)
     assert state_digest(other.txn) == state_digest(store.txn)
 
 
-def test_what_belongs_to_a_node_stays_with_it(make: Make) -> None:
-    store, other = make(), make()
+def test_node_local_rows_are_not_transferred(new_store: StoreFactory) -> None:
+    store, other = new_store(), new_store()
     store.txn.put(META, b"local.theirs", b"1")
     store.txn.put(META, b"local.both", b"theirs")
     store.checkpoint(5)
     other.txn.put(META, b"local.both", b"ours")
     other.checkpoint(1)
-    take(other, pieces_of(store), 5)
+    install_snapshot(other, read_snapshot(store), 5)
     assert other.txn.scan(META, b"local.", b"local/", 9) == [(b"local.both", b"ours")]
 
 
-def test_a_state_of_another_index_or_cut_off_is_refused(make: Make) -> None:
-    store, other = make(), make()
+def test_intake_rejects_wrong_index_and_corrupt_data(new_store: StoreFactory) -> None:
+    store, other = new_store(), new_store()
     for number in range(300):
         store.txn.put(TASKS, b"%04d" % number, bytes(1000))
     store.checkpoint(5)
-    pieces = pieces_of(store)
-    whole = b"".join(pieces)
+    pieces = read_snapshot(store)
+    data = b"".join(pieces)
     fill(other, TASKS, b"kept")
     other.checkpoint(2)
-    for bad, index in ((whole, 6), (whole[: len(whole) // 2], 5), (b"", 5), (b"GET / HTTP/1.1\r\n" * 999, 5)):
+    for bad, index in ((data, 6), (data[: len(data) // 2], 5), (b"", 5), (b"GET / HTTP/1.1\r\n" * 999, 5)):
         intake = other.intake()
         intake.write(bad)
         with pytest.raises(DataDamaged):
@@ -475,12 +477,12 @@ def test_a_state_of_another_index_or_cut_off_is_refused(make: Make) -> None:
         intake.drop()
         intake.drop()
     assert other.txn.scan(TASKS, b"", None, 9) == [(b"kept", b"value of kept")]
-    take(other, pieces, 5)
+    install_snapshot(other, pieces, 5)
     assert other.checkpointed_index == 5
 
 
-def test_a_copy_ends_when_it_is_over_its_time_or_closed(make: Make, clock: VirtualClock) -> None:
-    store = make()
+def test_copy_aborts_after_timeout_or_close(new_store: StoreFactory, clock: VirtualClock) -> None:
+    store = new_store()
     for number in range(3000):
         store.txn.put(TASKS, b"%04d" % number, bytes(1000))
     store.checkpoint(1)
@@ -491,10 +493,10 @@ def test_a_copy_ends_when_it_is_over_its_time_or_closed(make: Make, clock: Virtu
     closed.close()
     clock.advance_ms(1_000)
     store.checkpoint(2)
-    for one in (copy, closed):
+    for reader in (copy, closed):
         with pytest.raises(CopyAborted):
-            one.read()
-        one.close()
+            reader.read()
+        reader.close()
     assert (store.statistics().readers, store.statistics().readers_ended) == (0, 1)
     copy = store.copy(1_000)
     copy.read()
@@ -503,8 +505,8 @@ def test_a_copy_ends_when_it_is_over_its_time_or_closed(make: Make, clock: Virtu
         copy.read()
 
 
-def test_copies_are_bounded_in_number(make: Make) -> None:
-    store = make()
+def test_number_of_copies_is_limited(new_store: StoreFactory) -> None:
+    store = new_store()
     copies = [store.copy(1_000) for _ in range(READERS_MAX)]
     with pytest.raises(Backpressure):
         store.copy(1_000)

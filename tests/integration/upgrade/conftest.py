@@ -14,7 +14,7 @@ __all__ = ["ground", "old", "quiet"]
 
 @attrs.frozen
 class Old:
-    """A release, and the folder with its code."""
+    """A release and the directory that contains its code."""
 
     release: released.Release
     code: Path

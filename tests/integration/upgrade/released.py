@@ -1,4 +1,4 @@
-"""The code that was released, out of this repository's own history, to be run beside today's."""
+"""Extracts released versions of tq from the Git history, so that tests can run them alongside the current code."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ THIRD = Release("440c2742", 4, has_workflows=True, has_steps=True)  # 0.3.0: ste
 RELEASES = [FIRST, SECOND, THIRD]
 
 
-def unpack(folder: Path, commit: str) -> Path:
-    """Into ``folder``, which then belongs at the front of PYTHONPATH. Skips the
-    test where the history ends before it."""
-    packed = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, capture_output=True, check=False, timeout=60)
-    if packed.returncode:
-        pytest.skip(
-            f"the history of this clone has no commit {commit} (git fetch --unshallow): {packed.stderr.decode()}"
-        )
-    with tarfile.open(fileobj=BytesIO(packed.stdout)) as archive:
-        unpack_all(archive, folder)
-    return folder
+def unpack(directory: Path, commit: str) -> Path:
+    """Extract a commit's ``tq`` package into ``directory``, which the caller puts first on ``PYTHONPATH``.
+
+    Skips the test if this clone does not have the commit.
+    """
+    process = subprocess.run(["git", "archive", commit, "tq"], cwd=ROOT, capture_output=True, check=False, timeout=60)
+    if process.returncode:
+        pytest.skip(f"this clone does not have commit {commit}; run `git fetch --unshallow`: {process.stderr.decode()}")
+    with tarfile.open(fileobj=BytesIO(process.stdout)) as archive:
+        unpack_all(archive, directory)
+    return directory

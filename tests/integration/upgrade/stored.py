@@ -1,9 +1,8 @@
-"""Data directories and backups as released versions left them:
-``python -m tests.integration.upgrade.stored COMMIT`` keeps those of a release.
+"""Archives a data directory and a backup written by a release: ``python -m tests.integration.upgrade.stored COMMIT``.
 
-Each directory stands in ``stored/`` as an archive, with the state's digest by the code that wrote it, each backup in
-``backups/``, and they are never made anew. They are small, and hold a task in each state (life.py), so they show what a
-version stores after its code is out of reach.
+Data directories go to ``stored/``, with the state digest that the release computed. Backups go to ``backups/``. Never
+regenerate them. They are small and contain a task in each state, so they test a release's format even when its code is
+unavailable.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from tests.integration.upgrade import life, life_of_workflows, released
+from tests.integration.upgrade import basic_workload, released, workflow_workload
 from tests.integration.upgrade.suspended import suspend_orders
 from tq import Client
 from tq.bench.processes import TQ_COMMAND, Broker, Sandbox
@@ -23,8 +22,8 @@ from tq.bench.processes import TQ_COMMAND, Broker, Sandbox
 FOLDER = Path(__file__).parent / "stored"
 BACKUPS = Path(__file__).parent / "backups"
 STATE = "state"
-"""A file in the data directory: applied index, digest."""
-TELL_STATE = """
+"""The file in the data directory that contains the applied index and the digest."""
+PRINT_STATE = """
 import sys
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
@@ -36,7 +35,7 @@ store.close()
 """
 
 
-def keep(release: released.Release) -> Path:
+def archive_release(release: released.Release) -> Path:
     with Sandbox("tq-stored-") as ground, tempfile.TemporaryDirectory() as folder:
         code = released.unpack(Path(folder), release.commit)
         broker = ground.broker({"limits": {"disk_free_min_bytes": 0}, "http": {}}, name="n1")
@@ -45,37 +44,37 @@ def keep(release: released.Release) -> Path:
             broker.environ["TQ_HTTP__LISTEN"] = ""
         broker.start_ready()
         with Client(broker.address) as client:
-            life.live(client, "life")
+            basic_workload.populate(client, "life")
             if release.has_workflows:
-                life_of_workflows.live(client, "flows")
+                workflow_workload.populate(client, "flows")
                 if release.has_steps:
                     suspend_orders(ground, broker.address, code)
-                _keep_backup(release, broker, code)
+                _archive_backup(release, broker, code)
         assert broker.stop() == 0, broker.tail()
         state = subprocess.run(
-            [sys.executable, "-P", "-c", TELL_STATE, str(broker.data), str(code)], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
+            [sys.executable, "-P", "-c", PRINT_STATE, str(broker.data), str(code)], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
         )  # fmt: skip
         (broker.data / STATE).write_bytes(state.stdout)
         FOLDER.mkdir(exist_ok=True)
         path = FOLDER / f"{release.commit}.tar.xz"
         with tarfile.open(path, "w:xz") as archive:
-            archive.add(broker.data, "data", filter=_nobodys)
+            archive.add(broker.data, "data", filter=_clear_owner)
     return path
 
 
-def _keep_backup(release: released.Release, broker: Broker, code: Path) -> None:
-    made = subprocess.run(
+def _archive_backup(release: released.Release, broker: Broker, code: Path) -> None:
+    process = subprocess.run(
         [*TQ_COMMAND, "backup", "-", "--brokers", broker.address], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
     )  # fmt: skip
     with lzma.open(BACKUPS / f"{release.commit}.xz", "wb") as stream:
-        stream.write(made.stdout)
+        stream.write(process.stdout)
 
 
-def _nobodys(member: tarfile.TarInfo) -> tarfile.TarInfo:
+def _clear_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     member.uid = member.gid = 0
     member.uname = member.gname = ""
     return member
 
 
 if __name__ == "__main__":
-    print(keep(next(release for release in released.RELEASES if release.commit == sys.argv[1])))
+    print(archive_release(next(release for release in released.RELEASES if release.commit == sys.argv[1])))

@@ -62,11 +62,11 @@ def server() -> Iterator[Server]:
 
 def python(code: Path, folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     environ = {"PYTHONPATH": f"{code}:{folder}", "DJANGO_SETTINGS_MODULE": "settings"}
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-P", *arguments], env=environ, capture_output=True, text=True, timeout=120, check=False
     )
-    assert done.returncode == 0, done.stderr
-    return done
+    assert process.returncode == 0, process.stderr
+    return process
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])

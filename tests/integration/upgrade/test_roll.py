@@ -1,4 +1,4 @@
-"""``tq cluster roll`` from a release to today's code, as an operator types it, while tasks come and are done."""
+"""Upgrades a release to the current code with ``tq cluster roll`` while tasks are submitted and run."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tq.bench.processes import pause_while_alive
 pytestmark = pytest.mark.parametrize("old", [released.SECOND], ids=["25ce1269"], indirect=True)
 
 
-class Site:
-    """Three nodes whose machines start a broker again when it has ended, as systemd does, and a worker.
+class Deployment:
+    """A worker and three nodes whose brokers restart after they exit, as under systemd.
 
     Attributes:
-        broken: nodes on which the new version does not start.
-        accepted: ids of tasks.
+        broken: The nodes on which the new version fails to start.
+        accepted: The IDs of the accepted tasks.
     """
 
     def __init__(self, ground: Sandbox, old: Old) -> None:
@@ -43,23 +43,26 @@ class Site:
         self.accepted: list[str] = []
 
     def roll(self, client: Client, *arguments: str) -> tuple[int, str]:
-        """Exit code, and what was said. Meanwhile tasks come, and who was stopped starts with today's code."""
-        said = self.folder / "roll.txt"
-        with said.open("wb") as out:
-            rolling = subprocess.Popen(
+        """Run the command and return its exit status and output.
+
+        Meanwhile, submit tasks and restart stopped brokers with the current code.
+        """
+        output = self.folder / "roll.txt"
+        with output.open("wb") as out:
+            process = subprocess.Popen(
                 [*TQ_COMMAND, "cluster", "roll", *arguments, "--yes", "--brokers", self.brokers], stderr=out
             )
         try:
-            while rolling.poll() is None:
+            while process.poll() is None:
                 self.accepted.append(client.submit("echo", b"x").id)
                 for node in self.nodes:
                     if not node.alive and node.name not in self.broken:
                         self.start(node)
                 pause_while_alive(self.worker)
         finally:
-            rolling.kill()
-            rolling.wait()
-        return rolling.returncode, said.read_text()
+            process.kill()
+            process.wait()
+        return process.returncode, output.read_text()
 
     def start(self, node: Broker) -> None:
         use_version(node, None)
@@ -73,42 +76,42 @@ class Site:
     def command(self) -> str:
         return f"kill $(cat {self.folder}/{{id}}.pid)"
 
-    def count(self, client: Client) -> None:
-        """Each task that was accepted was done, once, and there is no other."""
-        eventually("all is done", lambda: not client.list(state="live").tasks, self.worker, WAIT_S)
-        done = list(client.list_all())
-        assert sorted(task.id for task in done) == sorted(self.accepted)
-        assert {(task.state, task.attempt) for task in done} == {("completed", 1)}
+    def verify_tasks(self, client: Client) -> None:
+        """Assert that exactly the accepted tasks exist, and that each completed on its first attempt."""
+        eventually("all tasks have finished", lambda: not client.list(state="live").tasks, self.worker, WAIT_S)
+        tasks = list(client.list_all())
+        assert sorted(task.id for task in tasks) == sorted(self.accepted)
+        assert {(task.state, task.attempt) for task in tasks} == {("completed", 1)}
 
 
-def test_no_task_is_lost_or_done_twice_and_then_the_cluster_grows(ground: Sandbox, old: Old) -> None:
-    site = Site(ground, old)
-    with Client(site.brokers, timeout=WAIT_S) as client:
+def test_roll_loses_no_task_and_cluster_can_grow(ground: Sandbox, old: Old) -> None:
+    deployment = Deployment(ground, old)
+    with Client(deployment.brokers, timeout=WAIT_S) as client:
         leader = client.cluster_status()["cluster"]["leader"]
-        code, said = site.roll(client, site.command)
-        assert code == 0, said
-        assert re.findall(r"^(n\d) restarted .* up to date after", said, re.MULTILINE)[-1] == leader
-        assert [node.starts for node in site.nodes] == [2, 2, 2]
-        new = nodes_of(ground, ["n4"], site.nodes)
-        assert "n4 is a non-voting follower, on standby" in add(new, site.nodes[0])
-        site.accepted.append(client.submit("echo", b"of four").id)
-        site.count(client)
+        code, output = deployment.roll(client, deployment.command)
+        assert code == 0, output
+        assert re.findall(r"^(n\d) restarted .* up to date after", output, re.MULTILINE)[-1] == leader
+        assert [node.starts for node in deployment.nodes] == [2, 2, 2]
+        new = nodes_of(ground, ["n4"], deployment.nodes)
+        assert "n4 is a non-voting follower, on standby" in add(new, deployment.nodes[0])
+        deployment.accepted.append(client.submit("echo", b"of four").id)
+        deployment.verify_tasks(client)
 
 
-def test_a_new_version_that_does_not_start_costs_one_node(ground: Sandbox, old: Old) -> None:
-    site = Site(ground, old)
-    with Client(site.brokers, timeout=WAIT_S) as client:
+def test_roll_stops_at_first_node_that_fails_to_start(ground: Sandbox, old: Old) -> None:
+    deployment = Deployment(ground, old)
+    with Client(deployment.brokers, timeout=WAIT_S) as client:
         client.transfer_leadership("n3")
-        site.broken = {"n1"}
-        code, said = site.roll(client, site.command, "--within", "5s")
+        deployment.broken = {"n1"}
+        code, output = deployment.roll(client, deployment.command, "--within", "5s")
         assert code == 1
-        assert "not up to date within 5s: n1 cannot be reached: " in said
-        assert "Leader: n3" in said
-        assert [node.starts for node in site.nodes] == [1, 1, 1]
-        site.accepted.append(client.submit("echo", b"two go on").id)
+        assert "not up to date within 5s: n1 cannot be reached: " in output
+        assert "Leader: n3" in output
+        assert [node.starts for node in deployment.nodes] == [1, 1, 1]
+        deployment.accepted.append(client.submit("echo", b"two go on").id)
 
-        site.broken = set()
-        _, again = said.split("resume with: ")
-        code, said = site.roll(client, *shlex.split(again)[3:])
-        assert code == 0, said
-        site.count(client)
+        deployment.broken = set()
+        _, resume_command = output.split("resume with: ")
+        code, output = deployment.roll(client, *shlex.split(resume_command)[3:])
+        assert code == 0, output
+        deployment.verify_tasks(client)

@@ -1,4 +1,4 @@
-"""What each release left on the disk is read by today's code, and means the same."""
+"""The current code reads each release's data directory and gets the same state."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def told(data: Path) -> tuple[int, str]:
-    """Applied index and digest, by the code that wrote them."""
+def recorded_state(data: Path) -> tuple[int, str]:
+    """Return the applied index and the digest that the release recorded."""
     index, digest = (data / STATE).read_text().split()
     return int(index), digest
 
 
-def test_the_store_has_the_state_that_it_had(data: Path) -> None:
+def test_store_has_recorded_digest(data: Path) -> None:
     store = LmdbStore.open(RealDisk(str(data)), "store", RealClock())
     try:
-        assert (store.checkpointed_index, state_digest(store.txn).hex()) == told(data)
+        assert (store.checkpointed_index, state_digest(store.txn).hex()) == recorded_state(data)
     finally:
         store.close()
 
 
-def test_the_log_gives_the_state_that_it_gave(data: Path) -> None:
-    last_index, digest = told(data)
+def test_log_replay_produces_recorded_digest(data: Path) -> None:
+    last_index, digest = recorded_state(data)
     disk, clock = RealDisk(str(data)), VirtualClock()
     record = bootstrap.read_identity(disk)
     assert record is not None
@@ -67,7 +67,7 @@ def test_the_log_gives_the_state_that_it_gave(data: Path) -> None:
     assert state_digest(store.txn).hex() == digest
 
 
-def test_a_new_cluster_begins_with_it(data: Path, tmp_path: Path) -> None:
+def test_data_directory_restores_into_new_cluster(data: Path, tmp_path: Path) -> None:
     with read_tasks.open_state(str(data)) as txn:
         tasks = {row["id"] for row in read_tasks.iter_tasks(txn, {})}
     disk = RealDisk(str(tmp_path / "new"))

@@ -1,4 +1,4 @@
-"""A backup of each release is restored by today's code. The files are never made anew."""
+"""The current code restores each release's backup. Never regenerate the backup files."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ TASKS = {
 }  # fmt: skip
 
 
-def test_each_is_tried() -> None:
+def test_every_backup_has_expected_counts() -> None:
     assert {path.stem for path in BACKUPS.iterdir()} == set(TASKS)
 
 
 @pytest.mark.parametrize("name", TASKS)
-def test_it_is_restored(name: str, tmp_path: Path) -> None:
+def test_backup_restores_all_tasks(name: str, tmp_path: Path) -> None:
     disk = RealDisk(str(tmp_path))
     disk.lock()
     with lzma.open(BACKUPS / f"{name}.xz") as stream:

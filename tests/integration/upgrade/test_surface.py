@@ -1,5 +1,8 @@
-"""Programs, scripts and configurations that were written for a release find all that they use: names, parameters at
-their places, options, settings, HTTP routes and fields, messages. What is new need not be given."""
+"""Programs, scripts and configuration files written for a release still work.
+
+Every name, parameter position, option, setting, HTTP route, HTTP field and protocol message must still exist, and
+everything new must be optional.
+"""
 
 from __future__ import annotations
 
@@ -13,33 +16,39 @@ import pytest
 from tests.integration.upgrade.conftest import Old
 
 Surface = dict[str, list[str]]
-MADE_BY_TQ = {"tq.AsyncEvents()", "tq.Events()", "tq.contrib.django.OnCommit()"}
-"""Programs get these and do not make them."""
+CONSTRUCTED_BY_TQ = {"tq.AsyncEvents()", "tq.Events()", "tq.contrib.django.OnCommit()"}
+"""Classes that tq returns and that programs never construct."""
 
 
 def surface(code: Path | None) -> tuple[Surface, Surface]:
     script = Path(__file__).with_name("surface.py")
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-P", str(script)], env={} if code is None else {"PYTHONPATH": str(code)},
         capture_output=True, check=False, timeout=60,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr.decode()
-    offers, asks = json.loads(done.stdout)
-    return offers, asks
+    assert process.returncode == 0, process.stderr.decode()
+    offered, required = json.loads(process.stdout)
+    return offered, required
 
 
 @pytest.fixture(scope="module")
-def today() -> tuple[Surface, Surface]:
+def current_surface() -> tuple[Surface, Surface]:
     return surface(None)
 
 
-def test_all_that_a_release_offered_is_there(old: Old, today: tuple[Surface, Surface]) -> None:
-    offers, asks = surface(old.code)
-    gone = {place: missing for place, names in offers.items() if (missing := set(names) - {*today[0].get(place, ())})}
-    assert gone == {}
-    asked = {
-        place: more
-        for place, names in today[1].items()
-        if place in offers and place not in MADE_BY_TQ and (more := {*names} - {*asks.get(place, ())})
+def test_public_interface_is_backward_compatible(old: Old, current_surface: tuple[Surface, Surface]) -> None:
+    offered, required = surface(old.code)
+    removed = {
+        location: missing
+        for location, names in offered.items()
+        if (missing := set(names) - {*current_surface[0].get(location, ())})
     }
-    assert asked == {}
+    assert removed == {}
+    newly_required = {
+        location: added
+        for location, names in current_surface[1].items()
+        if location in offered
+        and location not in CONSTRUCTED_BY_TQ
+        and (added := {*names} - {*required.get(location, ())})
+    }
+    assert newly_required == {}

@@ -1,4 +1,4 @@
-"""Tasks for workers and submitters of both versions."""
+"""Tasks that workers and clients of every version can use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def fetch(url: str) -> str:
 
 
 def use() -> None:
-    """Raises if a worker does not do them as it should."""
+    """Submit the tasks and check their results."""
     handles = [add.submit(number, 1) for number in range(20)]
     assert [handle.result(timeout=30) for handle in handles] == list(range(1, 21))
     assert fetch.submit("there").result(timeout=30) == "there at attempt 2"

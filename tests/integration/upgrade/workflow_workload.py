@@ -1,8 +1,8 @@
-"""What a client can have done at a broker since 0.2.0, beside ``life.py``: ``python life_of_workflows.py ADDRESS``.
+"""A client workload for the features added in 0.2.0. Run it as ``python workflow_workload.py ADDRESS``.
 
-As ``life.py`` it imports nothing but ``tq``, since the tests run it with released code, too. ``live`` leaves workflows
-in the middle of their work, schedules, limits, keys, notes and the audit of all that; ``look`` says whether they are
-as they were left, and ``go_on`` brings them to their end.
+It also runs against old releases, so it imports only ``tq``. ``populate`` creates unfinished workflows, schedules,
+limits, API keys, notes and audit records. ``verify`` checks that they are unchanged, and ``finish`` continues the
+workflows.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from tq import After, Client, Debounce, GroupSpec, TaskSpec, Unique
 HOUR_S = 3_600
 
 
-def live(client: Client, name: str) -> dict[str, str]:
-    """``name`` keeps the queues and keys of two lives apart. Returns ids by what became of them."""
+def populate(client: Client, name: str) -> dict[str, str]:
+    """Create the state and return IDs by outcome. ``name`` prefixes the queues and keys of this run."""
     queue = f"{name}-flow"
     session = client.register_worker(["part"], [queue], name=f"{name}-flow-worker")
 
     def run(count: int) -> list[str]:
-        """Each completes with its own payload."""
-        done: list[str] = []
-        while len(done) < count:
-            grants = session.claim(count - len(done), wait=10)
-            assert grants, f"{count - len(done)} tasks do not come"
+        """Claim ``count`` tasks and complete each with its payload as the result."""
+        completed: list[str] = []
+        while len(completed) < count:
+            grants = session.claim(count - len(completed), wait=10)
+            assert grants, f"{count - len(completed)} tasks were not granted"
             for grant in grants:
                 assert session.complete(grant, grant.spec.payload) == "applied"
-                done.append(grant.id)
-        return done
+                completed.append(grant.id)
+        return completed
 
-    # a chain whose first step completed, and one whose first step failed for good
+    # One chain whose first task completed, and one whose first task is dead.
     first = client.submit("part", b"1", queue=queue).id
     assert run(1) == [first]
     second = client.submit("part", b"2", queue=queue, depends_on=[After(first, result_to="")], delay=HOUR_S).id
@@ -42,7 +42,7 @@ def live(client: Client, name: str) -> dict[str, str]:
     session.fail(grant, "Bad", permanent=True)
     skipped = client.submit("part", b"5", queue=queue, depends_on=[dead]).id
 
-    # a group of which one member is done, one waits and one will come; and what follows it
+    # An open group with one completed and one scheduled member, and a task that depends on the group.
     group, members = str(uuid4()), [str(uuid4()) for _ in range(2)]
     then = str(uuid4())
     client.submit_groups(
@@ -55,7 +55,7 @@ def live(client: Client, name: str) -> dict[str, str]:
     )
     assert run(1) == [members[0]]
 
-    # limits, turns and keys of tasks
+    # Queue limits, fairness, ordering and deduplication.
     client.set_queue(f"{name}-limited", concurrency=2, rate="50/s", wait_max=60, by="ana")
     limited = [
         client.submit(
@@ -71,8 +71,8 @@ def live(client: Client, name: str) -> dict[str, str]:
     client.set_cron(f"{name}-nightly", "0 3 * * *", "part", b"9", tz="Europe/Berlin", queue=queue, by="ana")
     client.set_cron(f"{name}-rare", "@yearly", "part", queue=queue, overlap="queue")
     client.pause_cron(f"{name}-rare", by="ben")
-    ran = client.run_cron(f"{name}-nightly")
-    assert run(1) == [ran]
+    cron_task = client.run_cron(f"{name}-nightly")
+    assert run(1) == [cron_task]
 
     client.change_notes([("set", f"{name}-note", b"remembered", HOUR_S), ("count", f"{name}-count", "one", HOUR_S)])
     key = client.create_key(f"{name}-key", "viewer", queues=[queue])
@@ -82,16 +82,16 @@ def live(client: Client, name: str) -> dict[str, str]:
         "completed": first, "scheduled": second, "waiting": third, "dead": dead, "skipped": skipped, "running": group,
         "member": members[1], "then": then, "pending": limited[0], "replaced": replaced, "late": late,
     }  # fmt: skip
-    look(client, name, ids)
+    verify(client, name, ids)
     return ids
 
 
-def look(client: Client, name: str, ids: dict[str, str]) -> None:
-    """Whether all is as ``live`` left it."""
+def verify(client: Client, name: str, ids: dict[str, str]) -> None:
+    """Assert that everything is still as ``populate`` left it."""
     states = {"member": "scheduled", "then": "waiting", "replaced": "cancelled", "late": "scheduled"}
-    for what, id in ids.items():
-        found = client.group(id) if what == "running" else client.get(id)
-        assert found.state == states.get(what, what), f"{what}: {found}"
+    for label, id in ids.items():
+        info = client.group(id) if label == "running" else client.get(id)
+        assert info.state == states.get(label, label), f"{label}: {info}"
     group = client.group(ids["running"])
     assert (group.total, group.members["completed"], group.is_open) == (2, 1, True), group
     assert {cron.name for cron in client.crons()} >= {f"{name}-nightly", f"{name}-rare"}
@@ -105,20 +105,20 @@ def look(client: Client, name: str, ids: dict[str, str]) -> None:
     assert settings.length == 4, settings
 
 
-def go_on(client: Client, name: str, ids: dict[str, str]) -> None:
-    """The workflows end as they would have at the broker that has taken them."""
+def finish(client: Client, name: str, ids: dict[str, str]) -> None:
+    """Continue the workflows, and check that they behave as on the broker that accepted them."""
     queue = f"{name}-flow"
-    client.submit_groups([], [GroupSpec(ids["running"])])  # closed: nothing more comes
+    client.submit_groups([], [GroupSpec(ids["running"])])  # Close the group.
     assert client.retry(ids["dead"]) == "pending"
     session = client.register_worker(["part"], [queue], name=f"{name}-goes-on")
     [grant] = session.claim(1, wait=10)
     assert grant.id == ids["dead"]
     assert session.complete(grant) == "applied"
     [grant] = session.claim(1, wait=10)
-    assert grant.id == ids["skipped"], "what was skipped comes back with what it waited for"
+    assert grant.id == ids["skipped"], "retrying a task must revive its skipped dependents"
     assert session.complete(grant) == "applied"
 
 
 if __name__ == "__main__":
     with Client(sys.argv[1]) as client:
-        print(json.dumps(live(client, "flows")))
+        print(json.dumps(populate(client, "flows")))

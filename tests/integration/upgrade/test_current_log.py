@@ -1,5 +1,7 @@
-"""What brokers of today write, applied by the code of each release: each entry leads both to the same state, so
-that nodes of a cluster that is being upgraded never differ."""
+"""Each release applies a log written by current brokers and must reach the same state after every entry.
+
+Otherwise, the replicas would diverge during a rolling upgrade.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,12 @@ from tq.statemachine.apply import StateMachine
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
-STORIES = 200 if os.environ.get("TQ_LONG") == "1" else 3
-SEEDS = [seed for seed in range(1, 4 * STORIES) if seed % 5 != 3]  # in those nodes come, which old ones do not allow
-WITH_KEYS = [seed for seed in SEEDS if not seed % 2][:STORIES]
-"""Every other seed has a cluster with keys, workflows and schedules, which the first release does not know."""
-WITHOUT = [seed for seed in SEEDS if seed % 2][:STORIES]
+SCENARIOS = 200 if os.environ.get("TQ_LONG") == "1" else 3
+# The excluded seeds add nodes, which old releases do not support.
+SEEDS = [seed for seed in range(1, 4 * SCENARIOS) if seed % 5 != 3]
+WORKFLOW_SEEDS = [seed for seed in SEEDS if not seed % 2][:SCENARIOS]
+"""Even seeds use API keys, workflows and schedules, which 0.1.0 does not support."""
+BASIC_SEEDS = [seed for seed in SEEDS if seed % 2][:SCENARIOS]
 APPLY = """
 import sys
 import cbor2
@@ -47,14 +50,18 @@ for index, data in entries:
 @pytest.mark.usefixtures("quiet")
 @pytest.mark.parametrize(
     ("old", "seed"),
-    [(release, seed) for release in released.RELEASES for seed in (WITH_KEYS if release.has_workflows else WITHOUT)],
+    [
+        (release, seed)
+        for release in released.RELEASES
+        for seed in (WORKFLOW_SEEDS if release.has_workflows else BASIC_SEEDS)
+    ],
     indirect=["old"],
     ids=lambda value: getattr(value, "commit", value),
 )
-def test_a_release_makes_the_same_of_it(seed: int, old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_release_applies_current_log_identically(seed: int, old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         FormatGate, "supported_range", lambda _self: [1, old.release.formats]
-    )  # an old node is there yet
+    )  # as if the cluster still had an old node
     cluster = play(seed).cluster
     broker = next(iter(cluster.hosts.values())).broker
     assert broker is not None
@@ -66,9 +73,9 @@ def test_a_release_makes_the_same_of_it(seed: int, old: Old, monkeypatch: pytest
     for index, data in entries:
         machine.apply(index, data)
         digests.append(state_digest(store.txn).hex())
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-P", "-c", APPLY, str(old.code)], env={"PYTHONPATH": str(old.code)},
         input=cbor2.dumps([attrs.astuple(settings), entries]), capture_output=True, check=False, timeout=300,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr.decode()
-    assert done.stdout.decode().split() == digests
+    assert process.returncode == 0, process.stderr.decode()
+    assert process.stdout.decode().split() == digests

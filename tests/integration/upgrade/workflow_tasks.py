@@ -1,4 +1,4 @@
-"""Tasks for workers and submitters of all versions since 0.2.0, beside ``work.py``."""
+"""Workflow tasks that workers and clients of every version since 0.2.0 can use."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def nightly() -> str:
 
 
 def use() -> None:
-    """Raises if a worker does not do them as it should."""
+    """Submit the tasks and check their results."""
     assert group(read.task(url) for url in ("a", "bcd")).submit().results(timeout=30) == [Page("a", 1), Page("bcd", 3)]
     assert site.submit(["a", "bcd"]).result(timeout=30) == 4
     breaks.task("there").on_failure(tell, "ana").submit()

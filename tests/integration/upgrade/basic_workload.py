@@ -1,7 +1,7 @@
-"""Everything that a client can have done at a broker, with what all versions have: ``python life.py ADDRESS``.
+"""A client workload that uses only features of every release. Run it as ``python basic_workload.py ADDRESS``.
 
-The tests run it with the code of the first release and with that of today, so it imports nothing but ``tq``. It looks
-at the answers itself; it prints the ids by what became of the tasks.
+It also runs against old releases, so it imports only ``tq``. It checks the responses and prints the task IDs by
+outcome.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ QUEUES = ["mail", "images", "slow"]
 RUNS = "running"
 
 
-def live(client: Client, name: str) -> dict[str, str]:
-    """A task in each state, and one that is gone. ``name`` keeps the queues and keys of two lives apart."""
+def populate(client: Client, name: str) -> dict[str, str]:
+    """Create a task in each state, and purge one. ``name`` prefixes the queues and keys of this run."""
     mail, images, slow = (f"{name}-{queue}" for queue in QUEUES)
     retry = Retry(max_attempts=3, backoff_base=3_600, jitter=0)
     ids = {
@@ -50,7 +50,7 @@ def live(client: Client, name: str) -> dict[str, str]:
     except StaleFence:
         pass
     else:
-        raise AssertionError("an outcome of a task that was given back was taken")
+        raise AssertionError("the broker accepted an outcome for a released task")
     (running,) = session.claim(1, wait=10, queues=[images])
     session.checkpoint(running, b"a part")
 
@@ -62,15 +62,15 @@ def live(client: Client, name: str) -> dict[str, str]:
     except NotFound:
         pass
     else:
-        raise AssertionError("a purged task is still there")
+        raise AssertionError("a purged task still exists")
     try:
         client.retry(ids["completed"])
     except InvalidState:
         pass
     else:
         raise AssertionError("a completed task was retried")
-    again = client.submit_many([TaskSpec("work", queue=f"{name}-bulk") for _ in range(20)])
-    client.cancel_many([task.id for task in again])
+    bulk = client.submit_many([TaskSpec("work", queue=f"{name}-bulk") for _ in range(20)])
+    client.cancel_many([task.id for task in bulk])
     assert client.purge_where(queue=f"{name}-bulk", limit=15).done == 15
 
     client.pause(mail, "the provider is down", by="ana")
@@ -80,21 +80,21 @@ def live(client: Client, name: str) -> dict[str, str]:
     except QueueFull:
         pass
     else:
-        raise AssertionError("a full queue took a task")
+        raise AssertionError("a full queue accepted a task")
     assert client.wait(ids["expired"], 10).state == "expired"
     assert "paused" in client.explain(ids["released"]).why
-    look(client, ids)
+    verify(client, ids)
     return ids
 
 
-def look(client: Client, ids: dict[str, str]) -> None:
-    """Whether all tasks are as ``live`` left them."""
+def verify(client: Client, ids: dict[str, str]) -> None:
+    """Assert that all tasks are still in the states that ``populate`` left them in."""
     states = {"released": "pending", "delayed": "scheduled"}
-    for what, id in ids.items():
-        if what != "purged":
-            assert client.get(id).state == states.get(what, what), f"{what}: {client.get(id)}"
+    for label, id in ids.items():
+        if label != "purged":
+            assert client.get(id).state == states.get(label, label), f"{label}: {client.get(id)}"
 
 
 if __name__ == "__main__":
     with Client(sys.argv[1]) as client:
-        print(json.dumps(live(client, "life")))
+        print(json.dumps(populate(client, "life")))
