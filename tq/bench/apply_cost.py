@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from tq.model.positions import GRANT_FENCE, GRANT_SPEC
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.apply import StateMachine, encode_entry
@@ -50,7 +51,7 @@ class ApplyBenchmark:
             self._apply("submit", c.Submit(specs[start : start + SUBMIT_BATCH]))
         while grants := self._apply("claim", c.Claim(SESSION, self._index, [], CLAIM_BATCH)):
             assert isinstance(grants, list)
-            items = [[grant[0][2:18], grant[3], 0, ["text/plain", b"ok"]] for grant in grants]
+            items = [[grant[GRANT_SPEC][2:18], grant[GRANT_FENCE], 0, ["text/plain", b"ok"]] for grant in grants]
             self._apply("report", c.Report(SESSION, items, 1))
         return {kind: spent_s * 1e6 / tasks for kind, spent_s in self.spent_s.items()}
 

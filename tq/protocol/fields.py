@@ -19,6 +19,7 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
 from tq.model.cbor import require_plain
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, FOLLOW, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT, ITEM_FENCE, ITEM_ID
 from tq.protocol.diagnostic import diagnostic
 
 Check = Callable[[Any], None]
@@ -362,7 +363,7 @@ def leases(field: str) -> Check:
         for item in value:
             if type(item) is not list or len(item) != 2:
                 raise_wrong_type(f"an item of {field}", item, "[id, fence]")
-            check_lease(field, item[0], item[1])
+            check_lease(field, item[ITEM_ID], item[ITEM_FENCE])
 
     return with_item_index(check)
 
@@ -503,10 +504,17 @@ def promise_outcome(field: str) -> Check:
 
 
 def _check_result(item_field: str, body: Any) -> None:
-    if type(body) is not list or len(body) != 2 or type(body[0]) is not str or type(body[1]) is not bytes:
+    if (
+        type(body) is not list
+        or len(body) != 2
+        or type(body[COMPLETE_CONTENT_TYPE]) is not str
+        or type(body[COMPLETE_RESULT]) is not bytes
+    ):
         raise_wrong_type(f"the result in {item_field}", body, "[content type, bytes]")
-    if len(body[0]) > limits.CONTENT_TYPE_CHARS_MAX:
+    if len(body[COMPLETE_CONTENT_TYPE]) > limits.CONTENT_TYPE_CHARS_MAX:
         bound = f"a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
-        raise build_range_error(f"the content type in {item_field}", body[0], bound)
-    if len(body[1]) > limits.RESULT_BYTES_MAX:
-        raise PayloadTooLarge.of("result", len(body[1]), limits.RESULT_BYTES_MAX, f"the result in {item_field}")
+        raise build_range_error(f"the content type in {item_field}", body[COMPLETE_CONTENT_TYPE], bound)
+    if len(body[COMPLETE_RESULT]) > limits.RESULT_BYTES_MAX:
+        raise PayloadTooLarge.of(
+            "result", len(body[COMPLETE_RESULT]), limits.RESULT_BYTES_MAX, f"the result in {item_field}"
+        )

@@ -8,6 +8,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model.enums import COMPLETE, FAIL, FOLLOW, WAIT
+from tq.model.positions import COMPLETE_RESULT, FAIL_ERROR, WAIT_AWAITED, WAIT_OTHER_CHILDREN
 
 AttemptOutcome = tuple[int, Any]
 """An attempt's ``(outcome, body)``."""
@@ -58,12 +59,16 @@ def estimate_size(item: OutcomeItem) -> int:
     if body.__class__ is not list:
         return ITEM_BYTES
     if outcome == COMPLETE:
-        return ITEM_BYTES + len(body[1])
+        return ITEM_BYTES + len(body[COMPLETE_RESULT])
     if outcome == FOLLOW:
         return 2 * ITEM_BYTES
     if outcome == WAIT:
-        return ITEM_BYTES + AWAITED_BYTES * len(body[0]) + limits.ID_BYTES * sum(map(len, body[3:]))
-    return ITEM_BYTES + min(4 * sum(map(len, body[0])), limits.ERROR_TEXT_BYTES_MAX)
+        return (
+            ITEM_BYTES
+            + AWAITED_BYTES * len(body[WAIT_AWAITED])
+            + limits.ID_BYTES * sum(map(len, body[WAIT_OTHER_CHILDREN:]))
+        )
+    return ITEM_BYTES + min(4 * sum(map(len, body[FAIL_ERROR])), limits.ERROR_TEXT_BYTES_MAX)
 
 
 def count_fitting(sizes: Iterable[int]) -> int:

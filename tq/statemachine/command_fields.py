@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final
 
 from tq import limits
 from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
+from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.statemachine.settings import CRASHES_MAX_LIMIT
 
 Check = Callable[[Any], bool]
@@ -94,9 +95,9 @@ def is_promise_outcome(value: Any) -> bool:
     return (
         outcome == COMPLETE
         and is_named_value(body)
-        and is_bytes(body[1])
-        and len(body[0]) <= limits.CONTENT_TYPE_CHARS_MAX
-        and len(body[1]) <= limits.RESULT_BYTES_MAX
+        and is_bytes(body[COMPLETE_RESULT])
+        and len(body[COMPLETE_CONTENT_TYPE]) <= limits.CONTENT_TYPE_CHARS_MAX
+        and len(body[COMPLETE_RESULT]) <= limits.RESULT_BYTES_MAX
     )
 
 

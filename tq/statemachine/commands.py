@@ -20,6 +20,7 @@ import attrs
 
 from tq import limits
 from tq.model.enums import FAIL, FOLLOW, UNSTARTED, WAIT
+from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as format_of_settings
@@ -217,13 +218,18 @@ class Report(Command):
     @property
     def format(self) -> int:
         items: list[list[Any]] = self.items
-        outcomes = {item[2] for item in items}
+        outcomes = {item[ITEM_OUTCOME] for item in items}
         outcome_format = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
-        return max([outcome_format, *[FORMAT_BY_FAIL_LENGTH[len(item[3])] for item in items if item[2] == FAIL]])
+        return max(
+            [
+                outcome_format,
+                *[FORMAT_BY_FAIL_LENGTH[len(item[ITEM_BODY])] for item in items if item[ITEM_OUTCOME] == FAIL],
+            ]
+        )
 
     @property
     def preferred_format(self) -> int:
-        return WORKFLOW_RULES_FORMAT if FOLLOW in [item[2] for item in self.items] else self.format
+        return WORKFLOW_RULES_FORMAT if FOLLOW in [item[ITEM_OUTCOME] for item in self.items] else self.format
 
 
 @attrs.frozen

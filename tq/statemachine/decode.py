@@ -14,6 +14,14 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError, Unsupported
 from tq.model import cbor
 from tq.model.enums import Outcome
+from tq.model.positions import (
+    COMPLETE_CONTENT_TYPE,
+    COMPLETE_RESULT,
+    FAIL_ERROR,
+    FAIL_IS_PERMANENT,
+    FAIL_IS_UNMET,
+    FAIL_RETRY_AFTER_MS,
+)
 from tq.statemachine import command_fields as f
 from tq.statemachine import commands
 from tq.statemachine.attempts.error_text import pack_error
@@ -80,10 +88,10 @@ def _encode_report(command: Report) -> bytes:
             or len(id) != limits.ID_BYTES
             or body.__class__ is not list
             or len(body) != 2
-            or body[1].__class__ is not bytes
+            or body[COMPLETE_RESULT].__class__ is not bytes
         ):
             if outcome == Outcome.FAIL and _is_outcome_body(outcome, body):
-                item = [id, fence, outcome, [pack_error(body[0]), *body[1:]]]
+                item = [id, fence, outcome, [pack_error(body[FAIL_ERROR]), *body[FAIL_IS_PERMANENT:]]]
             parts.append(cbor.dumps(item))  # The item is validated when the entry is applied.
             continue
         content_type, result = body
@@ -140,13 +148,13 @@ def _validate_report(command: Report, format_: int) -> TqError | None:
             if (
                 body.__class__ is not list
                 or len(body) != 2
-                or body[0].__class__ is not str
-                or body[1].__class__ is not bytes
-                or len(body[0]) > limits.CONTENT_TYPE_CHARS_MAX
+                or body[COMPLETE_CONTENT_TYPE].__class__ is not str
+                or body[COMPLETE_RESULT].__class__ is not bytes
+                or len(body[COMPLETE_CONTENT_TYPE]) > limits.CONTENT_TYPE_CHARS_MAX
             ):
                 return InvalidRequest.of("items.body", body, "must be [content type, bytes] for a completion")
-            if len(body[1]) > limits.RESULT_BYTES_MAX:
-                return _result_too_large(len(body[1]))
+            if len(body[COMPLETE_RESULT]) > limits.RESULT_BYTES_MAX:
+                return _result_too_large(len(body[COMPLETE_RESULT]))
         elif not _is_outcome_body(outcome, body) or format_ < _outcome_format(outcome, body):
             return InvalidRequest.of("items.body", [outcome, body], "must be a supported outcome with a valid body")
     return None
@@ -168,10 +176,10 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
         return (
             body.__class__ is list
             and len(body) in FORMAT_BY_FAIL_LENGTH
-            and f.is_error(body[0])
-            and body[1].__class__ is bool
-            and (body[2] is None or f.is_duration(body[2]))
-            and all(map(f.is_boolean, body[3:]))
+            and f.is_error(body[FAIL_ERROR])
+            and body[FAIL_IS_PERMANENT].__class__ is bool
+            and (body[FAIL_RETRY_AFTER_MS] is None or f.is_duration(body[FAIL_RETRY_AFTER_MS]))
+            and all(map(f.is_boolean, body[FAIL_IS_UNMET:]))
         )  # fmt: skip
     if outcome == Outcome.SNOOZE:
         return f.is_duration(body)

@@ -27,6 +27,15 @@ from tq.model.enums import (
     WAIT,
     Outcome,
 )
+from tq.model.positions import (
+    COMPLETE_RESULT,
+    ITEM_OUTCOME,
+    OUTCOME_BODY,
+    OUTCOME_KIND,
+    SUBMIT_ITEM_ID,
+    SUBMIT_ITEM_OUTCOME,
+    WAIT_MADE_PROGRESS,
+)
 from tq.model.task_spec import Spec, encode, parse
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome
@@ -122,8 +131,8 @@ class HistoryRecorder:
                 self._promises.add(spec.id.hex())
             answer, holder = ("created", None) if item == 0 else (None, None)
             if isinstance(item, list):
-                answer = SUBMIT_OUTCOMES[item[0]]
-                holder = item[2].hex() if item[2] else None
+                answer = SUBMIT_OUTCOMES[item[SUBMIT_ITEM_OUTCOME]]
+                holder = item[SUBMIT_ITEM_ID].hex() if item[SUBMIT_ITEM_ID] else None
             self.records.submits.append(_submit_record(request.start, end, index, raw, spec, answer, holder))
 
     def _record_change(self, request: PendingRequest, call: Call, end: int | None) -> None:
@@ -153,10 +162,10 @@ class HistoryRecorder:
         id, fence, outcome, body = item
         self._has_linked_tasks |= outcome in (FOLLOW, WAIT)
         text = (
-            bytes(body[1]).hex()
+            bytes(body[COMPLETE_RESULT]).hex()
             if outcome == COMPLETE
             else history_records.NO_PROGRESS
-            if outcome == WAIT and not body[2]
+            if outcome == WAIT and not body[WAIT_MADE_PROGRESS]
             else None
         )
         report = history_records.Report(CLIENT, start, end, None, id.hex(), fence, OUTCOME_NAMES[outcome], text, answer)
@@ -192,10 +201,15 @@ class HistoryRecorder:
         )  # The schedule's next run may cancel it.
 
     def record_outcome(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        if outcome[0] == MISMATCHED:  # It becomes a failure if no other worker takes the task.
-            outcome = (FAIL, outcome[1])
-        if outcome[0] in OUTCOME_NAMES:
-            self._record_report(self.next_timestamp(), None, [attempt.id, attempt.fence, outcome[0], outcome[1]], None)
+        if outcome[OUTCOME_KIND] == MISMATCHED:  # It becomes a failure if no other worker takes the task.
+            outcome = (FAIL, outcome[OUTCOME_BODY])
+        if outcome[OUTCOME_KIND] in OUTCOME_NAMES:
+            self._record_report(
+                self.next_timestamp(),
+                None,
+                [attempt.id, attempt.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY]],
+                None,
+            )
 
     def record_sent(self, messages: list[m.Message]) -> None:
         """Record the effects of a worker's messages: links between tasks, and progress that resets the
@@ -203,7 +217,7 @@ class HistoryRecorder:
         """
         for message in messages:
             if isinstance(message, m.TaskResult):
-                self._has_linked_tasks |= any(item[2] in (FOLLOW, WAIT) for item in message.items)
+                self._has_linked_tasks |= any(item[ITEM_OUTCOME] in (FOLLOW, WAIT) for item in message.items)
             if isinstance(message, m.Remember):
                 for id, fence, number, _row, _undo, has_progressed in message.items:
                     if has_progressed:

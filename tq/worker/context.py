@@ -18,6 +18,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
+from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import replace_surrogates
 from tq.worker.attempts import checkpoints
 from tq.worker.attempts.inputs import Inputs, Parent
@@ -172,7 +173,7 @@ class Context(AttemptState):
         if self.step_log is not None and self.step_log.waits.suspension is not None:
             return True
         is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
-        return outcome != FAIL or not (body[1] or is_inherited or is_last_attempt(self))
+        return outcome != FAIL or not (body[FAIL_IS_PERMANENT] or is_inherited or is_last_attempt(self))
 
     @property
     def parents(self) -> tuple[Parent, ...]:

@@ -56,6 +56,7 @@ from tq.errors import (
     from_wire,
 )
 from tq.model.enums import FAIL, Feature
+from tq.model.positions import ITEM_FENCE, OUTCOME_BODY
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
 from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, to_request_id
@@ -667,11 +668,11 @@ class WorkerCore:
             self._reports.add([id, fence, *replacement])
             attempt = self.attempts.leased.get(fence)
             if attempt is not None and kind != FAIL:  # a rejected failure has been reported already
-                self.attempts.notify_failed(attempt, replacement[1])
+                self.attempts.notify_failed(attempt, replacement[OUTCOME_BODY])
 
     def _drop_lost_outcomes(self, is_lost: Callable[[int], bool]) -> None:
         """Discard rejected outcomes whose leases were lost while they waited for a retry. ``is_lost`` takes a fence."""
-        for item in self._reports.drop_rejected(lambda item: is_lost(item[1])):
+        for item in self._reports.drop_rejected(lambda item: is_lost(item[ITEM_FENCE])):
             self._discard_stale_outcome(item)
 
     def _discard_stale_outcome(self, item: OutcomeItem) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import structlog
 
 from tq.model.enums import FAIL
+from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
 from tq.observability import log_bridge, log_setup
 from tq.protocol.outcomes import AttemptOutcome, attach_log
 from tq.system import RealClock
@@ -98,9 +99,9 @@ def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome
     if capture is None:
         return outcome
     report_dropped_lines(context)
-    if outcome[0] in (FAIL, MISMATCHED):
-        error, *rest = outcome[1]
-        return outcome[0], [attach_log(error, capture.lines()), *rest]
+    if outcome[OUTCOME_KIND] in (FAIL, MISMATCHED):
+        error, *rest = outcome[OUTCOME_BODY]
+        return outcome[OUTCOME_KIND], [attach_log(error, capture.lines()), *rest]
     return outcome
 
 

@@ -17,6 +17,7 @@ import attrs
 
 from tq.errors import ConfigError
 from tq.model.enums import FAIL
+from tq.model.positions import FAIL_ERROR
 from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
 from tq.worker.attempts.failure import Failure, FailureCallback
 from tq.worker.attempts.outcomes import error_type_name, outcome_of_result
@@ -225,7 +226,7 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
         if is_result_final and not ctx.cancelled and not is_suspended(ctx):
             kind, body = outcome_of_result("", result)
             if kind == FAIL:
-                type_, message, _trace = body[0]
+                type_, message, _trace = body[FAIL_ERROR]
                 ctx.side_state.observed_errors.append((index, type_))
                 layers[index].failed_inside(Failure(ctx, payload, type_, message, will_retry=False))
         return result

@@ -18,6 +18,7 @@ from tq.broker.leader.leases import LeaseTable
 from tq.errors import InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model import task_spec
 from tq.model.enums import FAIL, FOLLOW, PROMISE_KEY_HEADER, WAIT, ReportOutcome
+from tq.model.positions import ITEM_ID
 from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.views import queries
 from tq.statemachine.views.explain import HIDDEN_TASK
@@ -29,7 +30,6 @@ ERROR_CODE: Final = 0
 ERROR_MESSAGE: Final = 1
 ERROR_DETAIL: Final = 6
 """Positions in a serialized error (``errors.to_wire``)."""
-_ITEM_ID: Final = 0  # The position of the task ID in every item that a worker reports.
 _TASK_REFERENCE: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?)")
 """Matches a reference to another task or group in an error message, including any clause that describes its state."""
 
@@ -136,7 +136,7 @@ def find_hidden_leases(
     Raises:
         PermissionDenied: One of the visible tasks is leased to a worker with another API key.
     """
-    key_id, hidden = requester.principal.key, find_hidden_tasks(txn, requester, [item[_ITEM_ID] for item in items])
+    key_id, hidden = requester.principal.key, find_hidden_tasks(txn, requester, [item[ITEM_ID] for item in items])
     if key_id is not None:
         for position, (id, fence, *_) in enumerate(items):
             if position not in hidden and leases.holder_key(id, fence) not in (None, key_id):

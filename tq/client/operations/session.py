@@ -37,6 +37,7 @@ from tq.client.validation import (
 )
 from tq.errors import InvalidRequest, StaleFence, TqError
 from tq.model.enums import CANCELLED, RELEASE, SNOOZE
+from tq.model.positions import ITEM_FENCE, ITEM_ID
 from tq.protocol import messages as m
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
@@ -556,7 +557,7 @@ class SessionOperations:
             for item, response in zip(batch, reply.items, strict=True):
                 results.append("applied" if response == 0 else _decode_report_result(item, response))
             for item in batch:
-                self.held.pop((item[0], item[1]), None)
+                self.held.pop((item[ITEM_ID], item[ITEM_FENCE]), None)
         return results
 
     def _report_one(self, item: OutcomeItem, timeout: float | None) -> Operation[Outcome]:
@@ -635,7 +636,7 @@ def _decode_report_result(item: OutcomeItem, response: Any) -> ReportResult:
     state = state_name(response[1])
     current_state = "no longer exists" if state is None else f"is now {state}"
     return StaleFence(
-        f"the report for task {to_text(item[0])} was discarded because fencing token {item[1]} is stale. The task "
+        f"the report for task {to_text(item[ITEM_ID])} was discarded because fencing token {item[ITEM_FENCE]} is stale. The task "
         f"{current_state}.",
-        detail={"id": to_text(item[0]), "fence": item[1], "state": state},
+        detail={"id": to_text(item[ITEM_ID]), "fence": item[ITEM_FENCE], "state": state},
     )

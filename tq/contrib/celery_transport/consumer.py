@@ -31,6 +31,7 @@ from tq.contrib import celery_gevent
 from tq.contrib.celery_transport.retry_log import RetryLog
 from tq.errors import SessionLost, StaleFence, TqError, Unauthenticated
 from tq.model.enums import COMPLETE
+from tq.model.positions import ITEM_OUTCOME
 from tq.protocol import outcomes
 from tq.protocol.outcomes import OutcomeItem
 
@@ -372,7 +373,7 @@ class TaskConsumer:
                     marked[delivery.grant.raw_id] = delivery
                 if item is not None:
                     items.append(item)
-                    if item[2] == COMPLETE:  # A completed task needs no marker.
+                    if item[ITEM_OUTCOME] == COMPLETE:  # A completed task needs no marker.
                         marked.pop(delivery.grant.raw_id, None)
             for session, (marked, items) in by_session.items():
                 self._send_reports(session, [(delivery.grant, delivery.marker) for delivery in marked.values()], items)

@@ -24,6 +24,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import InvalidRequest, SessionLost, TqError
 from tq.model.enums import EventKind, State
+from tq.model.positions import GRANT_CHECKPOINT, GRANT_SPEC
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, priority_aging
 from tq.statemachine.attempts.session_state import Session, read_leases
@@ -43,7 +44,6 @@ _Heads = Iterator[tuple[bytes, int]]
 
 _CHUNK_ROWS: Final = 64
 _SMALL_BATCH_ROWS: Final = 8
-_BASIC_GRANT_FIELDS: Final = 7  # The length of a grant without optional fields.
 _STARTED: Final = int(EventKind.STARTED)
 _PENDING: Final = int(State.PENDING)
 _RUNNING: Final = int(State.RUNNING)
@@ -238,7 +238,9 @@ class _ClaimResponse:
     def count_bytes(self) -> int:
         """Return an upper bound on the size of the grants' specs and checkpoints."""
         for grant in self.grants[self._counted_grants :]:
-            self._bytes += len(grant[0]) + (limits.CHECKPOINT_BYTES_MAX if len(grant) > _BASIC_GRANT_FIELDS else 0)
+            self._bytes += len(grant[GRANT_SPEC]) + (
+                limits.CHECKPOINT_BYTES_MAX if len(grant) > GRANT_CHECKPOINT else 0
+            )
         self._counted_grants = len(self.grants)
         return self._bytes
 

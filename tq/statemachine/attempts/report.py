@@ -17,6 +17,7 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import FOLLOW, WAIT, EventKind, Outcome, Reason, ReportOutcome, State
+from tq.model.positions import FAIL_ERROR, FAIL_RETRY_AFTER_MS, ITEM_ID, ITEM_OUTCOME, WAIT_AWAITED, WAIT_MADE_PROGRESS
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
@@ -60,13 +61,13 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
     """Apply a batch of outcomes, and return one ReportItem for each."""
     items: list[list[Any]] = command.items
     session, random_bits = command.session, command.draw
-    ids = [item[0] for item in items]
+    ids = [item[ITEM_ID] for item in items]
     queues_with_retention = ctx.queue_settings.with_retention
     needs_general_path = (
         len(set(ids)) < len(ids)
         or ctx.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
         # The awaited task may complete in this batch, and must see its new dependent.
-        or not {FOLLOW, WAIT}.isdisjoint([item[2] for item in items])
+        or not {FOLLOW, WAIT}.isdisjoint([item[ITEM_OUTCOME] for item in items])
     )
     headers: dict[Any, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
     unpack, pack, pack_ended = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_ended
@@ -235,7 +236,7 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
         to_completed(ctx, task, Event.COMPLETE, body)
     elif outcome is Outcome.FAIL:
         fail(
-            ctx, task, history.FAILED, outcome, truncate_error(body[0]), random_bits, position, final_reason=_final_reason(body), retry_after_ms=body[2]
+            ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, position, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS]
         )  # fmt: skip
     elif outcome is Outcome.SNOOZE:
         _snooze(ctx, task, body, random_bits, position)
@@ -258,10 +259,10 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
 
 def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, position: int) -> None:
     """Handle a WAIT outcome. The attempt fails if it would deadlock, or if it is the last and made no progress."""
-    deadlock_error = suspend.validate(ctx, task, body[0])
+    deadlock_error = suspend.validate(ctx, task, body[WAIT_AWAITED])
     if deadlock_error is not None:
         fail(ctx, task, history.FAILED, Outcome.WAIT, deadlock_error, random_bits, position, final_reason=Reason.FUTILE)
-    elif not body[2] and task.attempt >= task.attempts_max:
+    elif not body[WAIT_MADE_PROGRESS] and task.attempt >= task.attempts_max:
         fail(ctx, task, history.FAILED, Outcome.WAIT, suspend.NO_PROGRESS_ERROR, random_bits, position)
     else:
         suspend.suspend_task(ctx, task, body)

@@ -17,6 +17,7 @@ from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, TqError, from_wire
 from tq.model import cbor
 from tq.model.enums import Outcome, Reason, SettleOutcome, State, SubmitOutcome
+from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
@@ -79,12 +80,14 @@ def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
 def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
     """Submit the promise that an early outcome describes."""
     item: Any = submit(ctx, Submit([spec]))[0]
-    if item[0] == SubmitOutcome.CREATED:
-        return must_load(ctx, item[2])
+    if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
+        return must_load(ctx, item[SUBMIT_ITEM_ID])
     return (
-        from_wire(item[3])
-        if item[3]
-        else Conflict(f"cannot create the promise: task {item[2].hex()} already has its unique key or idempotency key")
+        from_wire(item[SUBMIT_ITEM_ERROR])
+        if item[SUBMIT_ITEM_ERROR]
+        else Conflict(
+            f"cannot create the promise: task {item[SUBMIT_ITEM_ID].hex()} already has its unique key or idempotency key"
+        )
     )
 
 
@@ -101,7 +104,11 @@ def _check_repeat(ctx: ApplyContext, task: Task, outcome: int, body: Any) -> TqE
         is_same = outcome == Outcome.COMPLETE and result in (None, cbor.dumps(body))
     elif task.state is State.DEAD and task.reason == Reason.PERMANENT:
         # A retried promise can have failed more than once, so compare only the last error.
-        errors = [row[7] for row in history.read_rows(ctx.txn, task) if row[0] == history.FAILED]
+        errors = [
+            row[history.ROW_ERROR]
+            for row in history.read_rows(ctx.txn, task)
+            if row[history.ROW_KIND] == history.FAILED
+        ]
         is_same = outcome == Outcome.FAIL and errors[-1:] == [truncate_error(body)]
     else:
         return InvalidState(f"cannot complete promise {id}: it is already {task.state.name.lower()}")

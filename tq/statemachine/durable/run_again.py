@@ -24,6 +24,7 @@ from uuid import UUID
 
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, TqError, from_wire
 from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, State, SubmitOutcome
+from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, RunAgain, Submit
@@ -111,8 +112,10 @@ def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
     entry_format, ctx.format = ctx.format, ctx.state_format
     item: Any = submit(ctx, Submit([encode(spec)]))[0]
     ctx.format = entry_format
-    if item[0] == SubmitOutcome.CREATED:
-        return must_load(ctx, item[2])
+    if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
+        return must_load(ctx, item[SUBMIT_ITEM_ID])
     return (
-        from_wire(item[3]) if item[3] else Conflict("cannot run the task again while another task holds its unique key")
+        from_wire(item[SUBMIT_ITEM_ERROR])
+        if item[SUBMIT_ITEM_ERROR]
+        else Conflict("cannot run the task again while another task holds its unique key")
     )

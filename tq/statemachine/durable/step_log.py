@@ -28,6 +28,7 @@ from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
 from tq.model.enums import ReportOutcome, State
+from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Remember
@@ -84,8 +85,8 @@ def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
     items: list[list[Any]] = command.items
     try:
         for item in items:
-            if item[4] is not None:
-                parse(build_undo(item[4], item[0], _PLACEHOLDER_ID))
+            if item[STEP_ITEM_UNDO] is not None:
+                parse(build_undo(item[STEP_ITEM_UNDO], item[ITEM_ID], _PLACEHOLDER_ID))
     except TqError as error:
         return error
     return [ctx.time_ms, [_append_step(ctx, *item) for item in items]]

@@ -182,8 +182,8 @@ def _find_last_successor(txn: ReadTxn, header: step_log.Header) -> Task | None:
 def _was_timed_out(txn: ReadTxn, task: Task) -> bool:
     """Return whether the task finished because its last attempt timed out."""
     for row, _size in history.read_rows_reversed(txn, task):
-        if row[0] != history.STALE:
-            return (row[0], row[4]) == (history.TIMED_OUT, task.ended_ms)
+        if row[history.ROW_KIND] != history.STALE:
+            return (row[history.ROW_KIND], row[history.ROW_ENDED_MS]) == (history.TIMED_OUT, task.ended_ms)
     return False
 
 

@@ -25,6 +25,7 @@ from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotDone, PayloadTooLarge, QueueFull, TqError, Unsupported, to_wire
 from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State, SubmitOutcome
+from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME, SUBMIT_ITEM_STATE
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.model.task_spec import (
     FIELD_OF,
@@ -261,7 +262,7 @@ def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitI
         ctx, command.groups, command.by, specs, overlay.created, overlay.resolver
     )
     items = _validate_graph(ctx, overlay, command.specs, parsed)
-    if grouping.is_rejected or any(item and item[0] in _REJECTIONS for item in items):
+    if grouping.is_rejected or any(item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS for item in items):
         return [
             _reject_batch(items, overlay.indirect_rejections),
             _reject_batch(grouping.items, grouping.indirect_rejections),
@@ -285,7 +286,7 @@ def _submit_general(
         items = _validate_graph(ctx, overlay, command.specs, parsed)
     else:
         items = [_validate(ctx, overlay, spec, raw) for spec, raw in zip(parsed, command.specs, strict=True)]
-    if command.atomic and any(item and item[0] in _REJECTIONS for item in items):
+    if command.atomic and any(item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS for item in items):
         return _reject_batch(items, overlay.indirect_rejections)
     for spec, raw, _state in overlay.created.values():
         _create(ctx, spec, raw)
@@ -298,7 +299,7 @@ def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitIte
     error = to_wire(NotDone("this item was not submitted because another item in the same atomic batch was rejected"))
     not_done = [int(SubmitOutcome.NOT_DONE), None, None, error]
     return [
-        item if item and item[0] in _REJECTIONS and position not in indirect else not_done
+        item if item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS and position not in indirect else not_done
         for position, item in enumerate(items)
     ]
 
@@ -307,8 +308,8 @@ def _refresh_states(ctx: ApplyContext, overlay: _Overlay, items: list[SubmitItem
     """Update the states in the response, which are final only once the whole batch has been created."""
     if overlay.edge_count or overlay.has_debounced:
         for item in items:
-            if item and item[2] in overlay.created:
-                item[1] = int(t.state_of(ctx.txn.get(Table.TASKS, item[2]) or b""))
+            if item and item[SUBMIT_ITEM_ID] in overlay.created:
+                item[SUBMIT_ITEM_STATE] = int(t.state_of(ctx.txn.get(Table.TASKS, item[SUBMIT_ITEM_ID]) or b""))
 
 
 def _parse_or_reject(ctx: ApplyContext, raw: bytes) -> Spec | SubmitItem:
@@ -333,10 +334,10 @@ def _validate_graph(
         overlay.position = position
         item = items[position] = _validate(ctx, overlay, spec, raws[position])
         if isinstance(spec, Spec) and resolver.get(spec.id) is None:
-            if item and item[0] in _REJECTIONS:
-                resolver.reject(spec.id, item[3][1])
+            if item and item[SUBMIT_ITEM_OUTCOME] in _REJECTIONS:
+                resolver.reject(spec.id, item[SUBMIT_ITEM_ERROR][1])
             else:
-                resolver.accept(spec.id, item[2] if item else spec.id)
+                resolver.accept(spec.id, item[SUBMIT_ITEM_ID] if item else spec.id)
 
     for position, spec in enumerate(parsed):
         if isinstance(spec, Spec) and spec.depends_on:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import NOT_AGAIN
 from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Feature, Reason, State
+from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES, parse
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.feature_queues import lanes_of, required_features
@@ -301,7 +302,7 @@ def _explain_running(task: Task, now_ms: int) -> str:
 
 def _no_retry_reason(error: list[str] | None) -> str:
     """Return the reason for not retrying that the worker appended to the traceback, if any."""
-    last = error[2].rstrip().rpartition("\n")[2] if error else ""
+    last = error[ERROR_TRACEBACK].rstrip().rpartition("\n")[2] if error else ""
     return f": {last.removeprefix(NOT_AGAIN)}" if last.startswith(NOT_AGAIN) else ""
 
 
@@ -310,7 +311,9 @@ def _explain_finished(
 ) -> str:
     error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
     suffix = compensation + (
-        f"; last error: {': '.join(part for part in (error[0], error[1][:200]) if part)}" if error else ""
+        f"; last error: {': '.join(part for part in (error[ERROR_TYPE], error[ERROR_MESSAGE][:200]) if part)}"
+        if error
+        else ""
     )
     if task.state is State.COMPLETED and not task.fence:
         return f"completed: {task.worker} completed this promise"

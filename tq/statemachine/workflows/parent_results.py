@@ -20,6 +20,7 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 from tq.model.enums import GROUP, PURGED, STATE_NAMES, Reason, State, final_error
+from tq.model.positions import GRANT_INPUTS, GRANT_SPEC, GRANT_STEP_LOG
 from tq.model.task_spec import ON_SUCCESS, Inputs, parse
 from tq.statemachine.durable import step_log
 from tq.statemachine.tasks import debounce
@@ -31,10 +32,6 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 Row = list[Any]
-INPUTS_INDEX: Final = 8
-"""The grant field for inputs. It holds the parents, and is sent as ``[parameters, rows, cursor | None]``."""
-STEP_LOG_INDEX: Final = 9
-"""The grant field for the step log. It holds the log time, and is sent as ``[log time, rows, cursor | None]``."""
 OMIT_FAILED, INCLUDE_FAILED, DELEGATED = "*+="
 """Parameter prefixes: a list without failed members, a list with their errors, and a delegate's result."""
 _PAGE_ROWS: Final = 100
@@ -42,7 +39,7 @@ _PAGE_ROWS: Final = 100
 
 def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
     """Return the grants with their inputs and step logs attached."""
-    extended = [number for number, grant in enumerate(grants) if len(grant) > INPUTS_INDEX]
+    extended = [number for number, grant in enumerate(grants) if len(grant) > GRANT_INPUTS]
     if not extended:
         return grants
     grants = list(grants)  # The response is shared, so it must not be modified.
@@ -50,16 +47,18 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
     reader = _ResultReader(txn)
     for number in extended:
         grant = grants[number] = list(grants[number])
-        task_inputs = grant[INPUTS_INDEX]
+        task_inputs = grant[GRANT_INPUTS]
         if task_inputs is not None:
             rows, cursor = reader.read_rows(task_inputs, 0, min(budget, limits.TASK_INPUTS_BYTES_MAX))
             budget -= sum(map(_row_bytes, rows))
-            grant[INPUTS_INDEX] = [_parameter_names(txn, grant[0], task_inputs), rows, cursor]
-        if len(grant) > STEP_LOG_INDEX:
+            grant[GRANT_INPUTS] = [_parameter_names(txn, grant[GRANT_SPEC], task_inputs), rows, cursor]
+        if len(grant) > GRANT_STEP_LOG:
             max_count = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
-            records, cursor, read_bytes = step_log.read_page(txn, parse(grant[0]).id, b"", max_count, rows_min=0)
+            records, cursor, read_bytes = step_log.read_page(
+                txn, parse(grant[GRANT_SPEC]).id, b"", max_count, rows_min=0
+            )
             budget -= read_bytes
-            grant[STEP_LOG_INDEX] = [grant[STEP_LOG_INDEX], records, cursor]
+            grant[GRANT_STEP_LOG] = [grant[GRANT_STEP_LOG], records, cursor]
     return grants
 
 

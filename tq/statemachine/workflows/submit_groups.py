@@ -20,6 +20,7 @@ from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError, to_wire
 from tq.model import cbor
 from tq.model.enums import EventKind, State, SubmitOutcome
+from tq.model.positions import SUBMIT_ITEM_ERROR
 from tq.model.task_spec import Spec, check_name
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
@@ -122,7 +123,7 @@ class GroupSubmission:
 
     @property
     def is_rejected(self) -> bool:
-        return any(item[3] is not None for item in self.items)
+        return any(item[SUBMIT_ITEM_ERROR] is not None for item in self.items)
 
     def is_new(self, id: bytes) -> bool:
         """Return whether this submission creates the group, which must have been validated."""

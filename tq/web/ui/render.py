@@ -17,6 +17,7 @@ from markupsafe import Markup
 
 from tq.client.models import Mark, Progress, TaskInfo, WorkerInfo
 from tq.client.operations.api_keys import Change
+from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.model.task_options import DISPLAYED_FIELDS
 from tq.observability.node_diagnostics import (
     CONDITIONAL_FIX_CODES,
@@ -341,7 +342,7 @@ def strip_port(address: str) -> str:
 def summarize_task(task: TaskInfo) -> str:
     """Return a few words for a task list: the task's error, worker, run time or the reason for its state."""
     if task.error:
-        return f"{task.error[0]}: {task.error[1]}"[:120]
+        return f"{task.error[ERROR_TYPE]}: {task.error[ERROR_MESSAGE]}"[:120]
     if task.state == "running" and task.worker:
         return f"on worker {task.worker}"
     if task.state == "completed" and task.started_at and task.ended_at:

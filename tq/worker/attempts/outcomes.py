@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, FAIL, FOLLOW, SNOOZE, WAIT
+from tq.model.positions import ERROR_TYPE, FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_BODY
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
     CONTENT_TYPE_RULE,
@@ -142,7 +143,9 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
     outcome = build_failure(
         error_type_name(type(decisive)), message, trace, permanent=is_permanent, retry_after_ms=after_ms
     )
-    return (MISMATCHED, outcome[1]) if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else outcome
+    return (
+        (MISMATCHED, outcome[OUTCOME_BODY]) if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else outcome
+    )
 
 
 SECONDS_MAX: Final = limits.DURATION_MS_MAX // 1000
@@ -218,9 +221,11 @@ def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
 
 def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOutcome | None:
     """Return a failure to report in place of a rejected outcome, or None if the lease must be left to expire."""
-    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (kind == FAIL and body[0][0] == OUTCOME_REFUSED):
+    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (
+        kind == FAIL and body[FAIL_ERROR][ERROR_TYPE] == OUTCOME_REFUSED
+    ):
         return None
     # A retry would produce the same invalid result, whereas an error in the broker may be temporary.
-    is_permanent = (kind == COMPLETE and error.fault == "caller") or (kind == FAIL and bool(body[1]))
+    is_permanent = (kind == COMPLETE and error.fault == "caller") or (kind == FAIL and bool(body[FAIL_IS_PERMANENT]))
     message = f"the broker rejected the attempt's outcome: {error.message}"
     return build_failure(OUTCOME_REFUSED, message, "", permanent=is_permanent)

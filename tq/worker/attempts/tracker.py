@@ -32,6 +32,16 @@ import attrs
 
 from tq.errors import TqError
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.model.positions import (
+    FAIL_ERROR,
+    GRANT_CHECKPOINT,
+    GRANT_DEADLINE_MS,
+    GRANT_FENCE,
+    GRANT_INPUTS,
+    GRANT_SPEC,
+    GRANT_STEP_LOG,
+    GRANT_TIMEOUT_MS,
+)
 from tq.model.task_spec import Spec, parse_each
 from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, build_failure, split_log
 from tq.system import Clock
@@ -50,11 +60,6 @@ STOP_GRACE_MS: Final = 2_000  # How long a handler may take to stop after a time
 MISMATCH_TIMEOUT_MS: Final = 300_000  # How long a task waits for a worker with a matching version of the app.
 MISMATCH_SNOOZE_MS_MIN: Final = 1_000
 MISMATCHES_MAX: Final = 10_000
-# Positions in a grant. ``_create_attempt`` lists all of its fields.
-GRANT_SPEC: Final = 0
-GRANT_FENCE: Final = 3
-GRANT_TIMEOUT_MS: Final = 5
-GRANT_DEADLINE_MS: Final = 6
 GRACE_TIMER: Final = 0  # Timer kinds.
 TIMEOUT_TIMER: Final = 1
 DEADLINE_TIMER: Final = 2
@@ -276,10 +281,17 @@ class AttemptTracker:
         deadline = None
         if deadline_ms is not None:
             deadline = (deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
+        checkpoint = inputs = step_log = None
+        if optional:
+            checkpoint = grant[GRANT_CHECKPOINT]
+            if len(grant) > GRANT_INPUTS and grant[GRANT_INPUTS] is not None:
+                inputs = Inputs(grant[GRANT_INPUTS])
+            if len(grant) > GRANT_STEP_LOG:
+                step_log = grant[GRANT_STEP_LOG]
         context = Context(
             spec.id, spec.type, spec.queue, attempt, crashes, fence, deadline, dict(spec.headers),
-            optional[0] if optional else None, self._channel, spec.content_type, Inputs(optional[1]) if len(optional) > 1 and optional[1] is not None else None,
-            spec.order_key, spec.retry.attempts_max, handler.gives_up, optional[2] if len(optional) > 2 else None,
+            checkpoint, self._channel, spec.content_type, inputs,
+            spec.order_key, spec.retry.attempts_max, handler.gives_up, step_log,
         )  # fmt: skip
         return RunningAttempt(spec.id, fence, spec.payload, handler, context)
 
@@ -349,7 +361,7 @@ class AttemptTracker:
             return
         elif kind == FAIL:
             self._statistics.failed += 1
-            context, (error_type, message, trace) = attempt.context, body[0]
+            context, (error_type, message, trace) = attempt.context, body[FAIL_ERROR]
             fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
             fields["error"] = f"{error_type}: {message[:200]}"
             _lines, trace = split_log(trace)  # The captured lines are already in the worker's log.
@@ -390,7 +402,7 @@ class AttemptTracker:
             del self._mismatched_since_ms[attempt.id]
             return (FAIL, failure)
         if not waited_ms:
-            _error_type, message, _trace = failure[0]
+            _error_type, message, _trace = failure[FAIL_ERROR]
             fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": message[:200]}
             self._log_event("task released for a worker with another version of the app", fields)
             if len(self._mismatched_since_ms) > MISMATCHES_MAX:

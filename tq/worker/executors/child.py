@@ -27,6 +27,7 @@ from typing import Any
 
 from tq import limits
 from tq.errors import BrokerUnavailable, TqError, from_wire
+from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
 from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure
 from tq.system import RealClock
 from tq.verdicts import Stopped
@@ -191,8 +192,8 @@ class ChildRunner:
             frame = [
                 pipe_protocol.OUTCOME,
                 context.fence,
-                outcome[0],
-                outcome[1],
+                outcome[OUTCOME_KIND],
+                outcome[OUTCOME_BODY],
                 is_tainted,
                 *context.side_state.observed_errors,
             ]
@@ -226,7 +227,7 @@ class ChildRunner:
         """Report this outcome and exit the process, if the handler is still running. Called on another thread."""
         with self._lock:
             if context is self._context and self._is_in_handler:
-                frame = [pipe_protocol.OUTCOME, context.fence, outcome[0], outcome[1], True]
+                frame = [pipe_protocol.OUTCOME, context.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY], True]
                 try:
                     self._pipe.send(frame)
                 except OSError:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from contextvars import copy_context
 
 from tq.model.enums import COMPLETE, FAIL
+from tq.model.positions import FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_KIND
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
@@ -47,7 +48,7 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
         outcome = outcome_of_result(handler.content_type, result)
     if context.step_log is not None:
         outcome = finish_run(context.step_log, outcome)
-        if outcome[0] == COMPLETE:
+        if outcome[OUTCOME_KIND] == COMPLETE:
             warn_unused_steps(context)
     return with_last_lines(context, outcome)
 
@@ -85,7 +86,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         outcome = outcome_of_result(handler.content_type, result)
     if context.step_log is not None:
         outcome = await afinish_run(context.step_log, outcome)
-        if outcome[0] == COMPLETE:
+        if outcome[OUTCOME_KIND] == COMPLETE:
             warn_unused_steps(context)
     return with_last_lines(context, outcome)
 
@@ -106,8 +107,10 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
         if context.step_log.waits.is_from_waits(error):
             is_final = any(failure.is_final for failure in failures)
             # A retry would raise the same errors.
-            body = [body[0], True, None] if is_final else [body[0], True, None, True]
-        if body[1] or is_last_attempt(context):  # Record these tasks, so that a manual retry retries them first.
+            body = [body[FAIL_ERROR], True, None] if is_final else [body[FAIL_ERROR], True, None, True]
+        if body[FAIL_IS_PERMANENT] or is_last_attempt(
+            context
+        ):  # Record these tasks, so that a manual retry retries them first.
             for failure in failures:
                 context.step_log.append(failure.record, continues=False)
     return kind, body

@@ -10,10 +10,10 @@ from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq import limits
 from tq.errors import InvalidRequest
 from tq.model.enums import Feature, Outcome
+from tq.model.positions import GRANT_INPUTS, GRANT_STEP_LOG
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.views import queries
-from tq.statemachine.workflows.parent_results import INPUTS_INDEX, STEP_LOG_INDEX
 from tq.store.tables import Table
 
 APPLIED, ALREADY, FULL = 0, 1, [3, None]
@@ -84,8 +84,8 @@ def test_steps_beyond_grant_size_are_paged() -> None:
     d.report(id_of(1), fence, Outcome.RELEASE)
     d.now_ms += 5
     grant = granted(d)
-    now_ms, found, cursor = grant[STEP_LOG_INDEX]
-    assert (grant[INPUTS_INDEX], now_ms, found) == (None, START_MS + 5, [[START_MS, row] for row in rows[:2]])
+    now_ms, found, cursor = grant[GRANT_STEP_LOG]
+    assert (grant[GRANT_INPUTS], now_ms, found) == (None, START_MS + 5, [[START_MS, row] for row in rows[:2]])
     while cursor:
         page, cursor = queries.read_steps(d.txn, id_of(1), cursor)
         assert page
@@ -114,7 +114,7 @@ def test_claim_reads_few_large_step_logs() -> None:
     txn = Reads(d.txn)
     grants = queries.attach_inputs(txn, answer)
     assert len(grants) == 20
-    assert all(grant[STEP_LOG_INDEX][1:] == [[], bytes(4)] for grant in grants)
+    assert all(grant[GRANT_STEP_LOG][1:] == [[], bytes(4)] for grant in grants)
     assert txn.read_bytes < 2 * limits.GRANT_INPUTS_BYTES_MAX
 
 
@@ -172,5 +172,5 @@ def test_task_with_inputs_and_steps_needs_both_features() -> None:
     why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, {("default", "echo")})
     assert all(part in why for part in ("results", "steps", "upgrade"))
     grant = granted(d)
-    assert grant[INPUTS_INDEX][0] == ["x"]
-    assert [row for _time_ms, row in grant[STEP_LOG_INDEX][1]] == [b"row"]
+    assert grant[GRANT_INPUTS][0] == ["x"]
+    assert [row for _time_ms, row in grant[GRANT_STEP_LOG][1]] == [b"row"]

@@ -8,13 +8,13 @@ import pytest
 
 from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq.model.enums import Feature, Outcome, ReportOutcome, State
+from tq.model.positions import GRANT_INPUTS
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.workflows.parent_results import INPUTS_INDEX
 
 GROUP = b"g" * 16
 
@@ -40,7 +40,7 @@ def test_delegator_resumes_with_only_delegate_result() -> None:
     d.complete(id, fence, b"two")
     applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).responses[0]
     (grant,) = queries.attach_inputs(d.txn, applied)
-    assert grant[INPUTS_INDEX] == [["="], [[0, id_of(2), "completed", "text/plain", b"two", None]], None]
+    assert grant[GRANT_INPUTS] == [["="], [[0, id_of(2), "completed", "text/plain", b"two", None]], None]
     assert [row["outcome"] for row in d.view(1)["history"]] == ["followed"]
     d.complete(id_of(1), grant[3], b"two")
     assert d.view(1)["attempt"] == 1
@@ -77,7 +77,7 @@ def test_retry_reruns_handler_in_old_format() -> None:
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1][0] == "INVALID_STATE"
     d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     assert d.state(1) == "pending"
-    assert len(d.execute(c.Claim(SESSION, d.index, [], 1))[0]) < INPUTS_INDEX
+    assert len(d.execute(c.Claim(SESSION, d.index, [], 1))[0]) < GRANT_INPUTS
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1] is None
 
 
@@ -96,7 +96,7 @@ def test_delegation_follows_replacement() -> None:
     d.complete(id, fence, b"three")
     applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).responses[0]
     (grant,) = queries.attach_inputs(d.txn, applied)
-    assert grant[INPUTS_INDEX][1] == [[0, id_of(3), "completed", "text/plain", b"three", None]]
+    assert grant[GRANT_INPUTS][1] == [[0, id_of(3), "completed", "text/plain", b"three", None]]
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1] is None
 
 
@@ -352,10 +352,10 @@ def test_retry_does_not_rerun_completed_delegates(how: str) -> None:
     for id, grant in again.items():
         d.complete(id, grant[3])
     ((id, grant),) = claimed(d).items()
-    assert (id, len(grant[INPUTS_INDEX][1])) == (id_of(9), 4)
+    assert (id, len(grant[GRANT_INPUTS][1])) == (id_of(9), 4)
     d.complete(id, grant[3], b"in all")
     ((id, grant),) = claimed(d).items()
-    assert (id, grant[INPUTS_INDEX][1][0][4]) == (id_of(1), b"in all")
+    assert (id, grant[GRANT_INPUTS][1][0][4]) == (id_of(1), b"in all")
     d.complete(id, grant[3], b"in all")
     assert d.state(20) == "pending"
 

@@ -11,12 +11,12 @@ from tests.unit.statemachine.driver import SESSION, CountingTxn, Driver, id_of
 from tq import limits
 from tq.errors import from_wire
 from tq.model.enums import Feature, Outcome, State, SubmitOutcome
+from tq.model.positions import GRANT_INPUTS
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import group
-from tq.statemachine.workflows.parent_results import INPUTS_INDEX
 
 GROUP, OTHER = b"g" * 16, b"o" * 16
 
@@ -206,7 +206,7 @@ def handed(d: Driver, taker: int) -> list[tuple[bytes, str]]:
     d.execute(c.Submit([encode(spec)]))
     (grant,) = queries.attach_inputs(d.txn, d.execute(c.Claim(taking, d.index, [], 1)))
     d.complete(id_of(taker), grant[3])
-    return [(row[1], row[2]) for row in grant[INPUTS_INDEX][1]]
+    return [(row[1], row[2]) for row in grant[GRANT_INPUTS][1]]
 
 
 def test_each_call_has_a_position() -> None:
@@ -282,7 +282,7 @@ def test_explaining_failed_group_scans_members_once() -> None:
     grants = d.execute(c.Claim(taking, d.index, [], 1))
     for look in (
         lambda txn: queries.explain(txn, second, d.now_ms, None)[1]["failed_members"],
-        lambda txn: [[row[1], row[2]] for row in queries.attach_inputs(txn, grants)[0][INPUTS_INDEX][1]],
+        lambda txn: [[row[1], row[2]] for row in queries.attach_inputs(txn, grants)[0][GRANT_INPUTS][1]],
     ):
         txn = CountingTxn(d.txn)
         assert set(map(tuple, look(txn))) == {(last, "dead")}

@@ -7,12 +7,12 @@ from typing import Any
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
 from tq.model.enums import Feature, State
+from tq.model.positions import GRANT_INPUTS
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.workflows.parent_results import INPUTS_INDEX
 
 GROUP = id_of(100)
 DAY_MS = 86_400_000
@@ -39,7 +39,7 @@ def test_group_results_are_delivered_in_order() -> None:
     fan_in(d, 3)
     for id, fence in reversed(d.claim(3)):
         d.complete(id, fence, b"%d" % id[-1])
-    names, rows, cursor = granted(d)[INPUTS_INDEX]
+    names, rows, cursor = granted(d)[GRANT_INPUTS]
     assert (names, cursor) == (["*numbers"], None)
     assert [(row[0], row[1], row[4]) for row in rows] == [(0, id_of(n), b"%d" % n) for n in (1, 2, 3)]
 
@@ -50,7 +50,7 @@ def test_inputs_beyond_grant_size_are_paged() -> None:
     for id, fence in d.claim(5):
         d.complete(id, fence, bytes(limits.TASK_INPUTS_BYTES_MAX // 2 - 1_000))
     grant = granted(d)
-    _names, rows, cursor = grant[INPUTS_INDEX]
+    _names, rows, cursor = grant[GRANT_INPUTS]
     assert [row[1] for row in rows] == [id_of(1), id_of(2)]
     found, cursor = queries.read_more_inputs(d.txn, id_of(50), grant[3], cursor)
     assert found is not None
@@ -88,7 +88,7 @@ def test_members_are_retained_until_results_are_consumed() -> None:
             d.advance(kind)
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(1), GROUP]))[0][1][0] == "INVALID_STATE"
     grant = granted(d)
-    assert [row[4] for row in grant[INPUTS_INDEX][1]] == [b"r", b"r"]
+    assert [row[4] for row in grant[GRANT_INPUTS][1]] == [b"r", b"r"]
     d.complete(id_of(50), grant[3])
     d.now_ms += 2 * DAY_MS
     for kind in (Timer.RETENTION, Timer.KEPT, Timer.GROUP_KEPT):
@@ -119,7 +119,7 @@ def test_every_unsuccessful_parent_has_an_error() -> None:
     d.now_ms += 6_000
     d.advance(Timer.DEADLINE)
     d.advance(Timer.EXPIRES)
-    _names, rows, _cursor = granted(d)[INPUTS_INDEX]
+    _names, rows, _cursor = granted(d)[GRANT_INPUTS]
     kinds = ["DeadlinePassed", "TaskExpired", "TaskCancelled", "WorkerLost", "E", "TaskCancelled"]
     assert [row[5][0] for row in rows] == kinds  # of the last one: why it was skipped
     assert [d.view(n)["error"][0] for n in range(1, 6)] == kinds[:5]
@@ -144,4 +144,4 @@ def test_group_input_is_marked_as_group() -> None:
         )
         ((id, fence),) = d.claim()
         d.complete(id, fence)
-        assert granted(d)[INPUTS_INDEX][0] == [f"{mark}numbers"]
+        assert granted(d)[GRANT_INPUTS][0] == [f"{mark}numbers"]

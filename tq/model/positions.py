@@ -1,0 +1,63 @@
+"""The positions of the fields in grants, outcomes and batch items.
+
+These records are plain lists, because they are encoded as CBOR arrays and a batch can hold a thousand of them. The
+positions are part of the wire protocol and of the log, so new fields can only be appended. Unpack a record if you need
+most of its fields, and use these constants if you need one or two.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+# A grant: [spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None], then the optional fields.
+GRANT_SPEC: Final = 0
+GRANT_FENCE: Final = 3
+GRANT_TIMEOUT_MS: Final = 5
+GRANT_DEADLINE_MS: Final = 6
+GRANT_CHECKPOINT: Final = 7
+"""The first optional field. A grant ends after the last optional field that its task needs."""
+GRANT_INPUTS: Final = 8
+"""The state machine puts the task's parents here. The broker sends ``[parameters, rows, cursor | None]``."""
+GRANT_STEP_LOG: Final = 9
+"""The state machine puts the log time here. The broker sends ``[log time, rows, cursor | None]``."""
+
+# Every item that a worker sends about an attempt starts with [id, fence].
+ITEM_ID: Final = 0
+ITEM_FENCE: Final = 1
+
+# A reported outcome: [id, fence, outcome, body].
+ITEM_OUTCOME: Final = 2
+ITEM_BODY: Final = 3
+
+# A record to append to a step log: [id, fence, number, record, undo | None, has_progressed].
+STEP_ITEM_UNDO: Final = 4
+
+# An attempt's outcome before it is reported: (outcome, body). ``enums.Outcome`` describes each body.
+OUTCOME_KIND: Final = 0
+OUTCOME_BODY: Final = 1
+
+# The body of COMPLETE: [content_type, result].
+COMPLETE_CONTENT_TYPE: Final = 0
+COMPLETE_RESULT: Final = 1
+
+# The body of FAIL: [error, is_permanent, retry_after_ms | None, is_unmet?].
+FAIL_ERROR: Final = 0
+FAIL_IS_PERMANENT: Final = 1
+FAIL_RETRY_AFTER_MS: Final = 2
+FAIL_IS_UNMET: Final = 3
+
+# The body of WAIT: [[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?].
+WAIT_AWAITED: Final = 0
+WAIT_MADE_PROGRESS: Final = 2
+WAIT_OTHER_CHILDREN: Final = 3
+
+# The error of an attempt: [type, message, traceback].
+ERROR_TYPE: Final = 0
+ERROR_MESSAGE: Final = 1
+ERROR_TRACEBACK: Final = 2
+
+# The response to a submitted task, unless it is 0: [SubmitOutcome, state | None, id | None, error | None].
+SUBMIT_ITEM_OUTCOME: Final = 0
+SUBMIT_ITEM_STATE: Final = 1
+SUBMIT_ITEM_ID: Final = 2
+SUBMIT_ITEM_ERROR: Final = 3
