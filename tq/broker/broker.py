@@ -38,7 +38,7 @@ from tq.broker.authn.authentication import (
 )
 from tq.broker.authn.key_expiry import KeyExpiryMonitor
 from tq.broker.cluster import notices
-from tq.broker.cluster.format_gate import FORMATS_FIELD as FORMATS_KEY
+from tq.broker.cluster.format_gate import FORMATS_FIELD
 from tq.broker.cluster.notices import Notice
 from tq.broker.cluster.relay import RelaySink
 from tq.broker.cluster.remote_nodes import RemoteNodes
@@ -375,14 +375,14 @@ class Broker:
         """Build the status report that this node sends to other nodes."""
         return {
             **self.status.node_status(),
-            FORMATS_KEY: self.remote_nodes.format_gate.supported_range(),
+            FORMATS_FIELD: self.remote_nodes.format_gate.supported_range(),
             KEYS_USED_FIELD: self.authenticator.last_used(),
         }
 
     def _on_status_received(self, peer: str, status: dict[str, Any]) -> None:
         """Pass another node's status report to the components that use it."""
         self.status.peer_reports[peer] = cast("NodeStatus", status)
-        self.remote_nodes.format_gate.on_report(peer, status.pop(FORMATS_KEY, None))
+        self.remote_nodes.format_gate.on_report(peer, status.pop(FORMATS_FIELD, None))
         self.authenticator.merge_last_used(status.pop(KEYS_USED_FIELD, {}))
         self.remote_nodes.clock_skew.on_report(peer, status["wall_ms"])
         self.leadership.disk_watch.on_peer_report(peer, bool(status["disk_is_low"]), status["disk_free_bytes"])

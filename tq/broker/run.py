@@ -51,7 +51,7 @@ from tq.raft import driver
 from tq.raft.log.damage_messages import describe_peer_conflict
 from tq.raft.log.recovery import has_journal
 from tq.raft.log.sync import new_sync
-from tq.raft.membership import bootstrap as identities
+from tq.raft.membership import bootstrap
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
 from tq.raft.snapshots import open_pending_snapshot
@@ -88,7 +88,7 @@ def reset_removed_node(config: Config) -> None:
     """Move a removed node's files aside, so that it can be added again. Raise StorageFailed if the disk fails."""
     disk = open_disk(config.node.data_dir, may_be_remote=True)
     try:
-        record = identities.read_identity(disk)
+        record = bootstrap.read_identity(disk)
         _, lost_directory = rebuild.begin(
             disk, RealRandom(), config.node.id, None if record is None else record.cluster_id
         )

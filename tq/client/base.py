@@ -28,7 +28,6 @@ from tq.client.validation import (
     check_pairs,
     check_text,
     check_texts,
-    replace_surrogates,
     sanitize_text,
     to_ms,
 )
@@ -36,6 +35,7 @@ from tq.errors import Backpressure, TqError
 from tq.net.options import ConnectionOptions, Key, Pins
 from tq.protocol.addresses import Address, AddressRotation
 from tq.protocol.event_filter import EventFilter
+from tq.protocol.outcomes import replace_surrogates
 from tq.system import Clock, Random, RealRandom
 
 if TYPE_CHECKING:

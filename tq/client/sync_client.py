@@ -6,7 +6,7 @@ the I/O thread. Requests from different threads share one connection and do not 
 
 from __future__ import annotations
 
-import queue as queues_
+import queue as stdlib_queue
 import select
 from collections.abc import Callable, Iterator, Sequence
 from threading import TIMEOUT_MAX
@@ -362,7 +362,7 @@ class Events(EventsBase):
         timeout: float | None,
         only: EventFilters,
     ) -> None:
-        self._rows: queues_.SimpleQueue[list[Any] | TqError] = queues_.SimpleQueue()
+        self._rows: stdlib_queue.SimpleQueue[list[Any] | TqError] = stdlib_queue.SimpleQueue()
         self._driver = driver
         self._would_block_loop = operations.would_block_loop
         self._timeout = None if timeout is None else min(max(0, to_ms("timeout", timeout) / 1000), TIMEOUT_MAX)
@@ -393,7 +393,7 @@ class Events(EventsBase):
             report_blocking_wait(EVENTS_ALTERNATIVES)
         try:
             row = self._wait_for_row()
-        except queues_.Empty:
+        except stdlib_queue.Empty:
             raise StopIteration from None
         if isinstance(row, TqError):
             self.close()
@@ -408,7 +408,7 @@ class Events(EventsBase):
             poll_s = CANCEL_POLL_S if left_s is None else min(left_s, CANCEL_POLL_S)
             try:
                 return self._rows.get(timeout=poll_s)
-            except queues_.Empty:
+            except stdlib_queue.Empty:
                 if caller_cancelled.is_set():
                     raise CallerGone from None
                 if left_s is not None:

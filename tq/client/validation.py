@@ -17,7 +17,7 @@ from tq import limits
 from tq.errors import InvalidRequest
 from tq.model import task_options as options
 from tq.model.cbor import INT_MAX, INT_MIN
-from tq.protocol.outcomes import replace_surrogates as sound
+from tq.protocol.outcomes import replace_surrogates
 
 Moment = datetime.datetime | float
 """An absolute time: a timezone-aware datetime or a Unix timestamp in seconds."""
@@ -51,12 +51,7 @@ def sanitize_text(field: str, value: Any) -> str:
     """Validate a string that only people read. Invalid characters are replaced instead of rejected."""
     if not isinstance(value, str):
         raise InvalidRequest.of(field, value, "must be a string")
-    return replace_surrogates(value)
-
-
-def replace_surrogates(value: str) -> str:
-    """Replace unpaired surrogates with ``?``."""
-    return str(sound(value))
+    return str(replace_surrogates(value))
 
 
 def check_texts(field: str, value: Any) -> list[str]:

@@ -22,7 +22,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from opentelemetry import propagate, trace
-from opentelemetry.context import Context as Carried
+from opentelemetry.context import Context as TraceContext
 from opentelemetry.context import attach, detach
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 
@@ -97,7 +97,7 @@ class TracingClient(ClientMiddleware):
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
         """Start a span. If the headers already contain a trace context, keep it and link the span to it."""
-        existing = trace.get_current_span(propagate.extract(spec.headers or {}, Carried())).get_span_context()
+        existing = trace.get_current_span(propagate.extract(spec.headers or {}, TraceContext())).get_span_context()
         span = self._tracer.start_span(
             f"send {spec.queue}",
             kind=SpanKind.PRODUCER,
@@ -202,7 +202,7 @@ class TracingWorker(Observer):
     @contextmanager
     def _start_span(self, ctx: Context, start_ns: int | None = None) -> Iterator[Span]:
         """Start an attempt's span in the submitter's context, as a child of the submission or with a link to it."""
-        parent_context = propagate.extract(ctx.headers, Carried())
+        parent_context = propagate.extract(ctx.headers, TraceContext())
         links = []
         if not self._is_child:
             submission = trace.get_current_span(parent_context).get_span_context()

@@ -238,7 +238,7 @@ def final_error(state: str, reason: str | None = None) -> list[str]:
     return [kind, message, ""]
 
 
-class MemberState(enum.StrEnum):
+class MembershipStatus(enum.StrEnum):
     """A node's membership status, according to the log."""
 
     VOTES = "votes"

@@ -96,7 +96,7 @@ class NodeStatus(TypedDict, total=False):
     reason: str  # Why the node is unreachable.
     lag: int
     joining: bool
-    standing: str  # A ``MemberState``.
+    standing: str  # A ``MembershipStatus``.
     copy: CatchUpProgress | None
 
 

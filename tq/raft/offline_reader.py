@@ -11,7 +11,7 @@ from tq.raft.log.records import RECORD_HEADER_BYTES, BadHeader, SegmentScan, fin
 from tq.raft.log.recovery import is_log_past_snapshot
 from tq.raft.log.segments import DIRECTORY, SEGMENT_SUFFIX
 from tq.raft.log.voter_lists import MembershipHistory, MembershipList, decode, is_membership_entry
-from tq.raft.log.voter_lists import load as load_members
+from tq.raft.log.voter_lists import load as load_voter_lists
 from tq.raft.snapshots import SnapshotId
 from tq.system import Disk
 
@@ -63,7 +63,7 @@ class OfflineLogReader:
                     raise DataDamaged(
                         describe_corruption(path, 0, f"entry {index} has an invalid membership list ({error})")
                     ) from error
-        return MembershipHistory(self._disk, load_members(self._disk), lists).current
+        return MembershipHistory(self._disk, load_voter_lists(self._disk), lists).current
 
     def _add_segment(self, path: str, *, is_last: bool) -> bool:
         """Scan the next segment, and return whether the log is intact up to its end."""

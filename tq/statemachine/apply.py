@@ -27,7 +27,7 @@ from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor
 from tq.model.enums import STATE_NAMES
 from tq.statemachine import commands as c
-from tq.statemachine import key_values, timers
+from tq.statemachine import format_version, key_values, timers
 from tq.statemachine.access import audit, keyring
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply_context import ApplyContext
@@ -37,8 +37,6 @@ from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.durable import promises, run_again, step_log
 from tq.statemachine.format_version import check_format, required_format
-from tq.statemachine.format_version import load as format_stored
-from tq.statemachine.format_version import save as format_store
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.limits.queue_limits import QueueLimits
 from tq.statemachine.queues import interning_gc, update_settings
@@ -48,8 +46,8 @@ from tq.statemachine.queues.queue_settings import QueueSettingsIndex
 from tq.statemachine.results import NO_QUEUE, NO_TYPE, ApplyResult
 from tq.statemachine.schedules import app_declared, crons
 from tq.statemachine.settings import Settings
-from tq.statemachine.settings import load as settings_stored
-from tq.statemachine.settings import save as settings_store
+from tq.statemachine.settings import load as load_settings
+from tq.statemachine.settings import save as save_settings
 from tq.statemachine.tasks import bulk_jobs, cancel, retry_purge, submit
 from tq.statemachine.workflows import dependencies, group_transitions
 from tq.store import keys
@@ -83,8 +81,8 @@ class StateMachine:
     """
 
     def __init__(self, txn: Txn, settings: Settings = _SETTINGS_DEFAULT) -> None:
-        self._format = format_stored(txn)
-        self.settings = settings_stored(txn) or settings
+        self._format = format_version.load(txn)
+        self.settings = load_settings(txn) or settings
         self.index = 0  # The last entry that this object applied.
         self.time_ms = keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
         self._txn = txn
@@ -179,7 +177,7 @@ class StateMachine:
         check_format(format_, index)
         if format_ > self._format:
             self._format = format_
-            format_store(self._txn, format_)
+            format_version.save(self._txn, format_)
         self.index = index
         if time_ms > self.time_ms:
             self.time_ms = time_ms
@@ -246,7 +244,7 @@ def _apply_audited(ctx: ApplyContext, command: c.Audited) -> object:
 
 def _set_settings(ctx: ApplyContext, command: c.SettingsSet) -> None:
     ctx.settings = Settings(*attrs.astuple(command))
-    settings_store(ctx.txn, ctx.settings)
+    save_settings(ctx.txn, ctx.settings)
 
 
 _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] = {

@@ -23,7 +23,7 @@ from tq.model.enums import FAIL, FOLLOW, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
-from tq.statemachine.queues.queue_settings import required_format as format_of_settings
+from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
 FORMAT = 5
 """The newest entry format.
@@ -428,7 +428,7 @@ class QueueSet(Command):
 
     @property
     def format(self) -> int:
-        return format_of_settings(self.changes)
+        return required_settings_format(self.changes)
 
 
 @attrs.frozen

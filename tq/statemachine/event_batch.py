@@ -57,7 +57,7 @@ class EventBatch:
     __hash__ = None  # type: ignore[assignment]  # Batches are mutable.
 
     def __repr__(self) -> str:
-        return f"EventRuns({list(self)})"
+        return f"EventBatch({list(self)})"
 
     def __len__(self) -> int:
         return sum([len(run.ids) for run in self.runs])

@@ -7,7 +7,7 @@ simulation runs.
 
 from __future__ import annotations
 
-import queue as queues_
+import queue as stdlib_queue
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -205,7 +205,7 @@ class SimulatedDriver(Runner):
         """Return a context manager that counts the wait in the runtime if it has no timeout."""
         return waiting_without_timeout(self._runtime) if timeout is None else nullcontext()
 
-    def next_event(self, rows: queues_.SimpleQueue[Any], timeout: float | None) -> Any:
+    def next_event(self, rows: stdlib_queue.SimpleQueue[Any], timeout: float | None) -> Any:
         """Return the next event.
 
         Raises ``queue.Empty`` after ``timeout`` seconds, or once the simulation is quiescent.

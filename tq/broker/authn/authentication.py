@@ -34,7 +34,7 @@ from tq.config import Config
 from tq.errors import BrokerUnavailable, InvalidRequest, TqError, Unauthenticated, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.peer import FINGERPRINT, fingerprint
-from tq.statemachine.access.keyring import ApiKey as Key
+from tq.statemachine.access.keyring import ApiKey as StoredKey
 from tq.statemachine.access.keyring import Keyring
 
 KEY_REQUIRED_MESSAGE: Final = (
@@ -412,15 +412,15 @@ def is_admin_key(key: ApiKey | PasswordKey | Login, admin_keys: Sequence[ApiKey]
     return isinstance(key, ApiKey) and True in [key.matches_hash(admin_key.hash) for admin_key in admin_keys]
 
 
-def _has_secret(key: ApiKey, stored_key: Key) -> bool:
+def _has_secret(key: ApiKey, stored_key: StoredKey) -> bool:
     return True in [key.matches_hash(secret_hash) for _, secret_hash, _ in stored_key.secrets]
 
 
-def _principal_for(key: Key, secret: bytes) -> Principal:
+def _principal_for(key: StoredKey, secret: bytes) -> Principal:
     return Principal(key.name, key.id, from_names(key.permissions), QueueScope(key.queues), key.rate, secret)
 
 
-def _invalid_key_error(key: ApiKey, stored_key: Key | None) -> Unauthenticated:
+def _invalid_key_error(key: ApiKey, stored_key: StoredKey | None) -> Unauthenticated:
     """Build the error for an invalid key. Only a client that has the key's secret learns its name and state."""
     if stored_key is None or not _has_secret(key, stored_key):
         return Unauthenticated(

@@ -10,7 +10,7 @@ from typing import Final
 
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge
-from tq.model.cbor import check_value_count as check_values
+from tq.model import cbor
 
 ITEM_BYTES: Final = 40
 """The approximate size of an item in a command, excluding its strings and data."""
@@ -42,7 +42,7 @@ def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
     """
     if size > VALUES_CHECK_MIN_BYTES:
         try:
-            check_values(specs, VALUES_MAX)
+            cbor.check_value_count(specs, VALUES_MAX)
         except ValueError as error:
             raise PayloadTooLarge(
                 f"the tasks in this request contain more than {VALUES_MAX:,} tags, headers and other values. Send "

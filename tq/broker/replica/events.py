@@ -25,8 +25,7 @@ from tq.broker.replica.applier import Applier
 from tq.model import cbor
 from tq.protocol.event_filter import EventFilter
 from tq.protocol.messages import Event
-from tq.statemachine.event_batch import EventBatch as EventRuns
-from tq.statemachine.event_batch import EventRun
+from tq.statemachine.event_batch import EventBatch, EventRun
 from tq.statemachine.results import ApplyResult
 
 SUBSCRIBER_OUT_BYTES_MAX = 4 * limits.MIB
@@ -43,12 +42,12 @@ QUEUE_COLUMN = 5
 
 
 @attrs.define(eq=False, slots=False)
-class EventBatch:
+class EntryEvents:
     """The events of one entry."""
 
     index: int
     time_ms: int
-    events: EventRuns
+    events: EventBatch
     applier: Applier  # Resolves queue and type numbers to names.
 
     @cached_property
@@ -127,10 +126,10 @@ class EventStream:
         self._applier = applier
         self._run_job = run_job
         self._index = 0  # The last entry that ``on_applied`` has received.
-        self._replay_buffer: deque[EventBatch] = deque()
+        self._replay_buffer: deque[EntryEvents] = deque()
         self._buffered_event_count = 0
         self._last_evicted: tuple[int, int] = (0, 0)  # (index, ordinal) of the newest event that cannot be replayed.
-        self._unsent: deque[EventBatch] = deque()
+        self._unsent: deque[EntryEvents] = deque()
         self._is_sending = False
         self._subscriptions: Subscriptions = {}
         self._by_id: dict[bytes | None, Subscriptions] = {}  # By task ID. The key None means all tasks.
@@ -209,7 +208,7 @@ class EventStream:
         self._index = applied.index
         if not applied.events:
             return
-        batch = EventBatch(applied.index, applied.time_ms, applied.events, self._applier)
+        batch = EntryEvents(applied.index, applied.time_ms, applied.events, self._applier)
         self._replay_buffer.append(batch)
         self._buffered_event_count += len(applied.events)
         while self._buffered_event_count > limits.EVENTS_REPLAY_MAX and len(self._replay_buffer) > 1:
@@ -261,7 +260,7 @@ class EventStream:
         self._is_sending = False
 
     def _send(
-        self, subscription: Subscription, batch: EventBatch, frame_cache: FrameCache, rows: list[Row] | None = None
+        self, subscription: Subscription, batch: EntryEvents, frame_cache: FrameCache, rows: list[Row] | None = None
     ) -> int:
         """Send a batch to one subscription, and return the cost in the units of ``CHUNK_COST``.
 

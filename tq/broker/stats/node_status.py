@@ -19,7 +19,7 @@ from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
 from tq.errors import Unsupported
 from tq.model.cron import tzdata_version
-from tq.model.enums import NODE_KEYS, MemberState
+from tq.model.enums import NODE_KEYS, MembershipStatus
 from tq.model.status import ClusterInfo, ClusterStatus, ListenerStatus, NodeStats, NodeStatus, PeerStates
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
@@ -249,7 +249,7 @@ def cluster_view(
         if node["copy"] and not node["reachable"]:
             node["reason"] = "its connection is busy while it catches up with the leader"
         if standings:
-            node["standing"] = str(standings.get(node["id"], MemberState.REMOVED))
+            node["standing"] = str(standings.get(node["id"], MembershipStatus.REMOVED))
         if voters and node["id"] not in voters:
             node["joining"] = True
         if node["reachable"]:

@@ -31,7 +31,7 @@ from tq.cli.options import completion
 from tq.cli.output import render
 from tq.cli.wait_ready import POLL_INTERVAL_S, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
-from tq.model.enums import NOT_TRIED, MemberState, join_names
+from tq.model.enums import NOT_TRIED, MembershipStatus, join_names
 from tq.model.status import ClusterStatus, NodeStatus
 from tq.observability.node_diagnostics import (
     describe_copy_progress,
@@ -282,7 +282,7 @@ def _is_usable(plan: Plan, status: ClusterStatus, name: str) -> bool:
 
 
 def _list_leaving(status: ClusterStatus) -> list[str]:
-    return [node["id"] for node in status["nodes"] if node["standing"] == MemberState.LEAVES]
+    return [node["id"] for node in status["nodes"] if node["standing"] == MembershipStatus.LEAVES]
 
 
 def _list_unreachable(status: ClusterStatus) -> list[str]:

@@ -51,7 +51,7 @@ def rebuild(
 
     Example: tq cluster rebuild --config n2.toml
     """
-    from tq.broker.offline import rebuild as directory
+    from tq.broker.offline import rebuild as offline_rebuild
     from tq.config import load
 
     settings = load(config, os.environ).config
@@ -62,7 +62,7 @@ def rebuild(
             "restore`, or start the node with an empty data directory and lose its tasks"
         )
     with _lock_data_dir(settings) as disk:
-        if directory.is_rebuilt(disk, node):
+        if offline_rebuild.is_rebuilt(disk, node):
             print_message(f"{node} is already rebuilt. Start its broker, which will copy all data from the other nodes")
             return
         brokers = brokers or use_node_credentials(get_env(context), settings, [peer.client for peer in others])
@@ -106,11 +106,11 @@ def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[s
 
     A repeated call resumes an interrupted one.
     """
-    from tq.broker.offline import rebuild as directory
+    from tq.broker.offline import rebuild as offline_rebuild
     from tq.system import RealRandom
 
     with as_owner(disk.root):  # This excludes ``admit``, because only root may be able to read the API key.
-        incarnation, old_files_dir = directory.begin(disk, RealRandom(), node)
+        incarnation, old_files_dir = offline_rebuild.begin(disk, RealRandom(), node)
     if old_files_dir is not None:
         print_message(
             f"moved the old files to {disk.root}/{old_files_dir}. Delete them once this node is up to date and you have "
@@ -118,4 +118,4 @@ def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[s
         )
     response = admit(incarnation)
     with as_owner(disk.root):
-        directory.finish(disk, response["cluster"], response["members"], response["index"])
+        offline_rebuild.finish(disk, response["cluster"], response["members"], response["index"])

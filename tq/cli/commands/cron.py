@@ -116,9 +116,9 @@ def _schedule_to_json(schedule: Any) -> dict[str, Any]:
 
 def _format_local_time(schedule: Any, epoch: float) -> str:
     """Format a Unix time in the schedule's time zone."""
-    from tq.model.cron import format_local_time as local
+    from tq.model.cron import format_local_time
 
-    return local(round(epoch * 1000), schedule.tz)
+    return format_local_time(round(epoch * 1000), schedule.tz)
 
 
 def _describe_pause(schedule: Any) -> str:

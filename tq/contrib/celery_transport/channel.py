@@ -9,7 +9,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
-from amqp.exceptions import NotFound as NoQueue
+from amqp.exceptions import NotFound as AmqpNotFound
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError
 from kombu.transport import virtual
@@ -92,7 +92,7 @@ class Channel(virtual.Channel):
         if passive:
             size = self._size(queue)
             if size is None and not any(self.state.queue_bindings(queue)):
-                raise NoQueue(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", 404)
+                raise AmqpNotFound(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", 404)
         else:
             declaration = DECLARED_QUEUES.get(queue)
             if declaration is None:

@@ -29,8 +29,7 @@ from tq.contrib.celery_clients import PINS, parse_url
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.continuations import exempt_continuations
 from tq.contrib.celery_transport.main_process import MainProcess, WorkerLifecycle
-from tq.contrib.celery_transport.messages import decode_body as text_of
-from tq.contrib.celery_transport.messages import decode_message
+from tq.contrib.celery_transport.messages import decode_body, decode_message
 from tq.contrib.celery_transport.request import unwrap_error
 from tq.contrib.celery_transport.time_limits import TimeLimits
 from tq.errors import ConfigError
@@ -56,7 +55,7 @@ class DecodingChannel:
 
     no_ack_consumers = None
 
-    decode_body = staticmethod(text_of)
+    decode_body = staticmethod(decode_body)
 
 
 class CeleryWorkerApp:

@@ -26,7 +26,7 @@ from tq.raft.log.segments import (
 )
 from tq.raft.log.term_store import TermStore
 from tq.raft.log.voter_lists import MembershipHistory, MembershipList, decode
-from tq.raft.log.voter_lists import load as load_members
+from tq.raft.log.voter_lists import load as load_voter_lists
 from tq.system import Disk, File, Random
 
 RESTORED_TERM = 1
@@ -156,7 +156,7 @@ def _open(disk: Disk, random: Random, applied_index: int, segment_bytes: int, ta
     journal = Journal(disk, random, terms, segments, term_runs, commit_index, segment_bytes, tail_bytes_max)
     membership_indexes = [index for scan in scans for index in scan.membership_indexes]
     journal.membership = MembershipHistory(
-        disk, load_members(disk), [read_membership(journal, index) for index in membership_indexes]
+        disk, load_voter_lists(disk), [read_membership(journal, index) for index in membership_indexes]
     )
     return journal
 
@@ -187,7 +187,7 @@ def _create(
     segment = new_segment(disk, random, FIRST_BASE_INDEX, 0)
     term_runs = [(FIRST_BASE_INDEX, 0)]
     journal = Journal(disk, random, terms, [segment], term_runs, FIRST_BASE_INDEX, segment_bytes, tail_bytes_max)
-    journal.membership = MembershipHistory(disk, load_members(disk), [])  # an added node already has a list
+    journal.membership = MembershipHistory(disk, load_voter_lists(disk), [])  # an added node already has a list
     return journal
 
 

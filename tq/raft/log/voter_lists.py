@@ -36,7 +36,7 @@ from tq import limits
 from tq.errors import DataDamaged, InternalError
 from tq.model import cbor
 from tq.raft.log.damage_messages import describe_corruption
-from tq.raft.log.records import MEMBERSHIP_PREFIX as MARK
+from tq.raft.log.records import MEMBERSHIP_PREFIX
 from tq.raft.log.segments import DIRECTORY, TEMPORARY_SUFFIX
 from tq.system import Disk
 
@@ -106,7 +106,7 @@ class MembershipList:
 
 
 def is_membership_entry(payload: bytes) -> bool:
-    return payload[:2] == MARK
+    return payload[:2] == MEMBERSHIP_PREFIX
 
 
 def encode(
@@ -117,12 +117,12 @@ def encode(
     if records:
         rows = {id: record.to_row(is_new=id == new_member) for id, record in sorted(records.items())}
         body = [body, rows]
-    return MARK + cbor.dumps(body)
+    return MEMBERSHIP_PREFIX + cbor.dumps(body)
 
 
 def decode(payload: bytes, index: int) -> MembershipList:
     """Parse the membership entry at ``index``. Raises ValueError."""
-    return _parse_list(cbor.loads(payload[len(MARK) :]), index)
+    return _parse_list(cbor.loads(payload[len(MEMBERSHIP_PREFIX) :]), index)
 
 
 def pack(membership: MembershipList) -> bytes:

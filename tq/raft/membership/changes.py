@@ -35,8 +35,7 @@ import attrs
 
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, Unsupported
-from tq.model.enums import MemberState as NodeStanding
-from tq.model.enums import join_names
+from tq.model.enums import MembershipStatus, join_names
 from tq.raft.log import voter_lists
 from tq.raft.log.damage_messages import describe_replaced_directory
 from tq.raft.log.journal import Journal
@@ -150,10 +149,10 @@ class Membership:
         """The removed nodes that this node still has a record of. A restart forgets those in compacted entries only."""
         return {*self._founders, *self._journal.membership.known_ids} - set(self.members)
 
-    def get_statuses(self) -> dict[str, NodeStanding]:
+    def get_statuses(self) -> dict[str, MembershipStatus]:
         """Return each member's status for display. The result is empty until a joining node has a list."""
         statuses = compute_statuses(self.voters, self.records) if self.voters else {}
-        return statuses | ({self._node_id: NodeStanding.REMOVED} if self.is_removed else {})
+        return statuses | ({self._node_id: MembershipStatus.REMOVED} if self.is_removed else {})
 
     def is_counted(self, peer: str, incarnation: bytes | None, *, must_be_voter: bool = True) -> bool:
         """Return whether a response from ``peer`` with this data directory counts. Non-voters count only if

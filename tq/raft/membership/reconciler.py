@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from tq import limits
-from tq.model.enums import MemberState as NodeStanding
+from tq.model.enums import MembershipStatus
 from tq.raft.log.voter_lists import MemberRecord, MemberState
 
 
@@ -110,7 +110,7 @@ def find_missing_successors(
     return [id for id in candidates if id not in available] if needs_successor and lacks_successors else []
 
 
-def compute_statuses(voters: tuple[str, ...], records: Mapping[str, MemberRecord]) -> dict[str, NodeStanding]:
+def compute_statuses(voters: tuple[str, ...], records: Mapping[str, MemberRecord]) -> dict[str, MembershipStatus]:
     """Return each member's status for display. A non-voter is joining if it will be promoted once it is up to date."""
     leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
     rejoining = {id for id, record in records.items() if id not in voters and record.state is MemberState.VOTER}
@@ -119,9 +119,13 @@ def compute_statuses(voters: tuple[str, ...], records: Mapping[str, MemberRecord
     joining = rejoining.union(_select_promotions(staying, candidates))
     statuses = {}
     for id in sorted({*voters, *records}):
-        non_voter_status = NodeStanding.JOINS if id in joining else NodeStanding.SPARE
+        non_voter_status = MembershipStatus.JOINS if id in joining else MembershipStatus.SPARE
         statuses[id] = (
-            NodeStanding.LEAVES if id in leaving_ids else NodeStanding.VOTES if id in voters else non_voter_status
+            MembershipStatus.LEAVES
+            if id in leaving_ids
+            else MembershipStatus.VOTES
+            if id in voters
+            else non_voter_status
         )
     return statuses
 

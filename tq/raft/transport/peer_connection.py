@@ -22,7 +22,7 @@ from tq.model import cbor
 from tq.raft.transport import frames
 from tq.raft.transport.frames import MessageReader
 from tq.raft.transport.handshake import Handshake, Side
-from tq.raft.transport.rollback_tokens import MESSAGE_PREFIX as MARKS_HEAD
+from tq.raft.transport.rollback_tokens import MESSAGE_PREFIX as ROLLBACK_TOKENS_PREFIX
 from tq.raft.transport.rollback_tokens import RollbackTokens
 from tq.raft.transport.send_queue import SendQueue
 from tq.system import Clock, Random
@@ -248,7 +248,7 @@ class PeerConnection:
                         "a peer sent a message in the wrong direction: only the node that opened a connection may "
                         "send messages on it"
                     )
-                if channel == frames.CHANNEL_STATUS and body.startswith(MARKS_HEAD):
+                if channel == frames.CHANNEL_STATUS and body.startswith(ROLLBACK_TOKENS_PREFIX):
                     self._handle_tokens(self.peer, RollbackTokens.decode(body))
                 else:
                     messages.append((channel, body))

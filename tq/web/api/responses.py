@@ -15,10 +15,10 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import attrs
 
+from tq.client import to_json
 from tq.client.models import DryRun, TaskInfo
 from tq.client.operations.schedules import CronInfo
 from tq.client.operations.steps import StepInfo
-from tq.client.to_json import to_json_value as plain
 from tq.errors import BrokerUnavailable, InternalError, TqError
 from tq.model.task_spec import JSON, Spec
 from tq.web.api.schemas import Schema
@@ -34,24 +34,21 @@ NEEDS_RETRY_AFTER: Final = (429, 503)
 def to_json_value(value: Any) -> Any:
     """Convert an operation's return value to data that ``json.dumps`` accepts."""
     if isinstance(value, RECORDS_WITH_USER_DATA):
-        document = plain(value, _encode_base64)
+        document = _encode_fields(value)
         for name, type_name in CONTENT_TYPE_FIELDS.items():
             if name in document:
                 del document[name]
                 document |= encode_user_data(name, getattr(value, name), getattr(value, type_name))
         return document
     if isinstance(value, CronInfo):
-        return {name: item for name, item in plain(value, _encode_base64).items() if name != "task"}
+        return {name: item for name, item in _encode_fields(value).items() if name != "task"}
     if isinstance(value, DryRun):
-        return plain(attrs.evolve(value, first=()), _encode_base64) | {
-            "first": [to_json_value(task) for task in value.first]
-        }
+        return _encode_fields(attrs.evolve(value, first=())) | {"first": [to_json_value(task) for task in value.first]}
     if attrs.has(type(value)):
         fields = {field.name: getattr(value, field.name) for field in attrs.fields(type(value))}
         if any(isinstance(item, list) for item in fields.values()):
-            document = plain(
+            document = _encode_fields(
                 attrs.evolve(value, **{name: [] for name, item in fields.items() if isinstance(item, list)}),
-                _encode_base64,
             )
             return document | {
                 name: [to_json_value(element) for element in item]
@@ -60,7 +57,12 @@ def to_json_value(value: Any) -> Any:
             }
     if isinstance(value, list):
         return [to_json_value(item) for item in value]
-    return plain(value, _encode_base64)
+    return _encode_fields(value)
+
+
+def _encode_fields(value: Any) -> Any:
+    """Convert a value field by field, with bytes in Base64."""
+    return to_json.to_json_value(value, _encode_base64)
 
 
 def _encode_base64(data: bytes) -> str:
@@ -113,7 +115,7 @@ def build_problem(error: TqError) -> tuple[int, dict[str, Any]]:
         "code": error.code,
         "retryable": error.retryable,
         "done": "unknown" if is_outcome_unknown else "no",
-        "facts": plain(error.detail, _encode_base64),
+        "facts": _encode_fields(error.detail),
     }
     return error.status, document
 

@@ -35,8 +35,7 @@ from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
 from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context, running_as_worker
-from tq.worker.durable.writer import Row
-from tq.worker.durable.writer import WriteCallback as Remembered
+from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.executors import pipe_protocol, shared_log_buffer
 from tq.worker.executors.interrupt import cancel_interrupt, interrupt
 from tq.worker.executors.invoke import invoke
@@ -159,7 +158,7 @@ class ChildRunner:
         self._is_in_handler = False
         self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # By request number.
         self._page_callbacks: dict[int, PageCallback] = {}  # By request number.
-        self._step_callbacks: dict[tuple[int, int], Remembered] = {}  # By fence and record number.
+        self._step_callbacks: dict[tuple[int, int], WriteCallback] = {}  # By fence and record number.
         self.suspend_after_ms = 0  # A process is expensive, so suspend a waiting task immediately.
         self.supports_steps = False  # The worker sends this with each attempt.
         self._clock = RealClock()
@@ -239,7 +238,7 @@ class ChildRunner:
         if done is not None:
             done(None if error is None else from_wire(error))
 
-    def append_steps(self, context: Context, number: int, rows: list[Row], done: Remembered) -> None:
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
         self._step_callbacks[context.fence, number] = done
         try:
             self._pipe.send([pipe_protocol.APPEND_STEPS, context.fence, number, rows])

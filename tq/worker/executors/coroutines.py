@@ -23,9 +23,9 @@ Rejected alternatives:
 
 from __future__ import annotations
 
+import contextvars
 from collections import deque
 from collections.abc import Callable
-from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Final
 
@@ -182,7 +182,7 @@ class TrioExecutor:
         return False
 
 
-def _is_same_context(before: Variables, after: Variables) -> bool:
+def _is_same_context(before: contextvars.Context, after: contextvars.Context) -> bool:
     try:
         return before == after
     except Exception:  # noqa: BLE001  # Comparing the values that a handler set runs user code.

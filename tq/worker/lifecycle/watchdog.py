@@ -21,7 +21,7 @@ import attrs
 
 from tq.system import Clock
 from tq.worker.context import Context
-from tq.worker.executors import invoke as frames
+from tq.worker.executors import invoke
 from tq.worker.lifecycle.reload import is_installed
 from tq.worker.log import get_log
 
@@ -126,7 +126,7 @@ def describe_blocker(thread_id: int) -> dict[str, str]:
     fields = user_code_location(thread_id)
     frame = sys._current_frames().get(thread_id)
     while frame is not None:
-        context = frame.f_locals.get("context") if frame.f_code is frames.ainvoke.__code__ else None
+        context = frame.f_locals.get("context") if frame.f_code is invoke.ainvoke.__code__ else None
         if isinstance(context, Context):
             fields |= {"type": context.type, "id": context.id}
             break

@@ -278,8 +278,8 @@ def test_subscription_count_is_removed_with_its_connection(rig):
 def test_shared_filter_is_evaluated_once(rig, monkeypatch):
     """This models many users who view the same page."""
     lookups = []
-    rows_of = events_module.EventBatch.rows
-    monkeypatch.setattr(events_module.EventBatch, "rows", lambda *requests: lookups.append(1) or rows_of(*requests))
+    rows_of = events_module.EntryEvents.rows
+    monkeypatch.setattr(events_module.EntryEvents, "rows", lambda *requests: lookups.append(1) or rows_of(*requests))
     peers = [rig.connect() for _ in range(20)]
     rids = [subscribe(peer, None, None, ["default", None, []])[0] for peer in peers]
     peers[0].submit(task(1), task(2))
