@@ -45,6 +45,66 @@ class ListenerStatus(TypedDict, total=False):
     revision: str | None
 
 
+class RaftStats(TypedDict):
+    """A Raft node's state and counters, with the fields of ``NodeStatistics``."""
+
+    role: str  # The name of a ``Role``, in upper case.
+    term: int
+    leader_id: str | None
+    last_index: int
+    durable_index: int
+    commit_index: int
+    base_index: int
+    journal_bytes: int
+    journal_segments: int
+    journal_tail_bytes: int
+    sync_mode: str
+    syncs: int
+    sync_last_ms: float
+    sync_p50_ms: float
+    sync_p99_ms: float
+    terms_begun: int
+    election_is_short: bool
+
+
+class StoreStats(TypedDict):
+    """The store's sizes and counters, with the fields of ``StoreStatistics``."""
+
+    map_bytes: int
+    file_bytes: int
+    used_bytes: int
+    dirty_bytes: int
+    rows: dict[str, int]
+    checkpointed_index: int
+    checkpoints: int
+    checkpoint_ms_last: float
+    checkpoint_ms_max: float
+    readers: int
+    readers_ended: int
+
+
+class ProposerStats(TypedDict):
+    """The proposer's backlog and counters, with the fields of ``ProposerStatistics``."""
+
+    queued_commands: int
+    queued_bytes: int
+    entries: int
+    commands: int
+    refused: int
+
+
+class ApplierStats(TypedDict):
+    """The applier's progress and counters, with the fields of ``ApplierStatistics``."""
+
+    applied_index: int
+    checkpointed_index: int
+    entries: int
+    checkpoints: int
+    checkpoint_last_ms: float
+    checkpoint_max_ms: float
+    replays: int
+
+
 class NodeStatus(TypedDict, total=False):
     """One node's row in the cluster status.
 
@@ -87,7 +147,7 @@ class NodeStatus(TypedDict, total=False):
     peers: PeerStates
     snapshot: str | None
     snapshot_refused: str | None
-    raft: dict[str, Any]
+    raft: RaftStats
     listed: list[str]  # The IDs in the node's ``cluster.peers``.
     newcomers: list[JoiningNode] | None
     copies: dict[str, CatchUpProgress]  # Only between nodes. Each value becomes that follower's ``copy``.
@@ -124,7 +184,7 @@ class HistogramValues(TypedDict):
 
     count: int
     sum: float
-    buckets: list[list[float | None]]
+    buckets: list[list[Any]]
 
 
 class NodeStats(TypedDict):
@@ -155,9 +215,7 @@ class NodeStats(TypedDict):
     doors: ListenerStatus
     keys: dict[str, int]
     snapshots: dict[str, int | bool | None]
-
-    # The fields of each component's statistics class.
-    proposer: dict[str, Any]
-    applier: dict[str, Any]
-    raft: dict[str, Any]
-    store: dict[str, Any]
+    proposer: ProposerStats
+    applier: ApplierStats
+    raft: RaftStats
+    store: StoreStats

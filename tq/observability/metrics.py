@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from tq.model.status import HistogramValues, NodeStats
+
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Rows = Iterable[Sequence[Any]]
@@ -48,7 +50,7 @@ class Counter(Gauge):
 class Histogram(Gauge):
     KIND = "histogram"
 
-    def __init__(self, name: str, text: str, histogram: dict[str, Any]) -> None:
+    def __init__(self, name: str, text: str, histogram: HistogramValues) -> None:
         """``histogram`` has the form that ``tq/broker/core/histogram.py`` produces."""
         super().__init__(name, text)
         self.lines += [
@@ -58,7 +60,7 @@ class Histogram(Gauge):
 
 
 def render(
-    stats: dict[str, Any] | None, events: Rows, queues: Rows, problems: Mapping[str, int], may_fail: int | None
+    stats: NodeStats | None, events: Rows, queues: Rows, problems: Mapping[str, int], may_fail: int | None
 ) -> Generator[None, None, bytes]:
     """Return the text that Prometheus scrapes. This generator yields after each page, so that the event loop can run.
 
@@ -129,12 +131,12 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Gauge]:
     yield from (pending, running, scheduled, oldest, paused, bound)
 
 
-def _lease_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _lease_metrics(stats: NodeStats) -> Iterable[Gauge]:
     yield Counter("tq_leases_expired", "Leases that expired", stats["leases_expired"])
     yield Counter("tq_stale_results", "Outcomes rejected because of a stale fencing token", stats["stale_results"])
 
 
-def _node_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _node_metrics(stats: NodeStats) -> Iterable[Gauge]:
     raft, applier, store, proposer = stats["raft"], stats["applier"], stats["store"], stats["proposer"]
     names = Gauge("tq_names", "Queue names or task type names in use. The limit is 65,536 of each", labels=["kind"])
     for kind, count in stats["names"].items():
@@ -168,7 +170,7 @@ def _node_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     yield Gauge("tq_disk_is_low", "1 if free disk space is too low to accept submissions", int(stats["disk_is_low"]))
 
 
-def _listener_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _listener_metrics(stats: NodeStats) -> Iterable[Gauge]:
     listeners = stats["doors"]
     yield Gauge(
         "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(listeners.get("is_overheard", 0))
@@ -187,15 +189,16 @@ def _listener_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     yield ends
 
 
-def _latency_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
-    for name, text in (
-        ("submit", "Time from reading a submission to responding"),
-        ("claim_wait", "Time from a claim to its response, for claims that received tasks"),
-    ):
-        yield Histogram(f"tq_{name}_seconds", text, stats[f"{name}_seconds"])
+def _latency_metrics(stats: NodeStats) -> Iterable[Gauge]:
+    yield Histogram("tq_submit_seconds", "Time from reading a submission to responding", stats["submit_seconds"])
+    yield Histogram(
+        "tq_claim_wait_seconds",
+        "Time from a claim to its response, for claims that received tasks",
+        stats["claim_wait_seconds"],
+    )
 
 
-def _peer_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _peer_metrics(stats: NodeStats) -> Iterable[Gauge]:
     yield Counter(
         "tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"]
     )  # fmt: skip

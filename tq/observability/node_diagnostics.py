@@ -474,7 +474,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
         report("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
     elif node.get("clock") == "warn":
         report("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
-    if (node.get("raft") or {}).get("election_is_short") and not cluster.is_single_node:
+    if (raft := node.get("raft")) and raft.get("election_is_short") and not cluster.is_single_node:
         text = 'its disk is too slow for the election timeout. Use profile = "default" or a faster disk'
         report("slow_disk", "today", text)
     for warning in node.get("warnings") or []:

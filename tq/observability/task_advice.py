@@ -5,11 +5,12 @@ Actions for which the web UI has buttons, such as retrying and cancelling, are l
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Iterable
+from typing import Final
 
 import attrs
 
+from tq.model.explain_facts import ExplainFacts
 from tq.observability.diagnostics import Worker
 from tq.util.shell_quote import command
 from tq.util.suggest import describe_similar_work
@@ -32,7 +33,7 @@ _BY_DEAD_REASON: Final = {
 }
 
 
-def suggest_fixes(facts: Mapping[str, Any], workers: Iterable[Worker] = ()) -> list[Suggestion]:
+def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[Suggestion]:
     """Return advice for the task that the ``explain`` facts describe. ``workers`` are used to detect typos."""
     match facts["state"]:
         case "pending":
@@ -48,7 +49,7 @@ def suggest_fixes(facts: Mapping[str, Any], workers: Iterable[Worker] = ()) -> l
     return []
 
 
-def _suggest_for_pending(facts: Mapping[str, Any], workers: Iterable[Worker]) -> list[Suggestion]:
+def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:
     queue, type_ = facts["queue"], facts["type"]
     if facts.get("paused"):
         return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
@@ -67,7 +68,7 @@ def _suggest_for_pending(facts: Mapping[str, Any], workers: Iterable[Worker]) ->
     return []
 
 
-def _describe_blocking_limit(facts: Mapping[str, Any]) -> Suggestion | None:
+def _describe_blocking_limit(facts: ExplainFacts) -> Suggestion | None:
     """Return when a task that a limit blocks can start, or None if no limit blocks it."""
     limit, queue = facts.get("limit") or {}, facts["queue"]
     explain_holder = next((command("tq explain {}", id) for id in limit.get("held_by", ())), "")

@@ -148,12 +148,12 @@ class ReadHandlers:
             is_visible = (
                 None if requester.principal.queues.is_unrestricted else lambda id: is_task_visible(txn, requester, id)
             )
-            explanation, task = queries.explain(
+            explanation, facts = queries.explain(
                 txn, message.id, self._replica.log_time.now_ms(), queries.worker_coverage(txn), is_visible
             )
             requester.send(
                 m.ExplainReply(
-                    message.rid, self._replica.applied_index, explanation, self._prepare_task(requester, task)
+                    message.rid, self._replica.applied_index, explanation, self._prepare_task(requester, dict(facts))
                 )
             )
 

@@ -20,7 +20,18 @@ from tq.config import PeerEntry
 from tq.errors import Unsupported
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MembershipStatus
-from tq.model.status import ClusterInfo, ClusterStatus, ListenerStatus, NodeStats, NodeStatus, PeerStates
+from tq.model.status import (
+    ApplierStats,
+    ClusterInfo,
+    ClusterStatus,
+    ListenerStatus,
+    NodeStats,
+    NodeStatus,
+    PeerStates,
+    ProposerStats,
+    RaftStats,
+    StoreStats,
+)
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
 from tq.statemachine.commands import Remember
@@ -111,18 +122,18 @@ class StatusReporter:
             "peers": self.peer_statistics(),
             "doors": self.listener_status(),
             "keys": self._key_expiry.statistics(),
-            "proposer": attrs.asdict(leadership.proposer.statistics()),
-            "applier": attrs.asdict(replica.applier.statistics()),
+            "proposer": cast(ProposerStats, attrs.asdict(leadership.proposer.statistics())),
+            "applier": cast(ApplierStats, attrs.asdict(replica.applier.statistics())),
             "snapshots": replica.snapshots.statistics(),
-            "raft": _to_plain(attrs.asdict(context.node.statistics())),
-            "store": _to_plain(attrs.asdict(context.store.statistics())),
+            "raft": cast(RaftStats, _to_plain(attrs.asdict(context.node.statistics()))),
+            "store": cast(StoreStats, _to_plain(attrs.asdict(context.store.statistics()))),
         }
 
     def node_status(self) -> NodeStatus:
         """Return this node's report for the cluster status."""
         context, replica, disk_watch = self._context, self._replica, self._leadership.disk_watch
         node, cluster, listeners = context.node, context.config.cluster, self.listener_status()
-        raft = _to_plain(attrs.asdict(node.statistics()))
+        raft = cast(RaftStats, _to_plain(attrs.asdict(node.statistics())))
         return {
             "id": context.id,
             "address": context.config.client_address,

@@ -34,7 +34,7 @@ def render_metrics(
     failures_tolerated = None if cluster is None else cluster["may_lose"]
     events, queues = statistics.counters.pages(), summary.pages()
     if visible.is_unrestricted:
-        return (yield from render(dict(status.node_stats()), events, queues, problems, failures_tolerated))
+        return (yield from render(status.node_stats(), events, queues, problems, failures_tolerated))
     visible_events = ([row for row in page if str(row[0]) in visible] for page in events)
     visible_queues = ([row for row in page if row["name"] in visible] for page in queues)
     return (yield from render(None, visible_events, visible_queues, problems, failures_tolerated))

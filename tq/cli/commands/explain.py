@@ -13,6 +13,8 @@ from tq.cli.console import escape_line, sanitize, wrap_text
 from tq.cli.options import filters
 from tq.cli.output import groups, render
 from tq.errors import BrokerUnavailable, NotLeader
+from tq.model.explain_facts import AttemptFacts, ExplainFacts
+from tq.model.positions import ERROR_MESSAGE, ERROR_TYPE
 from tq.observability.task_advice import suggest_fixes
 
 
@@ -29,7 +31,7 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
     env = get_env(context)
     with connect(context, common) as client:
         explanation = client.explain(filters.resolve_id(client, id))
-        facts = render.to_json(explanation.facts)
+        facts: ExplainFacts = render.to_json(explanation.facts)
         next_steps = suggest_next_steps(facts, _fetch_workers(client, facts))
     if common.output is not Format.TABLE:
         render.print_document({"why": explanation.why, "next": next_steps, "facts": facts}, common.output)
@@ -51,13 +53,13 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
         render.print_record(env, common.output, {name: value for name, value in facts.items() if name != "history"})
 
 
-def _format_call(facts: dict[str, Any]) -> str:
+def _format_call(facts: ExplainFacts) -> str:
     """Format the task as a function call."""
     retries = (facts.get("celery") or {}).get("retries")
     return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
 
-def _fetch_workers(client: Any, facts: dict[str, Any]) -> list[Any]:
+def _fetch_workers(client: Any, facts: ExplainFacts) -> list[Any]:
     """List the workers if none takes this task, so that the advice can point out a misspelled type or queue."""
     if facts.get("state") != "pending" or facts.get("has_worker") is not False or facts.get("paused"):
         return []
@@ -73,7 +75,7 @@ def _format_time(env: CliEnv, epoch: float) -> str:
     return f"{times.format_timestamp(epoch)[:19].replace('T', ' ')}Z  {times.format_age(epoch, env.now()):>6}"
 
 
-def build_timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
+def build_timeline(facts: ExplainFacts) -> list[tuple[float, str]]:
     """Return the task's history as ``(Unix time, description)`` pairs, oldest first."""
     timeline = [(facts["created_at"], "submitted")] if facts.get("created_at") is not None else []
     if facts.get("history_dropped"):
@@ -81,30 +83,33 @@ def build_timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
     for row in facts.get("history", []):
         if row["ended_at"] is not None:
             timeline.append((row["ended_at"], _describe_attempt(row)))
-    if facts.get("state") == "running" and facts.get("started_at") is not None:
-        timeline.append((facts["started_at"], f"attempt {facts['attempt']} started on {facts['worker']}"))
-    elif facts.get("ended_at") is not None and facts.get("state") != "completed":
+    if facts.get("state") == "running" and (started_at := facts.get("started_at")) is not None:
+        timeline.append((started_at, f"attempt {facts['attempt']} started on {facts['worker']}"))
+    elif (ended_at := facts.get("ended_at")) is not None and facts.get("state") != "completed":
         reason = f" ({facts['reason']})" if facts.get("reason") else ""
-        timeline.append((facts["ended_at"], f"{facts['state']}{reason}"))
+        timeline.append((ended_at, f"{facts['state']}{reason}"))
     return timeline
 
 
-def _describe_attempt(row: dict[str, Any]) -> str:
+def _describe_attempt(row: AttemptFacts) -> str:
     if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # A promise has an outcome but no attempt.
-        return f"{row['outcome']} by {row['worker']}" + (f": {row['error'][1]}"[:200] if row["error"] else "")
+        return f"{row['outcome']} by {row['worker']}" + (
+            f": {row['error'][ERROR_MESSAGE]}"[:200] if row["error"] else ""
+        )
     outcome = row["outcome"].replace("_", " ")
     on_worker = f" on {row['worker']}" if row["worker"] else ""
+    started_at, ended_at = row["started_at"], row["ended_at"]
     duration = (
-        f" after {times.format_duration(row['ended_at'] - row['started_at'])}" if row["started_at"] is not None else ""
+        "" if started_at is None or ended_at is None else f" after {times.format_duration(ended_at - started_at)}"
     )
-    error = f": {row['error'][0]}: {row['error'][1]}" if row["error"] else ""
+    error = f": {row['error'][ERROR_TYPE]}: {row['error'][ERROR_MESSAGE]}" if row["error"] else ""
     if row["outcome"] == "stale":
         count = f" ({row['times']} times)" if row["times"] > 1 else ""
         return f"rejected a late result from an earlier attempt{on_worker}{count}"
     return f"attempt {row['attempt']} {outcome}{on_worker}{duration}{error[:200]}"
 
 
-def suggest_next_steps(facts: dict[str, Any], workers: Sequence[Any] = ()) -> list[str]:
+def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list[str]:
     """Return advice on what the user can do about the task, with the commands to run."""
     id = facts["id"]
     if facts.get("members"):
@@ -167,7 +172,7 @@ def suggest_next_steps(facts: dict[str, Any], workers: Sequence[Any] = ()) -> li
     return []
 
 
-def _suggest_checks(facts: dict[str, Any], *, has_fixes: bool) -> list[str]:
+def _suggest_checks(facts: ExplainFacts, *, has_fixes: bool) -> list[str]:
     """Return the commands that show more about why a task is still pending."""
     if facts.get("paused"):
         return []

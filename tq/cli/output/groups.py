@@ -7,6 +7,7 @@ from typing import Any
 from tq.cli.base import CliEnv, Format
 from tq.cli.output import render
 from tq.model.enums import STATE_NAMES
+from tq.model.explain_facts import ExplainFacts
 
 FIELDS = (
     "id", "name", "state", "cancelling", "reason", "members", "open", "group", "queues", "created_at", "ended_at"
@@ -30,7 +31,7 @@ def format_members(members: dict[str, int]) -> str:
     return f"{members['total']:,}" + (f": {', '.join(parts)}" if parts else "")
 
 
-def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
+def suggest_next_steps(facts: ExplainFacts) -> list[str]:
     """Return advice on what the user can do about the group, with the commands to run."""
     id = facts["id"]
     match facts["state"]:

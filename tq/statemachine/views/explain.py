@@ -6,11 +6,12 @@ The sentence is for users, so it uses public option names such as ``expires_in``
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from typing import Any, Final
+from typing import Final, cast
 
 from tq import limits
 from tq.errors import NOT_AGAIN
 from tq.model.enums import FINAL_STATES, PROMISE_HEADERS, Feature, Reason, State
+from tq.model.explain_facts import WireFacts
 from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES, parse
 from tq.statemachine.attempts import history
@@ -30,6 +31,7 @@ from tq.statemachine.workflows import dependency_edges, group, inputs
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
+from tq.util.quantities import pluralize
 
 AHEAD_MAX: Final = 10_000  # Counting stops here, and the sentence says "more than".
 LISTED_TASKS_MAX: Final = 10
@@ -49,14 +51,13 @@ def explain(
     now_ms: int,
     workers: Container[tuple[str, ...]] | None,
     is_visible: VisibilityCheck = None,
-) -> tuple[str, dict[str, Any]]:
+) -> tuple[str, WireFacts]:
     """Return ``(sentence, facts)``. The facts are the task view with its history, plus details for its state.
 
     Args:
         now_ms: The current log time.
         workers: The ``(queue, type)`` and ``(queue, type, feature)`` tuples that open sessions serve. It is consulted
-            only
-            for a pending task. With None, workers are not mentioned.
+            only for a pending task. With None, workers are not mentioned.
         is_visible: Tells which other tasks and groups may be named. None allows all.
 
     Raises:
@@ -69,7 +70,7 @@ def explain(
             raise task_not_found(txn, id)
         return explain_group(txn, found_group, now_ms, is_visible)
     task = t.unpack(id, raw)
-    facts = task_view(txn, task, PART_HISTORY, limits.LIST_PAYLOAD_BYTES_MAX)
+    facts = cast(WireFacts, task_view(txn, task, PART_HISTORY, limits.LIST_PAYLOAD_BYTES_MAX))
     state = task.state
     if state is State.WAITING:
         sentence = _explain_waiting(txn, task, now_ms, facts, is_visible)
@@ -93,9 +94,7 @@ def explain(
     return sentence, facts
 
 
-def _explain_compensation(
-    txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_visible: VisibilityCheck
-) -> str:
+def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
     header = step_log.read_header(txn, task)
     if header.has_successor:
         facts["is_undone"], facts["run_again_by"] = True, header.successor
@@ -109,7 +108,7 @@ def _explain_compensation(
     return ""
 
 
-def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_visible: VisibilityCheck) -> str:
+def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
     if task.reason == Reason.UNANSWERED:
         return f"waiting: this promise was created {format_duration(max(0, now_ms - task.created_ms))} ago and is not completed yet"
     until_ms = suspension_record.wake_time_ms(txn, task)
@@ -121,9 +120,7 @@ def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any
     return f"{_explain_dependencies(txn, task, now_ms, facts, is_visible)}; it resumes in {remaining} at the latest"
 
 
-def _explain_dependencies(
-    txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any], is_visible: VisibilityCheck
-) -> str:
+def _explain_dependencies(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
     unresolved = dependency_edges.unresolved_edges(txn, task)
     states = [(parent, condition, dependency_edges.read_state(txn, parent)[0]) for parent, condition in unresolved]
     unfinished = [
@@ -159,7 +156,7 @@ def _describe_item(txn: ReadTxn, id: bytes) -> str:
     return f"{'task' if group.read(txn, id) is None else 'group'} {id.hex()}"
 
 
-def _explain_skipped(txn: ReadTxn, task: Task, facts: dict[str, Any], is_visible: VisibilityCheck) -> str:
+def _explain_skipped(txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck) -> str:
     cause = dependency_edges.read_skip_cause(txn, task.id)
     if cause is None:
         return "skipped"
@@ -173,7 +170,7 @@ def _explain_skipped(txn: ReadTxn, task: Task, facts: dict[str, Any], is_visible
     return f"skipped: {needs}; retrying the dependency also restores this task"
 
 
-def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any]) -> str:
+def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) -> str:
     facts["due_in_ms"] = max(0, task.due_ms - now_ms)
     rows = [row for row in history.read_rows(txn, task) if row[history.ROW_KIND] != history.STALE]
     causes = {
@@ -187,7 +184,7 @@ def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, A
 
 
 def _explain_pending(
-    txn: ReadTxn, task: Task, now_ms: int, workers: Container[tuple[str, ...]] | None, facts: dict[str, Any]
+    txn: ReadTxn, task: Task, now_ms: int, workers: Container[tuple[str, ...]] | None, facts: WireFacts
 ) -> str:
     pair = queue_and_type(txn, task)
     if workers is not None:
@@ -208,11 +205,11 @@ def _explain_pending(
     facts["ahead_is_more"] = ahead > AHEAD_MAX
     if not ahead:
         return f"pending: the next task of type {pair[1]!r} in queue {pair[0]!r}"
-    count_text = f"more than {AHEAD_MAX}" if ahead > AHEAD_MAX else str(ahead)
-    return f"pending: queued behind {count_text} {'task' if ahead == 1 else 'tasks'} of type {pair[1]!r} in queue {pair[0]!r}"
+    count_text = f"more than {AHEAD_MAX:,} tasks" if ahead > AHEAD_MAX else pluralize(ahead, "task")
+    return f"pending: queued behind {count_text} of type {pair[1]!r} in queue {pair[0]!r}"
 
 
-def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, facts: dict[str, Any]) -> str:
+def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, facts: WireFacts) -> str:
     """Add the queue's pause, limits and length to the sentence where they affect the task."""
     settings = queue_settings.read(txn, task.queue)
     queue = facts["queue"]
@@ -228,13 +225,11 @@ def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, 
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(task.queue))
         facts["queue_length"], facts["queue_max_length"] = length, settings.max_length
         if length >= settings.max_length:
-            sentence += (
-                f"; queue {queue!r} is full ({length} of {settings.max_length} tasks) and rejects new submissions"
-            )
+            sentence += f"; queue {queue!r} is full ({length:,} of {pluralize(settings.max_length, 'task')}) and rejects new submissions"
     return sentence
 
 
-def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, Any]) -> str:
+def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) -> str:
     """Describe the per-key limit that blocks the task, what holds it, and when it opens."""
     limit_ids, spec = task.limits, parse(txn.get(Table.SPECS, task.id) or b"")
     assert limit_ids is not None, f"task {task.id.hex()} has no key limits in its header"
@@ -261,7 +256,7 @@ def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, A
                 "held_by": held_by,
             }
             example = f" (for example by task {held_by[0].hex()})" if held_by else ""
-            return f"concurrency limit reached for key {key!r}: {limit.running} of {max_count} slots in use{example}"
+            return f"concurrency limit reached for key {key!r}: {limit.running:,} of {pluralize(max_count, 'slot')} in use{example}"
         rate = limit.effective_rate
         assert rate is not None, "a rate key blocks tasks but has no rate"
         opens_in_ms = max(0, rate.next_start_ms(limit.moment_ns) - now_ms)
@@ -274,7 +269,7 @@ def _explain_key_limit(txn: ReadTxn, task: Task, now_ms: int, facts: dict[str, A
 
 
 def _explain_queue_limit(
-    txn: ReadTxn, task: Task, settings: queue_settings.QueueSettings, now_ms: int, facts: dict[str, Any]
+    txn: ReadTxn, task: Task, settings: queue_settings.QueueSettings, now_ms: int, facts: WireFacts
 ) -> str | None:
     """Describe the queue limit that blocks the task, or return None."""
     queue = facts["queue"]
@@ -282,7 +277,7 @@ def _explain_queue_limit(
         running = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_limits.running_keys(task.queue))
         if running >= settings.concurrency:
             facts["limit"] = {"name": "concurrency", "value": settings.concurrency, "running": running}
-            return f"concurrency limit reached for queue {queue!r}: {running} of {settings.concurrency} slots in use"
+            return f"concurrency limit reached for queue {queue!r}: {running:,} of {pluralize(settings.concurrency, 'slot')} in use"
     if settings.rate is not None:
         moment_ns = queue_limits.read_moment_ns(txn, task.queue)
         if not settings.rate.available(moment_ns, now_ms):
@@ -307,7 +302,7 @@ def _no_retry_reason(error: list[str] | None) -> str:
 
 
 def _explain_finished(
-    txn: ReadTxn, task: Task, facts: dict[str, Any], is_visible: VisibilityCheck, compensation: str
+    txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck, compensation: str
 ) -> str:
     error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
     suffix = compensation + (
@@ -346,11 +341,11 @@ def _explain_finished(
     return f"{task.state.name.lower()}{suffix}"
 
 
-def _describe_progress(task: Task, facts: dict[str, Any], outcome: str) -> str:
+def _describe_progress(task: Task, facts: WireFacts, outcome: str) -> str:
     """Describe how far the task had got. ``outcome`` is the one that an interrupted attempt would have."""
     for row in facts["history"]:
         if row["outcome"] == outcome and row["ended_ms"] == task.ended_ms:
             return f"while attempt {row['attempt']} of {task.attempts_max} was running on {row['worker']}"
     if task.attempt:
-        return f"after {task.attempt} of {task.attempts_max} attempts"
+        return f"after {task.attempt} of {pluralize(task.attempts_max, 'attempt')}"
     return "before it started"

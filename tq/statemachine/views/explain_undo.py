@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
+from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.durable import step_log
@@ -13,12 +14,13 @@ from tq.statemachine.tasks.task import Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
+from tq.util.quantities import pluralize
 
 REJECTED_SHOWN: Final = 100
 
 
 def explain_started(
-    txn: ReadTxn, task: Task, header: step_log.Header, facts: dict[str, Any], *, may_name_queues: bool
+    txn: ReadTxn, task: Task, header: step_log.Header, facts: WireFacts, *, may_name_queues: bool
 ) -> str:
     """Describe a compensation in progress. ``may_name_queues`` means that the caller can see every queue."""
     facts["is_undone"] = True
@@ -49,5 +51,5 @@ def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str
     if number is not None and max_count is not None:
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(number))
         if length >= max_count:
-            return f"the next compensation, {spec.type!r}, is blocked because queue {spec.queue!r} is full ({length} of {max_count} tasks)"
+            return f"the next compensation, {spec.type!r}, is blocked because queue {spec.queue!r} is full ({length:,} of {pluralize(max_count, 'task')})"
     return f"the next compensation, {spec.type!r}, is waiting for capacity in queue {spec.queue!r}"

@@ -6,11 +6,12 @@ The view has the same shape as a task view, so code that displays tasks can disp
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from tq import limits
 from tq.errors import InvalidRequest, NotFound
 from tq.model.enums import FINAL_STATES, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, final_error
+from tq.model.explain_facts import WireFacts
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_view, view_bytes
@@ -19,6 +20,7 @@ from tq.statemachine.workflows.group import Group
 from tq.store.keys import POSITION
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
+from tq.util.quantities import pluralize
 
 SCANNED_MAX: Final = 1_000
 """The maximum number of members scanned for an explanation."""
@@ -79,18 +81,19 @@ def group_members(
 
 def explain_group(
     txn: ReadTxn, record: Group, now_ms: int, is_visible: Callable[[bytes], bool] | None = None
-) -> tuple[str, dict[str, Any]]:
+) -> tuple[str, WireFacts]:
     """Return ``(sentence, facts)`` for a group, as ``explain.explain`` does for a task."""
-    facts = group_view(record)
+    facts = cast(WireFacts, group_view(record))
     members = facts["members"]
     total, failed = record.total, record.failure_count
+    of_total = f"of {pluralize(total, 'member')}"
     if record.state is State.COMPLETED:
         return (
-            f"completed: {total} of {total} members succeeded" if total else "completed: the group has no members",
+            f"completed: {total:,} {of_total} succeeded" if total else "completed: the group has no members",
             facts,
         )
     if record.state is State.CANCELLED:
-        return f"cancelled: {members['completed']} of {total} members completed", facts
+        return f"cancelled: {members['completed']:,} {of_total} completed", facts
     if record.reason == Reason.ABANDONED:
         return (
             "dead: the group was left open for too long without new members; retry it to finish with the members it has",
@@ -100,11 +103,9 @@ def explain_group(
         failures = _failed_members(txn, record)
         first = facts["failed_members"] = [member for member in failures if is_visible is None or is_visible(member[0])]
         example = f"; the first failure is {_describe_member(first[0])}" if first else ""
-        return f"dead: {failed} of {total} members did not complete{example}; retrying the group reruns them", facts
+        return f"dead: {failed:,} {of_total} did not complete{example}; retrying the group reruns them", facts
     ended = total - sum([record.counts[state] for state in group.UNFINISHED_STATES])
-    progress = f"running: {ended} of {total} members finished" + (
-        f", {failed} of them unsuccessfully" if failed else ""
-    )
+    progress = f"running: {ended:,} {of_total} finished" + (f", {failed:,} of them unsuccessfully" if failed else "")
     if record.unfinished_count:
         first = facts["waits_for"] = _unfinished_members(txn, record)
         return progress + (f"; waiting for {_describe_member(first[0])}" if first else ""), facts

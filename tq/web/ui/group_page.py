@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
 
 from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
+from tq.model.explain_facts import ExplainFacts
 from tq.web.api.tasks import PART_RESULT, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import fetch_or_none, gather
 from tq.web.request_context import RequestContext
@@ -47,7 +48,8 @@ async def load_page(
             lambda: client.group_members(id, parts=0, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
         )
     is_small = cursor is None and page.cursor is None
-    blockers = explanation.facts.get("waits_for") or explanation.facts.get("failed_members") or []
+    facts = cast(ExplainFacts, explanation.facts)
+    blockers = facts.get("waits_for") or facts.get("failed_members") or []
     ids = [id for id, _state in blockers[:BLOCKERS_MAX]]
     return {
         "group": group,

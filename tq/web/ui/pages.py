@@ -28,6 +28,7 @@ from tq.client.operations.api_keys import Change, Visitor
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsupported, WrongHost, check_leak
 from tq.model.enums import RUN_AGAIN_HEADER
+from tq.model.explain_facts import ExplainFacts
 from tq.model.status import ClusterStatus
 from tq.model.task_spec import JSON
 from tq.observability.diagnostics import build_group_filter, list_problems
@@ -399,7 +400,8 @@ class Pages:
         )
         if task.members is not None:
             return self._redirect(f"/groups/{id}")
-        has_worker = explanation.facts.get("has_worker")
+        facts = cast(ExplainFacts, explanation.facts)
+        has_worker = facts.get("has_worker")
         workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if has_worker is False else None
         return self._render(
             page.request,
@@ -408,11 +410,11 @@ class Pages:
             task=task,
             explanation=_shorten_explanation(task, explanation.why),
             payload_text=_get_editable_payload(task),
-            suggestions=suggest_actions(explanation.facts, workers),
+            suggestions=suggest_actions(facts, workers),
             steps=step_table,
             promise_form=promise_form.build_form(task),
-            is_undone=explanation.facts.get("is_undone", False),
-            refused_undos={id: reason for id, _type, reason in explanation.facts.get("refused_undos", ())},
+            is_undone=facts.get("is_undone", False),
+            refused_undos={id: reason for id, _type, reason in facts.get("refused_undos", ())},
         )
 
     async def _show_group(self, page: PageRequest) -> Response:

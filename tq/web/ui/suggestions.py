@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 import attrs
 
 from tq.client.models import WorkerInfo
+from tq.model.explain_facts import ExplainFacts
 from tq.observability.task_advice import Suggestion, suggest_fixes
 from tq.util.shell_quote import command
 from tq.web.ui.health_summary import capitalize_first
@@ -18,7 +19,7 @@ CELERY_BUILTIN_PREFIX: Final = "celery."
 """The prefix of the built-in tasks that every Celery worker registers."""
 
 
-def suggest_actions(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | None) -> list[Suggestion]:
+def suggest_actions(facts: ExplainFacts, workers: Sequence[WorkerInfo] | None) -> list[Suggestion]:
     """Return the advice for a task's page. ``workers`` is None if they cannot be listed."""
     return [attrs.evolve(fix, text=capitalize_first(fix.text)) for fix in suggest_fixes(facts, workers or ())]
 

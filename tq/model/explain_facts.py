@@ -1,0 +1,108 @@
+"""The facts that accompany the explanation of a task or group.
+
+The state machine builds ``WireFacts``. The client converts IDs to strings and times to seconds, which gives
+``ExplainFacts``. The field names are part of the wire protocol and of the JSON output. Which fields are present depends
+on the state, and on the broker's version. Only the fields that the explanation adds or that its consumers read are
+declared here; the facts also include the rest of the task view (``TASK_FIELDS``) or the group view.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypedDict, TypeVar
+
+IdT = TypeVar("IdT", bytes, str)
+"""A task or group ID: bytes on the wire, and a string in the client."""
+
+
+class LimitFacts(TypedDict, Generic[IdT], total=False):
+    """The limit that blocks a pending task."""
+
+    name: str  # order_key, concurrency_key, rate_key, or the queue's concurrency or rate.
+    value: str | int | None  # The key, or the queue's setting.
+    most: int | None  # The number of slots that a concurrency key has.
+    running: int
+    held_by: list[IdT]  # Some of the tasks that hold the key.
+    rate: str
+    opens_in_ms: int
+
+
+class _AttemptFields(TypedDict):
+    outcome: str
+    fence: int
+    attempt: int  # 0 for the outcome of a promise.
+    worker: str | None
+    error: list[str] | None  # [type, message, traceback]
+    times: int  # How often a stale outcome was rejected.
+
+
+class WireAttempt(_AttemptFields):
+    """A row of a task's attempt history, as brokers send it."""
+
+    started_ms: int | None
+    ended_ms: int
+
+
+class AttemptFacts(_AttemptFields):
+    """A row of a task's attempt history in the JSON output."""
+
+    started_at: float | None
+    ended_at: float | None
+
+
+class _CommonFacts(TypedDict, Generic[IdT], total=False):
+    """The fields that have the same name before and after decoding."""
+
+    id: IdT
+    type: str
+    queue: str
+    state: str
+    reason: str | None
+    attempt: int
+    worker: str | None
+    cancelling: bool
+    headers: Any  # A map, or a list of [name, value] pairs.
+    history_dropped: int
+
+    # A waiting or skipped task.
+    waits_for: list[list[Any]]  # [id, condition, state] of each dependency, or [id, state] of each group member.
+    question: IdT  # The promise that the task is waiting for.
+    skipped_by: list[Any]  # [id, condition, state] of the dependency.
+
+    # A task that has not started.
+    has_worker: bool
+    ahead: int | None  # How many tasks the broker handles before this one.
+    ahead_is_more: bool  # Counting stopped at ``ahead``.
+    limit: LimitFacts[IdT]
+    paused: dict[str, Any]  # The queue's pause, as in its settings.
+    queue_length: int
+    queue_max_length: int
+
+    # A finished durable task.
+    is_undone: bool  # Its steps were compensated or taken over, so it cannot be retried.
+    run_again_by: IdT  # The task that took over its steps.
+    refused_undos: list[list[Any]]  # [id, type, message] of each compensation that could not be submitted.
+
+    # A group.
+    members: dict[str, int]  # By state, and the total.
+    failed_members: list[list[Any]]  # [id, state]
+
+
+class WireFacts(_CommonFacts[bytes], total=False):
+    """The facts in an EXPLAIN reply."""
+
+    history: list[WireAttempt]
+    due_in_ms: int
+    given_up_in_ms: int  # When an open group fails unless it is closed or gets new members.
+
+
+class ExplainFacts(_CommonFacts[str], total=False):
+    """The decoded facts, as in ``Explanation.facts``. Timestamps are Unix times, and durations are in seconds."""
+
+    created_at: float
+    started_at: float | None
+    ended_at: float | None
+    due_in: float
+    given_up_in: float
+    arguments: str | None  # A preview of the call's arguments.
+    history: list[Any]  # ``Attempt`` records, which become ``AttemptFacts`` in the JSON output.
+    celery: Any  # The details of a Celery task, or None. The JSON output has them as a map.
