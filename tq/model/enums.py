@@ -42,10 +42,13 @@ class Reason(enum.IntEnum):
     REPLACED = 20  # Cancelled: a later task replaced it.
     UNANSWERED = 22  # Waiting: it is a promise that has not been completed yet.
     ASLEEP = 21  # Waiting: it is suspended until tasks or groups finish, or until a timer fires.
+    DIVERGED = 23  # Waiting: it is paused, because its code no longer matches its step history.
 
 
 NO_FAILURE: Final = frozenset({Reason.UNNEEDED, Reason.REPLACED})
 """Reasons that do not count as failures. They do not fail a group, and such a task is retried only by its ID."""
+SUSPENDED_REASONS: Final = frozenset({Reason.ASLEEP, Reason.DIVERGED})
+"""Reasons for which a task that has already run is waiting. It does not count toward its queue's length."""
 IMMEDIATE_UNDO_REASONS: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
 """Reasons for which a dead task's compensations run immediately, as they do after a cancellation."""
 NOT_TRIED: Final = "not tried yet"
@@ -79,6 +82,8 @@ class Outcome(enum.IntEnum):
 
     Body: ``[[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?]``.
     """
+    PAUSE = 8
+    """The run diverged from its step history, and the attempt does not count. Body: a ``divergence.Divergence``."""
 
 
 class ReportOutcome(enum.IntEnum):
@@ -88,6 +93,7 @@ class ReportOutcome(enum.IntEnum):
     ALREADY = 1
     STALE = 2
     FULL = 3  # The task's step log has reached a limit.
+    UNSUPPORTED = 4  # Some nodes are too old to store this step record.
 
 
 class SettleOutcome(enum.IntEnum):
@@ -151,6 +157,7 @@ class Feature(enum.StrEnum):
 
     INPUTS = " inputs"  # Grants may include the results of other tasks.
     STEPS = " steps"  # Grants may include the step log.
+    DURABLE = " durable"  # The step log may contain the kinds of records that 0.4.0 introduced.
 
 
 FEATURES: Final = frozenset(Feature)
@@ -174,7 +181,7 @@ def enum_names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
     return tuple(member.name.lower() for member in kind)
 
 
-COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT = map(int, Outcome)
+COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT, PAUSE = map(int, Outcome)
 """The outcomes as plain integers, which are faster to compare and encode."""
 
 JOB_OPERATIONS: Final = ("retry", "purge", "cancel")

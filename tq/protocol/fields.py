@@ -18,7 +18,8 @@ from typing import Any, NoReturn
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
 from tq.model.cbor import require_plain
-from tq.model.enums import CANCELLED, COMPLETE, FAIL, FOLLOW, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.model.divergence import is_divergence
+from tq.model.enums import CANCELLED, COMPLETE, FAIL, FOLLOW, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT, Outcome
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT, ITEM_FENCE, ITEM_ID
 from tq.protocol.diagnostic import diagnostic
 
@@ -394,7 +395,7 @@ grant = row(
     byte_string(limits.SPEC_BYTES_MAX), integer(), integer(), integer(), integer(), nullable(integer()), nullable(integer()),
     nullable(byte_string(limits.CHECKPOINT_BYTES_MAX)),
     nullable(row(array(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, nullable(byte_string(1_024)))),
-    row(integer(), step_rows, nullable(byte_string(1_024))), optional=3,
+    row(integer(), step_rows, nullable(byte_string(1_024)), integer(), optional=1), optional=3,
 )  # fmt: skip
 
 
@@ -402,8 +403,8 @@ def grants(field: str) -> Check:
     """Return the check for an array of ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``.
 
     A grant can continue with a checkpoint, its inputs as ``[targets, rows, cursor]``, and its step log as ``[log time,
-    rows, cursor]``. Every task passes through this check, so the common shape has a fast path. ``check_row`` handles
-    all others and produces the errors.
+    rows, cursor, tries?]``. Every task passes through this check, so the common shape has a fast path. ``check_row``
+    handles all others and produces the errors.
     """
     check_row = grant(f"an item of {field}")
 
@@ -477,8 +478,11 @@ def outcomes(field: str) -> Check:
                 check_following(body)
             elif outcome == WAIT:
                 check_waiting(body)
+            elif outcome == PAUSE:
+                if not is_divergence(body):
+                    raise_wrong_type(f"the body in {item_field}", body, "[position, name, held, cause, count, detail]")
             elif outcome not in (RELEASE, CANCELLED, UNSTARTED):
-                raise build_range_error(f"the outcome in {item_field}", outcome, "from 0 to 7")
+                raise build_range_error(f"the outcome in {item_field}", outcome, f"from 0 to {max(Outcome):d}")
             elif body is not None:
                 raise_wrong_type(f"the body in {item_field}", body, "null for this outcome")
 

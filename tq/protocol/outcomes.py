@@ -7,7 +7,8 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import PayloadTooLarge
-from tq.model.enums import COMPLETE, FAIL, FOLLOW, WAIT
+from tq.model import cbor
+from tq.model.enums import COMPLETE, FAIL, FOLLOW, PAUSE, WAIT
 from tq.model.positions import COMPLETE_RESULT, FAIL_ERROR, WAIT_AWAITED, WAIT_OTHER_CHILDREN
 
 AttemptOutcome = tuple[int, Any]
@@ -62,6 +63,8 @@ def estimate_size(item: OutcomeItem) -> int:
         return ITEM_BYTES + len(body[COMPLETE_RESULT])
     if outcome == FOLLOW:
         return 2 * ITEM_BYTES
+    if outcome == PAUSE:
+        return ITEM_BYTES + len(cbor.dumps(body))
     if outcome == WAIT:
         return (
             ITEM_BYTES

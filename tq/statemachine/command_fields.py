@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 from tq import limits
+from tq.model.divergence import ACTIONS
 from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT
 from tq.statemachine.settings import CRASHES_MAX_LIMIT
@@ -242,6 +243,8 @@ Secret = Annotated[
 ]
 Lease = Annotated[list[Any] | None, optional(is_lease), "must be [id, fence]"]
 Leases = Annotated[list[list[object]], list_of(is_lease, BATCH_MAX), "must be a list of [id, fence]"]
+Positions = Annotated[list[list[Any]], list_of(is_lease, BATCH_MAX), "must be a list of [id, position]"]
+ResolutionAction = Annotated[str, lambda value: value in ACTIONS, f"must be one of {', '.join(ACTIONS)}"]
 Outcomes = Annotated[
     list[list[object]], list_of(is_report_item, BATCH_MAX), "must be a list of [id, fence, outcome, body]"
 ]

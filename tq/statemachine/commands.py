@@ -19,7 +19,8 @@ from typing import Annotated, Any, ClassVar, Final
 import attrs
 
 from tq import limits
-from tq.model.enums import FAIL, FOLLOW, UNSTARTED, WAIT
+from tq.model.divergence import is_durable_row
+from tq.model.enums import FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
@@ -96,6 +97,7 @@ class Op(enum.IntEnum):
     SETTLE = 81
     RUN_AGAIN = 82
     FORMAT_RAISE = 83
+    RESOLVE = 84
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -219,6 +221,8 @@ class Report(Command):
     def format(self) -> int:
         items: list[list[Any]] = self.items
         outcomes = {item[ITEM_OUTCOME] for item in items}
+        if PAUSE in outcomes:
+            return DURABLE_FORMAT
         outcome_format = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
         return max(
             [
@@ -458,6 +462,34 @@ class Remember(Command):
     OP = Op.REMEMBER
     SINCE = 4
     items: f.StepAppends  # [id, fence, number, record, undo | None, has_progressed]
+
+    @property
+    def format(self) -> int:
+        items: list[list[Any]] = self.items
+        return DURABLE_FORMAT if any(is_durable_row(item[3]) for item in items) else self.SINCE
+
+
+@attrs.frozen
+class Resolve(Command):
+    """Continue paused tasks (``durable/pause.py``).
+
+    The response has ``[state | None, error | None]`` for each task, and repeating ``operation`` returns it again.
+
+    Attributes:
+        tasks: ``[id, position]`` for each task, where ``position`` is that of its unmatched record.
+        recorded: The name of the unmatched record.
+        call: The name of the held call to which the action applies. Other actions ignore it.
+        by: The caller's name, for display.
+    """
+
+    OP = Op.RESOLVE
+    SINCE = DURABLE_FORMAT
+    operation: f.Id
+    tasks: f.Positions
+    recorded: f.Text
+    action: f.ResolutionAction
+    call: f.Text
+    by: f.Text
 
 
 @attrs.frozen

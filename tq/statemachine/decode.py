@@ -13,6 +13,7 @@ import attrs
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError, Unsupported
 from tq.model import cbor
+from tq.model.divergence import is_divergence
 from tq.model.enums import Outcome
 from tq.model.positions import (
     COMPLETE_CONTENT_TYPE,
@@ -165,7 +166,12 @@ def _outcome_format(outcome: Any, body: Any) -> int:
     return FORMAT_BY_FAIL_LENGTH[len(body)] if outcome == Outcome.FAIL else _FORMAT_BY_OUTCOME.get(outcome, 1)
 
 
-_FORMAT_BY_OUTCOME: Final[dict[object, int]] = {Outcome.UNSTARTED: 3, Outcome.FOLLOW: 3, Outcome.WAIT: 4}
+_FORMAT_BY_OUTCOME: Final[dict[object, int]] = {
+    Outcome.UNSTARTED: 3,
+    Outcome.FOLLOW: 3,
+    Outcome.WAIT: 4,
+    Outcome.PAUSE: 5,
+}
 
 
 def _is_outcome_body(outcome: Any, body: Any) -> bool:
@@ -185,6 +191,8 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
         return f.is_duration(body)
     if outcome == Outcome.FOLLOW:
         return body.__class__ is list and len(body) == 2 and f.is_id(body[0]) and f.is_string(body[1])
+    if outcome == Outcome.PAUSE:
+        return is_divergence(body)
     if outcome == Outcome.WAIT:
         return f.is_wait(body)
     return outcome in (Outcome.RELEASE, Outcome.CANCELLED, Outcome.UNSTARTED) and body is None

@@ -24,6 +24,7 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 |            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | task inputs, `tq/statemachine/workflows/inputs.py` |
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
+|            | "z", id                                                          | paused tasks, `tq/statemachine/durable/pause_record.py` |
 |            | "r", queue u32                                                   | `tq/statemachine/limits/queue_limits.py`              |
 |            | "g", id · "h", id, position · "m", position                            | groups, `tq/statemachine/workflows/group.py`      |
 |            | "x", time u64, operation id                                      | finished jobs, `tq/statemachine/tasks/bulk_jobs.py`   |
@@ -33,7 +34,7 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 | TOMBSTONES | id                                                               | CBOR, `tq/statemachine/tasks/retention.py`    |
 | OPERATIONS | operation id                                                     | CBOR [kind, result]                |
 | JOBS       | operation id                                                     | CBOR, `tq/statemachine/tasks/bulk_jobs.py`         |
-| COUNTS     | "s", queue u32, state u8, band u8 · "r", queue u32, type u32 · "f" · "g" | u64                              |
+| COUNTS     | "s", queue u32, state u8, band u8 · "r", queue u32, type u32 · "p", queue u32 · "f" · "g" | u64                              |
 """  # noqa: W505 - a table
 
 from __future__ import annotations
@@ -150,6 +151,11 @@ def followed(id: bytes) -> bytes:
 def awaited(id: bytes) -> bytes:
     """Return the key that stores what a suspended task is waiting for."""
     return b"j\4" + id
+
+
+def pause(id: bytes = b"") -> bytes:
+    """Return the key that stores why a task is paused, or the prefix of all such keys."""
+    return b"z" + id
 
 
 def freed(parent: bytes) -> bytes:
@@ -361,6 +367,10 @@ SUSPENDED_BAND: Final = 3
 
 def count_state(queue: int, state: int, band: int) -> bytes:
     return COUNT_STATE.pack(b"s", queue, state, band)
+
+
+def count_paused(queue: int) -> bytes:
+    return b"p" + U32.pack(queue)
 
 
 def count_ready(queue: int, type_: int) -> bytes:

@@ -23,7 +23,9 @@ from tq.broker.leader.leases import WorkerSession, session_lost_error
 from tq.broker.replica.replica import Replica
 from tq.config import LeasesSection
 from tq.errors import BrokerUnavailable, NotFound, TqError
-from tq.model.enums import COMPLETE, FAIL, WAIT
+from tq.model import cbor
+from tq.model.divergence import Divergence
+from tq.model.enums import COMPLETE, FAIL, PAUSE, WAIT
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
@@ -163,6 +165,9 @@ class WorkerHandlers:
             elif outcome == COMPLETE:
                 _content_type, data = body
                 size += len(data)
+            elif outcome == PAUSE:
+                body[:] = Divergence._make([*body[:-1], mask_secrets(body[-1])]).to_body()
+                size += len(cbor.dumps(body))
             elif outcome == FAIL:
                 error, *_ = body
                 error[:] = [mask_secrets(text) for text in error]

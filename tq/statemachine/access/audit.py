@@ -152,6 +152,16 @@ _DESCRIBERS: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = 
     c.QueueSet: lambda command: ("queue.set", {"queue": command.queue, **dict(command.changes)}),
     c.Retry: lambda command: ("tasks.retry", {"tasks": len(command.ids)}),
     c.RetryAlone: lambda command: ("tasks.retry", {"tasks": len(command.ids), "alone": True}),
+    c.Resolve: lambda command: (
+        "tasks.resolve",
+        {
+            "action": command.action,
+            "recorded": command.recorded,
+            "call": command.call,
+            "tasks": len(command.tasks),
+            "first": command.tasks[0][0].hex() if command.tasks else None,
+        },
+    ),
     c.Purge: lambda command: ("tasks.purge", {"tasks": len(command.ids)}),
     c.JobStart: _describe_job,
     c.JobBegin: _describe_job,

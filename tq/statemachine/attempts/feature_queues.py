@@ -16,10 +16,14 @@ NEEDS_INPUTS: Final = 1 << 31
 """The task receives results from other tasks (``workflows/inputs.py``). Type numbers are far below these bits."""
 NEEDS_STEPS: Final = 1 << 30
 """The task has a step log (``durable/step_log.py``)."""
+NEEDS_DURABLE: Final = 1 << 29
+"""The step log has records that workers before 0.4.0 cannot replay. This bit is only set together with NEEDS_STEPS."""
 
-_FEATURE_BITS: Final = ((Feature.INPUTS, NEEDS_INPUTS), (Feature.STEPS, NEEDS_STEPS))
-_TYPE_MASK: Final = NEEDS_STEPS - 1
-_BIT_COMBINATIONS: Final = (0, NEEDS_INPUTS, NEEDS_STEPS, NEEDS_INPUTS | NEEDS_STEPS)
+_FEATURE_BITS: Final = ((Feature.INPUTS, NEEDS_INPUTS), (Feature.STEPS, NEEDS_STEPS), (Feature.DURABLE, NEEDS_DURABLE))
+_TYPE_MASK: Final = NEEDS_DURABLE - 1
+_BIT_COMBINATIONS: Final = tuple(
+    [inputs | steps for steps in (0, NEEDS_STEPS, NEEDS_STEPS | NEEDS_DURABLE) for inputs in (0, NEEDS_INPUTS)]
+)
 
 
 def type_of(lane: int) -> int:
@@ -34,11 +38,8 @@ def lanes_of(type_: int) -> list[int]:
 
 def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]:
     """Return the lanes from which a worker with these task types and features can claim."""
-    lanes = set(types)
-    for feature, bit in _FEATURE_BITS:
-        if feature in features:
-            lanes |= {lane | bit for lane in lanes}
-    return lanes
+    missing = sum([bit for feature, bit in _FEATURE_BITS if feature not in features])
+    return {type_ | bits for type_ in types for bits in _BIT_COMBINATIONS if not bits & missing}
 
 
 def required_features(lane: int) -> list[Feature]:

@@ -29,6 +29,7 @@ FAILED: Final = "failed"
 TIMED_OUT: Final = "timed_out"
 RELEASED: Final = "released"
 FOLLOWED: Final = "followed"  # The handler delegated to other tasks.
+PAUSED: Final = "paused"  # The run diverged from its step history.
 SNOOZED: Final = "snoozed"
 CRASHED: Final = "crashed"
 CANCELLED: Final = "cancelled"  # The attempt ended because the task was cancelled.

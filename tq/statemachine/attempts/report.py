@@ -24,7 +24,7 @@ from tq.statemachine.attempts import history
 from tq.statemachine.attempts.error_text import truncate_error, unpack_error
 from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
-from tq.statemachine.durable import suspend
+from tq.statemachine.durable import pause, pause_record, suspend
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import task as t
@@ -172,7 +172,9 @@ def _report_one(
         return _APPLIED
     if task.state is State.COMPLETED and task.fence == fence:
         was_reported = outcome == Outcome.COMPLETE
-    elif outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body):
+    elif (outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body)) or (
+        outcome == Outcome.PAUSE and pause.is_repeat(ctx, task, fence, body)
+    ):
         return _ALREADY
     else:
         was_reported = history.find_report(ctx.txn, task, fence, outcome) is not None
@@ -232,6 +234,8 @@ def _final_reason(body: list[Any]) -> Reason:
 
 def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, random_bits: int, position: int) -> None:
     """Change a running task's state according to the outcome of its current attempt."""
+    if outcome in (Outcome.FAIL, Outcome.FOLLOW, Outcome.WAIT):
+        pause_record.clear(ctx, task)
     if outcome is Outcome.COMPLETE:
         to_completed(ctx, task, Event.COMPLETE, body)
     elif outcome is Outcome.FAIL:
@@ -249,6 +253,11 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
             fail(ctx, task, history.FAILED, outcome, [*error, ""], random_bits, position, final_reason=Reason.PERMANENT)
     elif outcome is Outcome.WAIT and not task.is_cancelling:
         _suspend(ctx, task, body, random_bits, position)
+    elif outcome is Outcome.PAUSE and not task.is_cancelling:
+        if pause.can_pause(ctx, task, body):
+            pause.pause_task(ctx, task, body)
+        else:
+            fail(ctx, task, history.FAILED, outcome, pause.NO_SUCH_RECORD_ERROR, random_bits, position)
     else:
         if outcome is Outcome.WAIT:
             queue_child_cancellations(
@@ -273,7 +282,7 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
 
     A task whose cancellation was requested becomes cancelled instead. ``outcome`` is None if the session was closed.
     """
-    confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT) and task.is_cancelling
+    confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT, Outcome.PAUSE) and task.is_cancelling
     history.record(ctx, task, history.CANCELLED if confirms_cancel else history.RELEASED, outcome, None)
     task.attempt -= 1
     if not confirms_cancel:

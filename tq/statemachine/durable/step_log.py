@@ -2,8 +2,8 @@
 
 The log is a sequence of records, numbered from 0 across all attempts. The REMEMBER command appends to it. Only the
 running attempt may write, and only the next record, so late or repeated writes change nothing. The state machine treats
-records as opaque bytes (``tq/model/step_record.py`` defines their encoding). They stay until the task is purged,
-whatever its final state.
+records as opaque bytes (``tq/model/step_record.py`` defines their encoding), except that it reads their kind to decide
+which workers can replay them. They stay until the task is purged, whatever its final state.
 
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
@@ -27,11 +27,13 @@ from typing import Any, Final, NamedTuple
 from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
+from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.commands import Remember
+from tq.statemachine.commands import DURABLE_FORMAT, Remember
+from tq.statemachine.durable import pause_record
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -52,6 +54,7 @@ class Header(NamedTuple):
             yet.
         is_undone: Whether compensation has started, or a successor has taken over the undos.
         successor: The ID of the task that took over the undos (``run_again.py``), or zeros.
+        is_durable: Whether only workers with ``Feature.DURABLE`` can run the task. Older formats cannot set it.
     """
 
     record_count: int = 0
@@ -61,6 +64,7 @@ class Header(NamedTuple):
     undos_pending_below: int = 0
     is_undone: bool = False
     successor: bytes = bytes(limits.ID_BYTES)
+    is_durable: bool = False
 
     @property
     def has_successor(self) -> bool:
@@ -68,6 +72,7 @@ class Header(NamedTuple):
 
 
 _HEADER: Final = struct.Struct(">IQHQI?16s")
+_DURABLE_MARK: Final = b"\x01"  # Follows the other fields, so that other headers keep the bytes of format 4.
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 # What copying or deleting one record costs against an entry's read budget.
 _RECORD_COST_BYTES: Final = 4 * limits.KIB
@@ -113,13 +118,27 @@ def _append_step(
     txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
-    write_header(txn, id, Header(number + 1, size_bytes, undo_count))
+    is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
+    write_header(txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable))
+    if header.is_durable:
+        pause_record.clear(ctx, task)
     if has_progressed:
         task.attempt, task.crashes = 1, 0
     if has_progressed or not task.flags & t.HAS_CHECKPOINT:
         task.flags |= t.HAS_CHECKPOINT
         txn.put(Table.TASKS, id, task.pack())
     return _APPLIED
+
+
+def append_resolution(ctx: ApplyContext, task: t.Task, record: bytes) -> bool:
+    """Append a record on behalf of an operator. The task must not be running. Return False if the step log is full."""
+    header = read_header(ctx.txn, task)
+    size_bytes = header.size_bytes + len(record)
+    if header.record_count == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX:
+        return False
+    ctx.txn.put(Table.HISTORY, keys.step_log_row(task.id, header.record_count), keys.pack_u64(ctx.time_ms) + record)
+    write_header(ctx.txn, task.id, header._replace(record_count=header.record_count + 1, size_bytes=size_bytes))
+    return True
 
 
 def build_undo(
@@ -157,11 +176,16 @@ def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
 def read_header(txn: ReadTxn, task: t.Task) -> Header:
     """Return the summary of a task's step log, which is empty if the task has no records."""
     raw = txn.get(Table.HISTORY, keys.step_log_head(task.id)) if task.flags & t.HAS_CHECKPOINT else None
-    return _EMPTY_HEADER if raw is None else Header(*_HEADER.unpack(raw))
+    return _EMPTY_HEADER if raw is None else Header._make((*_HEADER.unpack_from(raw), len(raw) > _HEADER.size))
 
 
 def write_header(txn: Txn, id: bytes, header: Header) -> None:
-    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*header))
+    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*header[:-1]) + _DURABLE_MARK * header.is_durable)
+
+
+def mark_durable(txn: Txn, task: t.Task) -> None:
+    """Reserve a running task for workers with ``Feature.DURABLE``. The task must have the HAS_CHECKPOINT flag."""
+    write_header(txn, task.id, read_header(txn, task)._replace(is_durable=True))
 
 
 def read(txn: ReadTxn, id: bytes, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:
@@ -241,7 +265,7 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
             size_bytes += len(undo)
             undo_count += 1
     successor.flags |= t.HAS_CHECKPOINT
-    write_header(txn, successor.id, Header(len(record_numbers), size_bytes, undo_count))
+    write_header(txn, successor.id, Header(len(record_numbers), size_bytes, undo_count, is_durable=header.is_durable))
     ctx.read_bytes += len(record_numbers) * _RECORD_COST_BYTES + size_bytes
 
 

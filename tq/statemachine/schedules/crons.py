@@ -45,7 +45,7 @@ from tq.errors import (
     from_wire,
 )
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, STATE_NAMES, Reason, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, STATE_NAMES, SUSPENDED_REASONS, State, SubmitOutcome
 from tq.model.task_spec import check_name, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import (
@@ -398,7 +398,7 @@ def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
     return (
         raw is not None
         and t.state_of(raw) is State.WAITING
-        and t.reason_of(raw) != Reason.ASLEEP
+        and t.reason_of(raw) not in SUSPENDED_REASONS
         and inputs.read_delegate(txn, id) is None
     )
 

@@ -19,7 +19,7 @@ from tq.model.enums import FINAL_STATES, EventKind, State
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Cancel, Timer
-from tq.statemachine.durable import suspension_record, undo
+from tq.statemachine.durable import pause_record, suspension_record, undo
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import QUEUED_STATES, emit, load, save, to_final
@@ -60,7 +60,8 @@ def cancel_task(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
 def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
     """Queue the cancellation of the delegates or awaited children of a task that is about to end."""
     last = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    if last is not None and last.fence == task.fence:  # The task has not run since it was suspended.
+    # The task has not run since it was suspended, or its runs have only diverged.
+    if last is not None and (last.fence == task.fence or pause_record.read(ctx.txn, task.id) is not None):
         queue_child_cancellations(ctx, task, last.children, grace_ms)
         return
     delegate = inputs.read_delegate(ctx.txn, task.id) if task.state is State.WAITING else None

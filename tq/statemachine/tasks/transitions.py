@@ -11,7 +11,7 @@ The only exceptions are the fast paths of submit, claim and report, which do the
 | never started    | TIMERS expires                                            |
 | unfinished       | TIMERS deadline; HISTORY checkpoint                       |
 | holds unique key | KEYS unique                                               |
-| suspended        | TIMERS wake                                               |
+| suspended, paused | TIMERS wake                                              |
 
 The rows for dependencies and groups are described in ``workflows.dependencies`` and ``workflows.group``. A timer is
 deleted along with its cause, so a timer that fires is never stale.
@@ -23,12 +23,12 @@ from typing import Any, Final
 
 from tq import limits
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, EventKind, Reason, State
+from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, EventKind, Reason, State
 from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
-from tq.statemachine.durable import undo
+from tq.statemachine.durable import pause_record, undo
 from tq.statemachine.limits import fairness, key_limits
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
@@ -106,9 +106,9 @@ def to_waiting(ctx: ApplyContext, task: Task, event: Event) -> None:
     _change_state(ctx, task, event, State.WAITING)
 
 
-def to_suspended(ctx: ApplyContext, task: Task, until_ms: int | None) -> None:
-    """Suspend a durable task. The caller saves it."""
-    task.reason = Reason.ASLEEP
+def to_suspended(ctx: ApplyContext, task: Task, until_ms: int | None, reason: Reason = Reason.ASLEEP) -> None:
+    """Suspend or pause a durable task. The caller saves it."""
+    task.reason = reason
     _change_state(ctx, task, Event.WAIT, State.WAITING)
     task.due_ms = until_ms or 0
     if task.due_ms:
@@ -192,6 +192,7 @@ def to_final(
     if task.deadline_ms:
         txn.delete(Table.TIMERS, keys.timer(Timer.DEADLINE, task.deadline_ms, task.id))
     task.expires_ms = task.deadline_ms = 0
+    pause_record.clear(ctx, task)
     checkpoint.delete(txn, task)
     if task.flags & t.LIMITED:
         key_limits.on_task_end(ctx, task)
@@ -355,7 +356,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     if old is not None:
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
         ctx.counts.add(keys.count_state(task.queue, old, _band(task, old)), -1)
-    if old is State.WAITING and task.reason in (Reason.ASLEEP, Reason.UNANSWERED):
+    if old is State.WAITING and task.reason in (*SUSPENDED_REASONS, Reason.UNANSWERED):
         task.reason = Reason.NONE
     if old is State.RUNNING and new is not State.COMPLETED:
         task.session, task.worker = b"", ""  # The history records them. Only a completed task keeps them here.
@@ -373,7 +374,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
 def _band(task: Task, state: State) -> int:
     return (
         keys.SUSPENDED_BAND
-        if state is State.WAITING and task.reason == Reason.ASLEEP
+        if state is State.WAITING and task.reason in SUSPENDED_REASONS
         else BAND_BY_PRIORITY[task.priority]
     )
 
@@ -400,7 +401,7 @@ def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> 
         _end_lease(ctx, task)
     elif state is State.WAITING:
         task.state_value = 0
-        if task.reason == Reason.ASLEEP and task.due_ms:
+        if task.reason in SUSPENDED_REASONS and task.due_ms:
             txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id))
     elif state in FINAL_STATES:
         _leave_final_state(ctx, task)

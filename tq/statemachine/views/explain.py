@@ -41,6 +41,7 @@ VisibilityCheck = Callable[[bytes], bool] | None
 _FEATURE_DESCRIPTIONS: Final = {
     Feature.INPUTS: "receiving results from other tasks",
     Feature.STEPS: "resuming from stored steps",
+    Feature.DURABLE: "replaying durable tasks",
 }
 HIDDEN_TASK: Final = "a task that this API key cannot access"
 

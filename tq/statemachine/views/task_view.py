@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tq.model import cbor
-from tq.model.enums import FINAL_STATES, Reason, State
+from tq.model.enums import FINAL_STATES, SUSPENDED_REASONS, Reason, State
 from tq.model.task_options import OPAQUE_OPTIONS
 from tq.model.task_spec import ON_NAMES, opaque_options, parse
 from tq.statemachine import stored_text
@@ -69,7 +69,9 @@ TASK_FIELDS: Final = (
 )
 
 HISTORY_FIELDS: Final = ("outcome", "fence", "attempt", "started_ms", "ended_ms", "worker", "error", "times")
-"""``outcome`` is completed, failed, timed_out, released, followed, snoozed, crashed, cancelled, deadline or stale."""
+"""``outcome`` is completed, failed, timed_out, released, followed, paused, snoozed, crashed, cancelled, deadline or
+stale.
+"""
 
 
 def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[str, Any]:
@@ -91,7 +93,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
         "stale": task.stale_count,
         "fence": task.fence,
         "created_ms": task.created_ms,
-        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason == Reason.ASLEEP else None,
+        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason in SUSPENDED_REASONS else None,
         "started_ms": task.started_ms or None,
         "ended_ms": task.ended_ms or None,
         "expires_ms": task.expires_ms or None,

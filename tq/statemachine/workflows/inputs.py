@@ -27,7 +27,7 @@ from tq.model import cbor
 from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import Inputs
 from tq.statemachine import format_version, stored_text
-from tq.statemachine.attempts.feature_queues import NEEDS_INPUTS, NEEDS_STEPS
+from tq.statemachine.attempts.feature_queues import NEEDS_DURABLE, NEEDS_INPUTS, NEEDS_STEPS
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
 from tq.statemachine.durable import step_log, suspension_record
 from tq.statemachine.tasks import task as t
@@ -76,7 +76,10 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     lane = task.type
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS
-    if step_log.count_records(txn, task):
+    header = step_log.read_header(txn, task)
+    if header.is_durable:
+        lane |= NEEDS_STEPS | NEEDS_DURABLE
+    elif header.record_count:
         lane |= NEEDS_STEPS
     return task.queue, lane
 

@@ -22,7 +22,7 @@ from tq.model import cbor
 from tq.model.enums import GROUP, PURGED, STATE_NAMES, Reason, State, final_error
 from tq.model.positions import GRANT_INPUTS, GRANT_SPEC, GRANT_STEP_LOG
 from tq.model.task_spec import ON_SUCCESS, Inputs, parse
-from tq.statemachine.durable import step_log
+from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.task_view import task_error
@@ -54,11 +54,12 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
             grant[GRANT_INPUTS] = [_parameter_names(txn, grant[GRANT_SPEC], task_inputs), rows, cursor]
         if len(grant) > GRANT_STEP_LOG:
             max_count = min(budget, limits.GRANT_STEP_LOG_BYTES_MAX)
-            records, cursor, read_bytes = step_log.read_page(
-                txn, parse(grant[GRANT_SPEC]).id, b"", max_count, rows_min=0
-            )
+            id = parse(grant[GRANT_SPEC]).id
+            records, cursor, read_bytes = step_log.read_page(txn, id, b"", max_count, rows_min=0)
             budget -= read_bytes
             grant[GRANT_STEP_LOG] = [grant[GRANT_STEP_LOG], records, cursor]
+            if (pause := pause_record.read(txn, id)) is not None:
+                grant[GRANT_STEP_LOG].append(pause.tries)
     return grants
 
 

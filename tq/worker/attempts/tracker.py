@@ -31,7 +31,8 @@ from typing import Any, Final
 import attrs
 
 from tq.errors import TqError
-from tq.model.enums import CANCELLED, COMPLETE, FAIL, RELEASE, SNOOZE, UNSTARTED, WAIT
+from tq.model.divergence import Divergence
+from tq.model.enums import CANCELLED, COMPLETE, FAIL, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT
 from tq.model.positions import (
     FAIL_ERROR,
     GRANT_CHECKPOINT,
@@ -359,6 +360,9 @@ class AttemptTracker:
             self._log_event("task process crashed", fields)
             self._notify(attempt, error_type, message, will_retry=None)
             return
+        elif kind == PAUSE:
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": Divergence(*body).describe()}
+            self._log_event("task paused", fields)
         elif kind == FAIL:
             self._statistics.failed += 1
             context, (error_type, message, trace) = attempt.context, body[FAIL_ERROR]

@@ -1,0 +1,118 @@
+"""Divergences, which pause a durable task, and the resolutions with which an operator continues it.
+
+A run has *diverged* if its code no longer makes the calls that its step history records. The worker reports that with
+the PAUSE outcome, whose body is a ``Divergence``. It contains names only, because arguments may be secret.
+
+A resolution is a row that the broker appends to the step history. Every later run applies it.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from tq import limits
+from tq.model import cbor
+
+FIRST_DURABLE_KIND: Final = 7
+"""The kind of the row that starts a durable history. Workers before 0.4.0 cannot replay this kind or any higher one."""
+RESOLUTION_KIND: Final = 9
+HELD_CALLS_MAX: Final = 20
+DETAIL_CHARS_MAX: Final = 500
+
+_SHORT_ARRAY_HEADERS: Final = range(0x81, 0x98)  # CBOR arrays of 1 to 23 items.
+_DURABLE_KINDS: Final = range(FIRST_DURABLE_KIND, 0x18)  # CBOR encodes an integer below 24 as that byte.
+
+
+class Cause(enum.StrEnum):
+    """How a run showed that it had diverged."""
+
+    RETURNED = "returned"
+    RAISED = "raised"
+    BLOCKED = "blocked"
+    RESEMBLES = "resembles"  # A retry made a call that resembles a record of the failed attempt.
+
+
+class Action(enum.StrEnum):
+    """The ways to continue a paused task."""
+
+    USE_RECORDED = "use-recorded"  # A held call receives the result of the unmatched record.
+    RUN_NEW = "run-new"  # A held call runs although the record is unmatched.
+    SKIP = "skip"  # The record no longer needs a match.
+    RETRY = "retry"  # The task is tried again now. This adds no row.
+
+
+ACTIONS: Final = tuple([action.value for action in Action])
+ACTIONS_WITH_CALL: Final = frozenset({Action.USE_RECORDED, Action.RUN_NEW})
+"""The actions that apply to one of the held calls."""
+
+
+class Divergence(NamedTuple):
+    """The point at which a run stopped matching its step history.
+
+    Attributes:
+        position: The row number of the first unmatched record.
+        recorded: The name of that record.
+        held: The names of the calls that had no record and were not started, in call order.
+        cause: A ``Cause``.
+        unmatched: The number of unmatched records.
+        detail: Further information, such as the type of the exception that the function raised.
+    """
+
+    position: int
+    recorded: str
+    held: Sequence[str]
+    cause: str
+    unmatched: int = 1
+    detail: str = ""
+
+    def to_body(self) -> list[Any]:
+        """Return the body of a PAUSE outcome, truncated to the protocol's limits. Repeated names are listed once."""
+        held = list(dict.fromkeys(map(_truncate, self.held)))[:HELD_CALLS_MAX]
+        detail = _truncate(self.detail, DETAIL_CHARS_MAX)
+        return [self.position, _truncate(self.recorded), held, str(self.cause), self.unmatched, detail]
+
+    def describe(self) -> str:
+        """Return a sentence, without a final period, that contrasts the history with what the code did."""
+        held = ", ".join([f"`{name}`" for name in self.held])
+        if self.cause == Cause.RESEMBLES:
+            behaviour = f"the retry made a similar call to {held}"
+        elif self.cause == Cause.RETURNED:
+            behaviour = "the function returned without calling it"
+        elif self.cause == Cause.RAISED:
+            behaviour = "the function raised an exception before calling it"
+        elif self.recorded in self.held:
+            behaviour = "the code called it with other arguments, or after another step"
+        else:
+            behaviour = f"the code called {held} instead" if held else "the code did not call it"
+        detail = f" ({self.detail})" if self.detail else ""
+        return f"the step history has `{self.recorded}` at position {self.position}, but {behaviour}{detail}"
+
+
+def is_divergence(body: Any) -> bool:
+    """Return whether ``body`` is a valid body for a PAUSE outcome."""
+    match body:
+        case [int(position), str(recorded), list(held), str(cause), int(unmatched), str(detail)]:
+            return (
+                0 <= position < limits.STEP_LOG_ROWS_MAX
+                and 0 <= unmatched <= limits.STEP_LOG_ROWS_MAX
+                and len(held) <= HELD_CALLS_MAX
+                and all(type(name) is str and len(name) <= limits.NAME_CHARS_MAX for name in (recorded, cause, *held))
+                and len(detail) <= DETAIL_CHARS_MAX
+            )
+    return False
+
+
+def encode_resolution(action: Action, position: int, name: str, by: str) -> bytes:
+    """Encode the step record of a resolution. ``name`` is the held call, or the record if it is skipped."""
+    return cbor.dumps([RESOLUTION_KIND, b"", name, 0, action.value, position, by])
+
+
+def is_durable_row(row: bytes) -> bool:
+    """Return whether a step record has a kind that workers before 0.4.0 cannot replay. Only two bytes are read."""
+    return len(row) > 1 and row[0] in _SHORT_ARRAY_HEADERS and row[1] in _DURABLE_KINDS
+
+
+def _truncate(text: str, chars_max: int = limits.NAME_CHARS_MAX) -> str:
+    return text[:chars_max].encode(errors="replace").decode()

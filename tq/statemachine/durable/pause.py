@@ -1,0 +1,141 @@
+"""Pauses a durable task whose code no longer matches its step history, and applies an operator's resolution.
+
+A paused task is ``waiting`` with reason DIVERGED. Like a suspended task, it holds no lease or slot, keeps its unique
+key and its order key, and can be cancelled or reach its deadline. It is tried again automatically with backoff, because
+fixed code may have been deployed. A run that diverges is not counted as an attempt.
+
+Invariants:
+
+- The pause record outlives the automatic tries, so that the backoff grows and the count of paused tasks is steady. It
+  is deleted when the task stores a step, waits, fails or finishes, or when a resolution is applied.
+- A resolution names the position and the record that the operator saw. It is rejected if the task has diverged
+  elsewhere since.
+- A resolution is never appended while the task is running, because the worker numbers its own records. It is deferred,
+  and applied if that try reports the same divergence.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.errors import Conflict, InvalidState, TqError, to_wire
+from tq.model.divergence import ACTIONS_WITH_CALL, Action, Divergence, encode_resolution
+from tq.model.enums import EventKind, Outcome, Reason, State
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import history
+from tq.statemachine.commands import Op, Resolve
+from tq.statemachine.durable import pause_record, step_log
+from tq.statemachine.durable.pause_record import Pause
+from tq.statemachine.tasks import retry_purge
+from tq.statemachine.tasks.cancel import task_not_found
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.transitions import emit, load, save, to_suspended
+from tq.statemachine.workflows.dependencies import resume
+
+BACKOFF_MS_MIN: Final = 15_000
+BACKOFF_MS_MAX: Final = 900_000
+NO_SUCH_RECORD_ERROR: Final = ["InvalidState", "the worker reported a divergence at a record that does not exist", ""]
+
+
+def can_pause(ctx: ApplyContext, task: Task, body: list[Any]) -> bool:
+    """Return whether the body of a PAUSE outcome names a record of this task."""
+    return Divergence(*body).position < step_log.count_records(ctx.txn, task)
+
+
+def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
+    """Pause a running task until its next automatic try."""
+    previous = pause_record.read(ctx.txn, task.id)
+    if previous is None:
+        history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
+        pause = Pause(task.fence, 1, ctx.time_ms, body)
+    else:  # A row for each try would push the real attempts out of the history.
+        pause = Pause(task.fence, previous.tries + 1, previous.since_ms, body)
+    pause_record.write(ctx, task, pause)
+    step_log.mark_durable(ctx.txn, task)
+    task.attempt -= 1
+    task.crashes = 0
+    to_suspended(ctx, task, ctx.time_ms + _backoff_ms(task, pause.tries), Reason.DIVERGED)
+    task.ready_index, task.ready_ordinal = ctx.next_position()  # Notifications for an earlier wait no longer match.
+    save(ctx, task)
+    emit(ctx, EventKind.WAITING, task, 0)
+    if previous is not None and previous.deferred is not None:
+        action, call, by = previous.deferred
+        seen = previous.divergence
+        if _validate(task, pause.divergence, seen.position, seen.recorded, Action(action), call) is None:
+            _apply(ctx, task, pause.divergence, Action(action), call, by)
+
+
+def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
+    """Return whether the attempt with this fence has already reported exactly this divergence."""
+    pause = pause_record.read(ctx.txn, task.id)
+    return pause is not None and (pause.fence, pause.body) == (fence, body)
+
+
+def resolve(ctx: ApplyContext, command: Resolve) -> object:
+    """Apply a RESOLVE command. Return ``[state, error]`` for each task."""
+    items = retry_purge.find_response(ctx, command.operation, Op.RESOLVE)
+    if items is None:
+        items = [_resolve_one(ctx, command, id, position) for id, position in command.tasks]
+        retry_purge.save_response(ctx, command.operation, Op.RESOLVE, items)
+    return items
+
+
+def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) -> list[Any]:
+    task = load(ctx, id)
+    if task is None:
+        return [None, to_wire(task_not_found(ctx.txn, id))]
+    pause, action = pause_record.read(ctx.txn, id), Action(command.action)
+    if pause is None:
+        not_paused = InvalidState(f"cannot resolve task {id.hex()}: it is {task.state.name.lower()}, and not paused")
+        return [int(task.state), to_wire(not_paused)]
+    error = _validate(task, pause.divergence, position, command.recorded, action, command.call)
+    if error is None and task.state is State.RUNNING:
+        error = _defer(ctx, task, pause, command)
+    elif error is None:
+        error = _apply(ctx, task, pause.divergence, action, command.call, command.by)
+    return [int(task.state), None if error is None else to_wire(error)]
+
+
+def _validate(
+    task: Task, divergence: Divergence, position: int, recorded: str, action: Action, call: str
+) -> TqError | None:
+    """Return why a resolution does not fit the task's current divergence, or None."""
+    prefix = f"cannot resolve task {task.id.hex()}"
+    if (divergence.position, divergence.recorded) != (position, recorded):
+        return Conflict(
+            f"{prefix}: it is paused at `{divergence.recorded}` (position {divergence.position}), not at `{recorded}` "
+            f"(position {position}). Check it again with `tq explain`"
+        )
+    if action in ACTIONS_WITH_CALL and call not in divergence.held:
+        return Conflict(f"{prefix}: it holds no call to `{call}`. `tq explain` lists the held calls")
+    return None
+
+
+def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqError | None:
+    """Keep a valid resolution until the running try has ended, unless a different one is already kept."""
+    choice = [command.action, command.call]
+    if pause.deferred is not None and pause.deferred[0] != Action.RETRY and pause.deferred[:2] != choice:
+        return Conflict(f"cannot resolve task {task.id.hex()}: it was already resolved with {pause.deferred[0]}")
+    pause_record.write(ctx, task, pause._replace(deferred=[*choice, command.by]))
+    return None
+
+
+def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action, call: str, by: str) -> TqError | None:
+    """Record a valid resolution for a task that is not running, and make the task pending if it is paused."""
+    if action is not Action.RETRY:
+        name = call if action in ACTIONS_WITH_CALL else divergence.recorded
+        if not step_log.append_resolution(ctx, task, encode_resolution(action, divergence.position, name, by)):
+            return InvalidState(
+                f"cannot resolve task {task.id.hex()}: its step history is full. Deploy code that matches the history, "
+                "or cancel the task"
+            )
+        pause_record.clear(ctx, task)
+    if pause_record.is_paused(task):
+        resume(ctx, task)
+    return None
+
+
+def _backoff_ms(task: Task, tries: int) -> int:
+    """Return the delay before the next try. Up to a quarter is subtracted, to spread the tasks of one deploy."""
+    delay_ms = min(BACKOFF_MS_MIN << min(tries - 1, BACKOFF_MS_MAX.bit_length()), BACKOFF_MS_MAX)
+    return delay_ms - delay_ms * task.id[-1] // (4 * 256)

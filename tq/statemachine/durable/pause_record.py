@@ -1,0 +1,58 @@
+"""The stored record of a paused task's divergence. ``pause.py`` explains when it is written and deleted."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from tq.model import cbor
+from tq.model.divergence import Divergence
+from tq.model.enums import Reason
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.tasks.task import HAS_CHECKPOINT, Task
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+
+class Pause(NamedTuple):
+    """The latest divergence of a task that has made no progress since.
+
+    Attributes:
+        fence: The fence of the attempt that reported the divergence.
+        tries: The number of consecutive runs that have diverged.
+        since_ms: The log time at which the first of these runs diverged.
+        body: The body of the PAUSE outcome.
+        deferred: ``[action, call, by]`` of a resolution that arrived while a try was running, or None.
+    """
+
+    fence: int
+    tries: int
+    since_ms: int
+    body: list[Any]
+    deferred: list[str] | None = None
+
+    @property
+    def divergence(self) -> Divergence:
+        return Divergence(*self.body)
+
+
+def is_paused(task: Task) -> bool:
+    """Return whether a task is waiting for a resolution or for its next automatic try."""
+    return task.reason == Reason.DIVERGED
+
+
+def read(txn: ReadTxn, id: bytes) -> Pause | None:
+    raw = txn.get(Table.KEYS, keys.pause(id))
+    return None if raw is None else Pause(*cbor.loads(raw))
+
+
+def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
+    if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
+        ctx.counts.add(keys.count_paused(task.queue), 1)
+    ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause)))
+
+
+def clear(ctx: ApplyContext, task: Task) -> None:
+    """Delete the task's record, if it has one."""
+    if task.flags & HAS_CHECKPOINT and ctx.txn.delete(Table.KEYS, keys.pause(task.id)):
+        ctx.counts.add(keys.count_paused(task.queue), -1)
