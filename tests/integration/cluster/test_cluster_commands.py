@@ -76,7 +76,7 @@ def test_up_break_and_down(file: Path) -> None:
     """In the background: a leader is there when it returns, a killed node is started by a second one, down ends all."""
     said = done("up", file, "--background")
     cluster = Cluster(spec.read(file))
-    assert re.search(r"n\d leads", said)
+    assert re.search(r"n\d is the leader", said)
     assert cluster.spec.addresses in said
     with Client(cluster.spec.addresses) as client:
         task = client.submit("echo", b"kept")

@@ -125,7 +125,7 @@ def test_a_promise_is_answered_by_its_id_or_key(made: Any, stub: Stub, queue: st
     early = stub.CompletePromise(made.CompletePromiseRequest(name="delivered", key="2026/17", queue=queue, **photo))
     assert stub.GetResult(made.GetResultRequest(id=early.id)).data == b"\xff"
     both = made.CompletePromiseRequest(name="delivered", key="18", result=b"1", error="lost")
-    refused(lambda: stub.CompletePromise(both), "INVALID_ARGUMENT", "INVALID", "not both")
+    refused(lambda: stub.CompletePromise(both), "INVALID_ARGUMENT", "INVALID", "both a result and an error")
 
 
 def test_queues_and_schedules(made: Any, stub: Stub, queue: str) -> None:

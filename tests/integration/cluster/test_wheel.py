@@ -71,4 +71,4 @@ def test_it_works_where_nothing_else_is(wheel: Path, tmp_path: Path) -> None:
     program = tmp_path / "env" / "bin" / "tq"
     run(program, "config", "init", cwd=tmp_path)
     (file,) = tmp_path.glob("*.toml")
-    assert "usable" in run(program, "config", "check", "--config", file, cwd=tmp_path)
+    assert "is valid" in run(program, "config", "check", "--config", file, cwd=tmp_path)
