@@ -75,8 +75,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(NEXT_STEPS)
         if sys.stdout.isatty():
             where = demo.web_url or demo.brokers
-            print(f"\nThe cluster is still running at {where}\nPress Ctrl-C to stop it.", flush=True)
             with suppress(KeyboardInterrupt):
+                print(f"\nThe cluster is still running at {where}\nPress Ctrl-C to stop it.", flush=True)
                 signal.pause()
     return 0
 
