@@ -17,7 +17,7 @@ RETRY ?=
 
 PYTEST := $(BIN)/python -m pytest --dist=loadfile --no-loadscope-reorder --durations=20
 FAST_TESTS := tests/unit tests/repo/test_layers.py tests/integration/cluster/test_readme.py tests/integration/cluster/test_app.py
-FAILOVER_TEST := tests/integration/cluster/test_three_nodes.py::test_the_leader_dies_and_what_was_accepted_is_done
+FAILOVER_TEST := tests/integration/cluster/test_three_nodes.py::test_accepted_tasks_complete_after_the_leader_is_killed
 SLOW_TESTS := $(addprefix --ignore=,$(FAST_TESTS)) --deselect=$(FAILOVER_TEST)
 
 # The tests start hundreds of processes. Without cached bytecode, each process would compile all of tq.

@@ -31,8 +31,8 @@ class Signer:
         cert, key = f"{self._stem}-{number}.pem", f"{self._stem}-{number}.key"
         leaf.private_key_pem.write_to_path(key)
         Path(key).chmod(0o600)
-        for at, blob in enumerate(leaf.cert_chain_pems):
-            blob.write_to_path(cert, append=at > 0)
+        for index, blob in enumerate(leaf.cert_chain_pems):
+            blob.write_to_path(cert, append=index > 0)
         return cert, key
 
     def section(self, *hosts: str, clients: str = "true") -> dict[str, Any]:

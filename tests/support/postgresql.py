@@ -20,8 +20,10 @@ DEBIAN = Path("/usr/lib/postgresql")
 
 def _run(*argv: str) -> None:
     user = {"user": NOBODY, "group": NOBODY} if os.geteuid() == 0 else {}
-    done = subprocess.run(argv, capture_output=True, text=True, check=False, env=ENVIRON, cwd="/", timeout=60, **user)
-    assert done.returncode == 0, done.stdout + done.stderr
+    completed = subprocess.run(
+        argv, capture_output=True, text=True, check=False, env=ENVIRON, cwd="/", timeout=60, **user
+    )
+    assert completed.returncode == 0, completed.stdout + completed.stderr
 
 
 def _programs() -> Path:

@@ -15,8 +15,8 @@ def program(*names: str) -> str:
     """
     path = next(filter(None, map(shutil.which, names)), None)
     if path is None:
-        message = f"no {' or '.join(names)} here"
+        message = f"{' or '.join(names)} is not installed"
         if os.environ.get("CI"):
-            pytest.fail(f"{message}: .ci/run installs what tests need")
+            pytest.fail(f"{message}. In CI, `.ci/run` must install every program that tests need.")
         pytest.skip(message)
     return path

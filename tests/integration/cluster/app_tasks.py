@@ -1,4 +1,4 @@
-"""Tasks of an app, for workers and submitters of the tests in test_app.py."""
+"""The app that the workers and clients of ``test_app.py`` share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Item:
 
 
 class Busy(Exception):
-    """Passes by itself."""
+    """A transient error."""
 
 
 @app.task
@@ -31,7 +31,7 @@ def total(items: list[Item], discount: Decimal = Decimal(0)) -> Item:
 
 
 @app.task(executor="process")
-def where() -> tuple[int, str]:
+def get_location() -> tuple[int, str]:
     return os.getpid(), threading.current_thread().name
 
 
@@ -55,17 +55,17 @@ def raw(data: bytes) -> bytes:
 
 
 @app.task(retry=Retry(max_attempts=5, backoff_base=0.01, jitter=0), retry_on=Busy, queue="verdicts")
-def decide(what: str) -> int:
+def decide(behavior: str) -> int:
     attempt = current().attempt
-    match what:
+    match behavior:
         case "again" if attempt < 3:
-            raise Busy(what)
+            raise Busy(behavior)
         case "after" if attempt < 2:
             raise Retry.after(0.01)
         case "fatal":
             raise Fatal("bad address")
         case "other":
-            raise KeyError(what)
+            raise KeyError(behavior)
         case "snooze" if not os.path.exists(current().headers["mark"]):
             open(current().headers["mark"], "x").close()
             raise Snooze(0.01)
@@ -74,18 +74,18 @@ def decide(what: str) -> int:
 
 @app.task
 async def fan_out(n: int) -> list[str]:
-    """Submits more work from a handler, through the loop of the worker."""
+    """Submit more tasks from a task, on the worker's event loop."""
     handles = await total.asubmit_many([([Item(str(number), Decimal(number))],) for number in range(n)])
     return [handle.id for handle in handles]
 
 
 @app.task
-def unfit() -> int:
+def wrong_result_type() -> int:
     return {1}  # type: ignore[return-value]
 
 
-def _speak(gate: str) -> str:
-    """Until somebody listens, and then what he is to hear."""
+def _stream_words(gate: str) -> str:
+    """Stream placeholders until the listener creates the file ``gate``, and then stream three parts."""
     while not os.path.exists(gate):
         current().stream("?")
         current().wait_cancelled(0.01)
@@ -95,22 +95,22 @@ def _speak(gate: str) -> str:
 
 
 @app.task
-def speak(gate: str) -> str:
-    return _speak(gate)
+def stream_words(gate: str) -> str:
+    return _stream_words(gate)
 
 
 @app.task(executor="process")
-def speak_in_process(gate: str) -> str:
-    return _speak(gate)
+def stream_words_in_process(gate: str) -> str:
+    return _stream_words(gate)
 
 
 @app.task
-async def speak_on_trio(gate: str) -> str:
-    return await trio.to_thread.run_sync(_speak, gate)
+async def stream_words_on_trio(gate: str) -> str:
+    return await trio.to_thread.run_sync(_stream_words, gate)
 
 
 @app.task(runtime="asyncio")
-async def speak_on_asyncio(gate: str) -> str:
+async def stream_words_on_asyncio(gate: str) -> str:
     import asyncio
 
-    return await asyncio.to_thread(_speak, gate)
+    return await asyncio.to_thread(_stream_words, gate)

@@ -1,4 +1,4 @@
-"""An app of Celery's as people have it: it knows nothing of tq but the address."""
+"""An ordinary Celery app, in which only the broker URL refers to tq."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def second_time(self, number, runs):
 
 @app.task
 def hang():
-    time.sleep(600)  # a long task, which is killed
+    time.sleep(600)  # The test kills this task.
 
 
 @app.task(acks_late=True, reject_on_worker_lost=True, acks_on_timeout=False)
@@ -64,12 +64,12 @@ def hang_once(marker):
         open(marker, "x").close()
     except FileExistsError:
         return
-    time.sleep(600)  # a long task, which is killed
+    time.sleep(600)  # The test kills this task.
 
 
 @app.task
 def reject(marker):
-    """Give it back, and at the second time for good."""
+    """Reject the message with requeueing on the first run, and without it on the second."""
     try:
         open(marker, "x").close()
     except FileExistsError:
@@ -84,11 +84,11 @@ def total(numbers):
 
 @app.task(bind=True)
 def doubled(self, number):
-    """A part of a chord that adds another one."""
+    """Add another member to the chord that this task belongs to."""
     self.add_to_chord(add.si(number, 0))
     return number
 
 
 @before_task_publish.connect
-def note(**said):
-    """Some apps keep a row of each task."""
+def note(**arguments):
+    """Stand in for a receiver that records each published task, as some apps have."""

@@ -1,4 +1,4 @@
-"""An app of Celery's with what its user guide shows for workers."""
+"""A Celery app with the queue and worker settings from Celery's user guide."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ def add(x, y):
 
 @app.task
 def hold(seconds, runs):
-    """As arithmetic does, or a driver in C: nothing else runs in this thread."""
+    """Block the thread without yielding to other greenlets, as a computation or a C driver does."""
     with open(runs, "a") as file:
         file.write("begun\n")
     ctypes.CDLL(None).sleep(seconds)
 
 
 @app.task
-def send(begun, word):
-    """Another one, when it is told to."""
-    open(begun, "x").close()
-    while not os.path.exists(word):
+def send(started, trigger):
+    """Create the file ``started``, wait for the file ``trigger``, and then send another task."""
+    open(started, "x").close()
+    while not os.path.exists(trigger):
         time.sleep(0.02)
     return add.delay(2, 3).id
 
 
 @app.task(name="tasks.reload_cache")
 def reload_cache():
-    print("the cache is loaded again")
+    print("cache reloaded")

@@ -1,4 +1,7 @@
-"""Real processes: every test gets a ground of its own, whose processes end with it; a failed test shows their logs."""
+"""Fixtures for tests with real processes.
+
+A sandbox ends its processes after the test or module, and prints their logs if a test failed.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +15,25 @@ from tq.bench.processes import Sandbox
 
 
 @pytest.fixture
-def ground(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
-    with Sandbox("tq-test-") as ground:
+def sandbox(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
+    with Sandbox("tq-test-") as sandbox:
         failed_before = request.session.testsfailed
-        yield ground
-        _show_logs(request, ground, failed_before)
+        yield sandbox
+        _show_logs(request, sandbox, failed_before)
 
 
 @pytest.fixture(scope="module")
-def shared_ground(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
-    with Sandbox("tq-test-") as ground:
+def shared_sandbox(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
+    with Sandbox("tq-test-") as sandbox:
         failed_before = request.session.testsfailed
-        yield ground
-        _show_logs(request, ground, failed_before)
+        yield sandbox
+        _show_logs(request, sandbox, failed_before)
 
 
 @pytest.fixture(scope="module")
-def shared_broker(shared_ground: Sandbox) -> Broker:
-    """One broker for all tests of a module that do it no harm; they take queues of their own."""
-    broker = shared_ground.broker(SHORT_LEASES)
+def shared_broker(shared_sandbox: Sandbox) -> Broker:
+    """A broker that a module's tests share. Each test must use its own queue and leave the broker running."""
+    broker = shared_sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     return broker
 
@@ -43,11 +46,11 @@ def client(shared_broker: Broker) -> Iterator[Client]:
 
 @pytest.fixture
 def queue(request: pytest.FixtureRequest) -> str:
-    """A queue that no other test has."""
+    """A queue name that is unique to the test."""
     return request.node.name[:100]
 
 
-def _show_logs(request: pytest.FixtureRequest, ground: Sandbox, failed_before: int) -> None:
+def _show_logs(request: pytest.FixtureRequest, sandbox: Sandbox, failed_before: int) -> None:
     if request.session.testsfailed > failed_before:
-        for process in ground.processes:
+        for process in sandbox.processes:
             print(process.tail())

@@ -1,4 +1,4 @@
-"""``tq web`` as a process, and requests to it in which each header is the test's to say."""
+"""A ``tq web`` process, and a minimal HTTP client that gives the test control over the headers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ API = "/api/v1"
 class HttpResponse:
     status: int
     headers: dict[str, str]
-    """With names in lower case."""
+    """The headers, with lower-case names."""
     body: bytes
 
     @property
@@ -27,47 +27,50 @@ class HttpResponse:
 
 
 class WebServer:
-    def __init__(self, ground: Sandbox, brokers: str, *options: str) -> None:
+    def __init__(self, sandbox: Sandbox, brokers: str, *options: str) -> None:
         self.brokers = brokers
         self.port = find_free_ports(1)[0]
         self.address = f"127.0.0.1:{self.port}"
         argv = [*TQ_COMMAND, "web", "--brokers", brokers, "--listen", self.address, *options]
-        self.process: Process = ground.process(f"web-{self.port}", argv)
+        self.process: Process = sandbox.process(f"web-{self.port}", argv)
 
     def start(self) -> None:
         self.process.start()
-        eventually("it listens", lambda: self.is_serving("/openapi.json"), self.process)
+        eventually("the web server is listening", lambda: self.is_serving("/openapi.json"), self.process)
 
     def request(
         self, method: str, path: str, document: Any = None, *, body: bytes | None = None, **headers: str
     ) -> HttpResponse:
-        """Below the API, unless it begins with two slashes. Names of headers with ``_`` for ``-``."""
+        """Send a request and return its response.
+
+        ``path`` is relative to the API, unless it starts with two slashes. Underscores in header names become hyphens.
+        """
         connection = http.client.HTTPConnection(self.address, timeout=40)
-        named = {name.replace("_", "-"): value for name, value in headers.items()}
+        request_headers = {name.replace("_", "-"): value for name, value in headers.items()}
         if document is not None:
             body = json.dumps(document).encode()
-            named.setdefault("Content-Type", "application/json")
+            request_headers.setdefault("Content-Type", "application/json")
         try:
-            connection.request(method, path[1:] if path.startswith("//") else API + path, body, named)
+            connection.request(method, path[1:] if path.startswith("//") else API + path, body, request_headers)
             response = connection.getresponse()
             return HttpResponse(response.status, {n.lower(): v for n, v in response.getheaders()}, response.read())
         finally:
             connection.close()
 
     def is_serving(self, path: str) -> bool:
-        """Whether it answers now."""
+        """Return whether a GET request for ``path`` succeeds."""
         try:
             return self.request("GET", path).status == 200
         except (OSError, http.client.HTTPException):
             return False
 
     def submit(self, type: str, queue: str, **fields: Any) -> str:
-        answer = self.request("POST", "/tasks", {"type": type, "queue": queue, **fields})
-        assert answer.status == 201, answer
-        return str(answer.json["id"])
+        response = self.request("POST", "/tasks", {"type": type, "queue": queue, **fields})
+        assert response.status == 201, response
+        return str(response.json["id"])
 
 
-def start_web_server(ground: Sandbox, broker: Broker, *options: str) -> WebServer:
-    web = WebServer(ground, broker.address, *options)
+def start_web_server(sandbox: Sandbox, broker: Broker, *options: str) -> WebServer:
+    web = WebServer(sandbox, broker.address, *options)
     web.start()
     return web

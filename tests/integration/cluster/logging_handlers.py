@@ -1,4 +1,4 @@
-"""Handlers that log and fail, in a module that sets up ``logging`` as many do."""
+"""Handlers that log and then fail, in a module that configures ``logging`` at import time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tq.verdicts import Stopped
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 
-log = logging.getLogger("shop")  # disabled by what follows, were this no worker
+log = logging.getLogger("shop")  # Outside a worker, dictConfig would disable this logger.
 logging.config.dictConfig(
     {
         "version": 1,
@@ -36,29 +36,29 @@ logging.config.dictConfig(
 HANDLERS = Handlers()
 
 
-def say(ctx: Context) -> None:
+def log_and_fail(ctx: Context) -> None:
     log.info("paid", extra={"order": 7})
     raise ValueError(ctx.type)
 
 
 @HANDLERS.handler("thread")
 def thread(payload: bytes, ctx: Context) -> None:
-    say(ctx)
+    log_and_fail(ctx)
 
 
 @HANDLERS.handler("process", executor="process")
 def process(payload: bytes, ctx: Context) -> None:
-    say(ctx)
+    log_and_fail(ctx)
 
 
 @HANDLERS.handler("trio")
 async def on_trio(payload: bytes, ctx: Context) -> None:
-    say(ctx)
+    log_and_fail(ctx)
 
 
 @HANDLERS.handler("asyncio", executor="asyncio")
 async def on_asyncio(payload: bytes, ctx: Context) -> None:
-    say(ctx)
+    log_and_fail(ctx)
 
 
 @HANDLERS.handler("slow thread")

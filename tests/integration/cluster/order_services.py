@@ -18,15 +18,16 @@ from long_work import order
 
 from tq import Fatal, sleep
 
-SERVICES = "TEST_SERVICES"  # a variable with the path of their socket
-ANSWER_SECONDS_MAX = 60.0
+SERVICES = "TEST_SERVICES"  # The environment variable that contains the socket's path.
+RESPONSE_SECONDS_MAX = 60.0
 
 
 class Services(socketserver.ThreadingUnixStreamServer):
-    """
+    """The server behind the bank and the shop.
+
     Attributes:
-        calls: (name, arguments) of each call, as it began.
-        answers: set while they answer.
+        calls: The name and arguments of each call, in order of arrival.
+        responding: An event that must be set before any call gets its response.
     """
 
     daemon_threads = True
@@ -35,15 +36,15 @@ class Services(socketserver.ThreadingUnixStreamServer):
     def __init__(self, path: Path) -> None:
         super().__init__(str(path), _Call)
         self.calls: list[tuple[str, list[Any]]] = []
-        self.answers = threading.Event()
+        self.responding = threading.Event()
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def server_close(self) -> None:
         self.shutdown()
         super().server_close()
 
-    def of(self, name: str) -> list[list[Any]]:
-        """Arguments of the calls with this name."""
+    def calls_to(self, name: str) -> list[list[Any]]:
+        """Return the arguments of each call to ``name``."""
         return [arguments for called, arguments in list(self.calls) if called == name]
 
 
@@ -53,11 +54,11 @@ class _Call(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         name, arguments = json.loads(self.rfile.readline())
         self.server.calls.append((name, arguments))
-        self.server.answers.wait(ANSWER_SECONDS_MAX)
+        self.server.responding.wait(RESPONSE_SECONDS_MAX)
         try:
             self.wfile.write(b"done")
         except BrokenPipeError:
-            pass  # the worker has died
+            pass  # The worker has died.
 
 
 async def call(name: str, *arguments: Any) -> None:
@@ -65,11 +66,11 @@ async def call(name: str, *arguments: Any) -> None:
 
 
 def _call(name: str, arguments: tuple[Any, ...]) -> None:
-    with socket.socket(socket.AF_UNIX) as asked:
-        asked.connect(os.environ[SERVICES])
-        asked.sendall(json.dumps([name, arguments]).encode() + b"\n")
-        if asked.recv(10) != b"done":
-            raise ConnectionError(f"no answer to {name}")
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(os.environ[SERVICES])
+        connection.sendall(json.dumps([name, arguments]).encode() + b"\n")
+        if connection.recv(10) != b"done":
+            raise ConnectionError(f"no response to {name}")
 
 
 class Bank:

@@ -1,4 +1,4 @@
-"""Brokers and workers as processes, for tests: settings with short times, and waits that look instead of sleeping."""
+"""Helpers for tests with real brokers and workers: settings with short timeouts, polling, and a raw client."""
 
 from __future__ import annotations
 
@@ -40,32 +40,37 @@ __all__ = [
 ]
 
 LOAD_PAUSE_S = 0.02
-"""Between two tasks of a steady load. At full speed it would take the processors from those that it looks at."""
+"""The pause between the submissions of a steady load. At full speed, the load would starve the brokers of CPU."""
 ROOT = Path(__file__).resolve().parents[3]
 EAGER = [*TQ_COMMAND[:2], f"from tq import limits; limits.FOLLOWER_READY_MS = 3_000; {TQ_COMMAND[2]}"]
-"""As TQ: a broker that gives new nodes their votes sooner than after ten seconds."""
+"""A variant of ``TQ_COMMAND`` whose broker promotes new nodes to voters after three seconds instead of ten."""
 SHORT_LEASES: Mapping[str, Mapping[str, Any]] = {
     "leases": {"lease_ms": 1_500, "heartbeat_ms": 400, "session_ms": 1_500},
     "limits": {"disk_free_min_bytes": 0},
 }
 
 
-def eventually(what: str, look: Callable[[], bool], process: Process, timeout: float = 30.0) -> None:
-    """Wait until ``look()`` is true, while ``process`` lives. AssertionError with its log otherwise."""
-    end = time.monotonic() + timeout
-    while not look():
-        assert process.alive, f"{process.name} ended while waiting for: {what}\n{process.tail()}"
-        assert time.monotonic() < end, f"not within {timeout:g} s: {what}\n{process.tail()}"
+def eventually(description: str, condition: Callable[[], bool], process: Process, timeout: float = 30.0) -> None:
+    """Poll until ``condition()`` is true.
+
+    Raise ``AssertionError`` with the log of ``process`` if it exits first, or if the timeout expires.
+    """
+    deadline = time.monotonic() + timeout
+    while not condition():
+        assert process.alive, f"{process.name} exited while the test was waiting for: {description}\n{process.tail()}"
+        assert time.monotonic() < deadline, (
+            f"timed out after {timeout:g} s waiting for: {description}\n{process.tail()}"
+        )
         try:
             process.wait(0.02)
         except ProcessFailed:
-            pass  # it lives: look again
+            pass  # The process is still running.
 
 
 def tq(
     *arguments: str, brokers: str | None = None, text: str = "", cwd: Path | None = None, **environ: str
 ) -> subprocess.CompletedProcess[str]:
-    """One run of the command line to its end. ``brokers`` goes into TQ_BROKERS."""
+    """Run the CLI in a subprocess. ``brokers`` sets TQ_BROKERS, and ``text`` is the standard input."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("TQ_")} | environ
     if brokers is not None:
         env["TQ_BROKERS"] = brokers
@@ -77,9 +82,9 @@ def tq(
 def tq_within(
     *arguments: str, brokers: str | None = None, text: str = "", **environ: str
 ) -> subprocess.CompletedProcess[str]:
-    """As ``tq``, without a process: for rows of commands, most of which take less time than Python needs to start."""
-    begin = {"stdin": text.encode(), "stdout": b"", "stderr": b""}
-    streams = {name: io.TextIOWrapper(io.BytesIO(data), "utf-8") for name, data in begin.items()}
+    """Run the CLI like ``tq``, but in this process. Most commands take less time than starting Python."""
+    contents = {"stdin": text.encode(), "stdout": b"", "stderr": b""}
+    streams = {name: io.TextIOWrapper(io.BytesIO(data), "utf-8") for name, data in contents.items()}
     if brokers is not None:
         environ["TQ_BROKERS"] = brokers
     with pytest.MonkeyPatch.context() as patch:
@@ -90,21 +95,21 @@ def tq_within(
         for name, stream in streams.items():
             patch.setattr(sys, name, stream)
         patch.setattr(sys, "argv", ["tq", *arguments])
-        patch.setattr(warnings, "showwarning", warnings.showwarning)  # the program sets its own
-        with pytest.raises(SystemExit) as end:
+        patch.setattr(warnings, "showwarning", warnings.showwarning)  # The CLI replaces this hook.
+        with pytest.raises(SystemExit) as exit_info:
             main()
     out, err = (streams[name].buffer.getvalue().decode() for name in ("stdout", "stderr"))  # type: ignore[attr-defined]
-    return subprocess.CompletedProcess(arguments, int(end.value.code or 0), out, err)
+    return subprocess.CompletedProcess(arguments, int(exit_info.value.code or 0), out, err)
 
 
 class Wire:
-    """A client that is nothing but the protocol: what is sent when is the test's to say. HELLO is said at once."""
+    """A raw protocol client that sends only what the test specifies, after the initial HELLO."""
 
     def __init__(
         self, address: str, timeout: float = 20.0, receive_bytes: int | None = None, tls: ssl.SSLContext | None = None,
         key: str | None = None,
     ) -> None:  # fmt: skip
-        """receive_bytes: of the kernel's buffer, for a peer that reads slowly."""
+        """Connect to ``address``. A small ``receive_bytes`` shrinks the kernel's buffer, to simulate a slow reader."""
         host, _, port = address.rpartition(":")
         self.socket = socket.socket()
         self.socket.settimeout(timeout)
@@ -122,20 +127,20 @@ class Wire:
         self.socket.sendall(b"".join(self.protocol.send(message) for message in messages))
 
     def receive(self, count: int) -> Sequence[Any]:
-        """The next ``count`` messages; fewer if the stream ends. TimeoutError after the time-out of the socket."""
-        found: list[Any] = []
-        while len(found) < count and not self.is_closed:
+        """Return the next ``count`` messages, or fewer if the stream ends. May raise ``TimeoutError``."""
+        messages: list[Any] = []
+        while len(messages) < count and not self.is_closed:
             event = self.protocol.next_event()
             if event is NEED_DATA:
                 self.protocol.receive_data(self._read())
             elif isinstance(event, ConnectionClosed):
                 self.is_closed = True
             else:
-                found.append(event)
-        return found
+                messages.append(event)
+        return messages
 
     def rest(self) -> Sequence[Any]:
-        """All messages to the end of the stream."""
+        """Return all messages until the stream ends."""
         return self.receive(1 << 30)
 
     def _read(self) -> bytes:

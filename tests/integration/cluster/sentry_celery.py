@@ -1,4 +1,4 @@
-"""An app of Celery's whose failures go to Sentry, by Sentry's own integration."""
+"""A Celery app that reports failures through Sentry's own Celery integration."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import sentry_sdk
 from celery import Celery
 
-sentry_sdk.init()  # SENTRY_DSN
+sentry_sdk.init()  # The DSN comes from SENTRY_DSN.
 app = Celery("shop", broker=os.environ["BROKER_URL"], backend=os.environ["BROKER_URL"])
 
 

@@ -1,4 +1,4 @@
-"""Takes what Sentry's SDK sends, on a free port of this machine."""
+"""A local server that receives envelopes from the Sentry SDK."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ class SentryServer:
         self.events: SimpleQueue[dict[str, Any]] = SimpleQueue()
         self.check_ins: SimpleQueue[dict[str, Any]] = SimpleQueue()
 
-    def take(self, envelope: bytes) -> None:
-        """A header, and then items: each a header with its length, and that many bytes."""
+    def parse_envelope(self, envelope: bytes) -> None:
+        """Parse an envelope: a header line, followed by items that each have a header line and a body."""
         _head, _, rest = envelope.partition(b"\n")
         while rest:
             item, _, rest = rest.partition(b"\n")
-            head = json.loads(item)
-            size = head.get("length", rest.find(b"\n") % (len(rest) + 1))
-            if head["type"] == "event":
+            item_header = json.loads(item)
+            size = item_header.get("length", rest.find(b"\n") % (len(rest) + 1))
+            if item_header["type"] == "event":
                 self.events.put(json.loads(rest[:size]))
-            elif head["type"] == "check_in":
+            elif item_header["type"] == "check_in":
                 self.check_ins.put(json.loads(rest[:size]))
             rest = rest[size + 1 :]
 
@@ -39,7 +39,7 @@ def sentry_server() -> Iterator[SentryServer]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            server.take(gzip.decompress(body) if self.headers.get("Content-Encoding") == "gzip" else body)
+            server.parse_envelope(gzip.decompress(body) if self.headers.get("Content-Encoding") == "gzip" else body)
             self.send_response(200)
             self.send_header("Content-Length", "2")
             self.end_headers()

@@ -1,4 +1,4 @@
-"""An app whose failures go to Sentry, set up as in docs/monitoring.md."""
+"""An app that reports failures to Sentry, configured as in docs/monitoring.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from tq import App, current
 from tq.contrib.sentry import SentryWorker
 
-sentry_sdk.init(integrations=[LoggingIntegration()])  # and SENTRY_DSN
+sentry_sdk.init(integrations=[LoggingIntegration()])  # The DSN comes from SENTRY_DSN.
 app = App(worker_middleware=[SentryWorker()])
 log = logging.getLogger("shop")
 
@@ -40,7 +40,7 @@ async def on_asyncio() -> None:
     fail("asyncio")
 
 
-@app.task(name="gets-over-it")
-def gets_over_it() -> None:
+@app.task(name="recovers")
+def recovers() -> None:
     if current().attempt == 1:
         fail("once")

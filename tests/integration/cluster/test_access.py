@@ -1,5 +1,8 @@
-"""Three real brokers that take clients over TLS and with a key only: a client, a worker and the command line come in,
-and stay while the leader dies. Who comes otherwise is told what to do."""
+"""Three brokers that require TLS and an API key.
+
+A client, a worker and the CLI keep working across a failover. A client without these settings gets an error that names
+the missing one.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,8 @@ from tq.errors import ConfigError, Unauthenticated, Unsupported
 from tq.system import RealRandom
 
 
-def test_clients_and_workers_come_over_tls_with_a_key(ground: Sandbox, tmp_path: Path) -> None:
-    signer, key = Signer(ground.folder), tmp_path / "admin.key"
+def test_clients_and_workers_connect_with_tls_and_an_api_key(sandbox: Sandbox, tmp_path: Path) -> None:
+    signer, key = Signer(sandbox.folder), tmp_path / "admin.key"
     key.write_text(api_keys.new(RealRandom()).text)
     key.chmod(0o600)
     cert, private = signer.pair("127.0.0.1")
@@ -26,7 +29,7 @@ def test_clients_and_workers_come_over_tls_with_a_key(ground: Sandbox, tmp_path:
         "auth": {"required": True, "admin_key_file": str(key)},
         "tls": {"clients": True, "client_cert_file": cert, "client_key_file": private},
     }
-    nodes = ground.brokers(3, settings)
+    nodes = sandbox.brokers(3, settings)
     start_all(nodes)
     plain = ",".join(node.address for node in nodes)
     brokers, access = f"tqs://{plain}", {"TQ_CA_FILE": signer.ca_file, "TQ_API_KEY_FILE": str(key)}
@@ -38,15 +41,15 @@ def test_clients_and_workers_come_over_tls_with_a_key(ground: Sandbox, tmp_path:
     with Client(brokers, ca_file=signer.ca_file) as client, pytest.raises(Unauthenticated, match="api_key="):
         client.submit("echo")
 
-    worker = ground.worker(brokers, "tq.samples", environ=access)
+    worker = sandbox.worker(brokers, "tq.samples", environ=access)
     worker.start()
     with Client(brokers, ca_file=signer.ca_file, api_key=key, timeout=30) as client:
         assert client.wait(client.submit("echo", b"one").id, 30).result == b"one"
         leader = client.cluster_status()["cluster"]["leader"]
         next(node for node in nodes if node.name == leader).kill()
         assert client.wait(client.submit("echo", b"two").id, 30).result == b"two"
-        (known,) = client.workers()
-        assert known.types
-    done = tq("submit", "--type", "echo", "--payload", "three", "--wait", brokers=brokers, **access)
-    assert (done.returncode, "three" in done.stdout) == (0, True), done.stderr
+        (registered,) = client.workers()
+        assert registered.types
+    completed = tq("submit", "--type", "echo", "--payload", "three", "--wait", brokers=brokers, **access)
+    assert (completed.returncode, "three" in completed.stdout) == (0, True), completed.stderr
     assert worker.stop() == 0

@@ -9,8 +9,8 @@ from tests.integration.cluster.processes import Broker
 from tq.bench.processes import TQ_COMMAND
 
 
-def test_a_full_disk_is_reported_in_one_line(shared_broker: Broker) -> None:
+def test_full_disk_is_reported_in_one_line(shared_broker: Broker) -> None:
     with Path("/dev/full").open("wb") as full:
         command = [*TQ_COMMAND, "backup", "-", "--brokers", shared_broker.address]
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, timeout=120, check=False)
-    assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
+        completed = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, timeout=120, check=False)
+    assert (completed.returncode, len(completed.stderr.splitlines())) == (1, 1), completed.stderr

@@ -1,4 +1,4 @@
-"""The broker as a process: how it starts, what it refuses, how it stops, and what is left of it."""
+"""The broker process: startup, startup errors, shutdown, durability and monitoring endpoints."""
 
 from __future__ import annotations
 
@@ -28,37 +28,39 @@ METRICS = {
 }  # fmt: skip
 
 
-def said(broker: Broker) -> list[dict[str, Any]]:
-    """Its log, which must be JSON to the last line."""
+def log_records(broker: Broker) -> list[dict[str, Any]]:
+    """Parse the broker's log, in which every line must be JSON."""
     return [json.loads(line) for line in broker.log.read_text().splitlines()]
 
 
-def event(broker: Broker, name: str) -> dict[str, Any]:
-    """The last one of this name."""
-    return [row for row in said(broker) if row["event"] == name][-1]
+def last_event(broker: Broker, name: str) -> dict[str, Any]:
+    """Return the last log record of the event ``name``."""
+    return [row for row in log_records(broker) if row["event"] == name][-1]
 
 
 # ---- stop and start --------------------------------------------------------------------------------
 
 
-def test_sigterm_ends_it_with_everything_in_the_store(ground: Sandbox) -> None:
-    broker = ground.broker({**JSON_LOGS, "storage": {"checkpoint_ms": 10_000}})
+def test_sigterm_checkpoints_all_applied_entries(sandbox: Sandbox) -> None:
+    broker = sandbox.broker({**JSON_LOGS, "storage": {"checkpoint_ms": 10_000}})
     broker.start_ready()
     with Client(broker.address) as client:
         ids = [item.id for item in client.submit_many([TaskSpec("t", queue="q") for _ in range(500)])]
         cluster = client.cluster_id
         assert broker.stop() == 0
-        stopped = event(broker, "broker stopped")["applied"]
+        stopped = last_event(broker, "broker stopped")["applied"]
         broker.start_ready()
-        assert event(broker, "broker started")["applied"] == stopped, "nothing is left to apply from the journal"
+        assert last_event(broker, "broker started")["applied"] == stopped, (
+            "the restart must not replay any journal entries"
+        )
         assert [client.get(key).state for key in ids[::100]] == ["pending"] * 5
         assert client.cluster_id == cluster
-        # What it applied since is what a leader writes when it begins.
+        # The only entries applied since the restart are those that a new leader writes.
         assert client.stats()["applier"]["entries"] <= 3
 
 
-def test_a_stopping_broker_says_goaway_and_answers_what_it_was_asked(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_stopping_broker_sends_goaway_and_responds_to_pending_requests(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     ids = {rid: uuid.uuid4().bytes for rid in range(10, 910)}
     session = uuid.uuid4().bytes
@@ -73,36 +75,36 @@ def test_a_stopping_broker_says_goaway_and_answers_what_it_was_asked(ground: San
         parked = worker.rest()
     assert broker.wait(20) == 0
     assert any(isinstance(reply, m.GoAway) for reply in replies)
-    answers = [reply for reply in replies if not isinstance(reply, m.GoAway)]
-    assert {reply.rid for reply in answers} == set(ids), "each was answered, once"
-    assert len(answers) == len(ids)
-    refused = {reply.rid for reply in answers if isinstance(reply, m.ErrorReply)}
-    assert all(reply.error[0] == BrokerUnavailable.code for reply in answers if reply.rid in refused)
+    responses = [reply for reply in replies if not isinstance(reply, m.GoAway)]
+    assert {reply.rid for reply in responses} == set(ids), "each request must get a response"
+    assert len(responses) == len(ids)
+    rejected = {reply.rid for reply in responses if isinstance(reply, m.ErrorReply)}
+    assert all(reply.error[0] == BrokerUnavailable.code for reply in responses if reply.rid in rejected)
     assert [type(message) for message in parked] == [m.GoAway, m.ClaimReply]
     broker.start_ready()
     with Client(broker.address) as client:
-        found = {uuid.UUID(task.id).bytes for task in client.list_all()}
-    assert found == {id for rid, id in ids.items() if rid not in refused}
+        stored = {uuid.UUID(task.id).bytes for task in client.list_all()}
+    assert stored == {id for rid, id in ids.items() if rid not in rejected}
 
 
-def test_a_stopping_broker_waits_for_who_reads_slowly_and_is_not_ready_meanwhile(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_stopping_broker_waits_for_a_slow_reader_and_is_not_ready(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     payload = b"p" * (8 * limits.MIB)
     with Client(broker.address) as client, Wire(broker.address, receive_bytes=64 * limits.KIB) as slow:
         key = uuid.UUID(client.submit("t", payload, queue="q").id).bytes
         slow.send(m.GetTask(1, key, 1, 0, False), m.GetTask(2, key, 1, 0, False))
-        slow.socket.recv(1, socket.MSG_PEEK)  # the first answer is on its way
+        slow.socket.recv(1, socket.MSG_PEEK)  # Wait until the first response starts to arrive.
         broker.terminate()
-        eventually("it is not ready any more", lambda: broker.http("/health/ready")[0] == 503, broker, timeout=8)
+        eventually("the readiness check fails", lambda: broker.http("/health/ready")[0] == 503, broker, timeout=8)
         assert broker.http("/health/live")[0] == 200
         replies = slow.rest()
     assert broker.wait(20) == 0
     assert [reply.task["payload"] for reply in replies if isinstance(reply, m.GetReply)] == [payload, payload]
 
 
-def test_what_was_acknowledged_is_there_after_each_kill(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_acknowledged_tasks_survive_kills(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     acknowledged: list[str] = []
     last_indexes = []
@@ -126,28 +128,28 @@ def test_what_was_acknowledged_is_there_after_each_kill(ground: Sandbox) -> None
         thread.join()
         broker.start_ready()
         with Client(broker.address) as client:
-            found = {task.id for task in client.list_all(queue="q")}
+            stored = {task.id for task in client.list_all(queue="q")}
             last_indexes.append(client.last_index)
-        assert set(acknowledged) <= found
-        assert len(found) - len(set(acknowledged)) <= 3, "at most the one in flight at each kill is unknown"
+        assert set(acknowledged) <= stored
+        assert len(stored) - len(set(acknowledged)) <= 3, "each kill can leave one unacknowledged task"
     assert last_indexes == sorted(last_indexes)
 
 
-# ---- refusals --------------------------------------------------------------------------------------
+# ---- startup errors --------------------------------------------------------------------------------
 
 
-def refused(ground: Sandbox, settings: dict[str, dict[str, Any]], name: str = "second") -> tuple[int, str]:
-    """Exit code and words of a broker that must not start."""
-    broker = ground.broker(settings, name)
+def start_failing_broker(
+    sandbox: Sandbox, settings: dict[str, dict[str, Any]], name: str = "second"
+) -> tuple[int, str]:
+    """Start a broker that must fail, and return its exit code and log."""
+    broker = sandbox.broker(settings, name)
     broker.start()
     return broker.wait(20), broker.log.read_text()
 
 
-def test_a_second_broker_on_the_same_folder_is_refused_and_the_first_goes_on(
-    ground: Sandbox, shared_broker: Broker
-) -> None:
+def test_second_broker_on_a_data_directory_is_rejected(sandbox: Sandbox, shared_broker: Broker) -> None:
     broker = shared_broker
-    code, text = refused(ground, {"node": {"data_dir": str(broker.data)}})
+    code, text = start_failing_broker(sandbox, {"node": {"data_dir": str(broker.data)}})
     assert code == 1
     assert "in use by another broker" in text
     assert str(broker.data) in text
@@ -156,18 +158,18 @@ def test_a_second_broker_on_the_same_folder_is_refused_and_the_first_goes_on(
         assert client.submit("t").outcome == "created"
 
 
-def test_an_address_that_others_can_reach_needs_a_certificate(ground: Sandbox) -> None:
-    code, text = refused(ground, {"node": {"listen": f"0.0.0.0:{find_free_ports(1)[0]}"}})
+def test_public_address_requires_a_certificate(sandbox: Sandbox) -> None:
+    code, text = start_failing_broker(sandbox, {"node": {"listen": f"0.0.0.0:{find_free_ports(1)[0]}"}})
     assert code == 2
     assert "`tq certs issue`" in text
     assert "Traceback" not in text
 
 
 @pytest.mark.parametrize("field", ["listen", "metrics_listen"])
-def test_a_port_in_use_is_named(ground: Sandbox, field: str) -> None:
+def test_port_in_use_is_reported(sandbox: Sandbox, field: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        code, text = refused(ground, {"node": {field: address}})
+        code, text = start_failing_broker(sandbox, {"node": {field: address}})
     assert code == 1
     assert f"node.{field}" in text
     assert address in text
@@ -175,27 +177,27 @@ def test_a_port_in_use_is_named(ground: Sandbox, field: str) -> None:
     assert "Traceback" not in text
 
 
-def test_a_folder_that_cannot_be_used_is_named(ground: Sandbox, tmp_path: Path) -> None:
+def test_unusable_data_directory_is_reported(sandbox: Sandbox, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
-    code, text = refused(ground, {"node": {"data_dir": str(file)}})
+    code, text = start_failing_broker(sandbox, {"node": {"data_dir": str(file)}})
     assert code == 1
     assert str(file) in text
     assert "Traceback" not in text
 
 
-def test_the_folder_of_another_node_is_refused(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_data_directory_of_another_node_is_rejected(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     assert broker.stop() == 0
-    code, text = refused(ground, {"node": {"data_dir": str(broker.data)}})
+    code, text = start_failing_broker(sandbox, {"node": {"data_dir": str(broker.data)}})
     assert code == 1
     assert 'belongs to node "broker"' in text
     assert "Traceback" not in text
 
 
-def test_damage_in_the_journal_stops_the_start(ground: Sandbox) -> None:
-    broker = ground.broker({**SHORT_LEASES, "storage": {"checkpoint_ms": 10_000}})
+def test_corrupt_journal_prevents_startup(sandbox: Sandbox) -> None:
+    broker = sandbox.broker({**SHORT_LEASES, "storage": {"checkpoint_ms": 10_000}})
     broker.start_ready()
     with Client(broker.address) as client:
         for _ in range(20):
@@ -212,10 +214,10 @@ def test_damage_in_the_journal_stops_the_start(ground: Sandbox) -> None:
     assert "Traceback" not in text
 
 
-# ---- hostile peers ---------------------------------------------------------------------------------
+# ---- malformed input -------------------------------------------------------------------------------
 
 
-def test_bytes_that_are_no_protocol_end_their_connection_and_no_other(shared_broker: Broker) -> None:
+def test_malformed_input_closes_only_its_connection(shared_broker: Broker) -> None:
     broker = shared_broker
     host, _, port = broker.address.rpartition(":")
     with Client(broker.address) as client, Wire(broker.address) as wire:
@@ -229,21 +231,21 @@ def test_bytes_that_are_no_protocol_end_their_connection_and_no_other(shared_bro
         wire.socket.sendall(b"\x00\x00\x00\x05\x7fhello")
         assert isinstance(wire.rest()[-1], m.ErrorReply)
         assert client.submit("t").outcome == "created"
-        eventually("they are gone", lambda: client.stats()["connections"] == 1, broker)
+        eventually("the malformed connections are closed", lambda: client.stats()["connections"] == 1, broker)
 
 
-# ---- room on the disk ------------------------------------------------------------------------------
+# ---- disk space ------------------------------------------------------------------------------------
 
 
-def test_below_the_watermark_submissions_are_refused_and_all_else_goes_on(ground: Sandbox) -> None:
-    first = ground.broker(SHORT_LEASES)
+def test_low_disk_space_rejects_only_submissions(sandbox: Sandbox) -> None:
+    first = sandbox.broker(SHORT_LEASES)
     first.start_ready()
     with Client(first.address) as client:
         ids = [item.id for item in client.submit_many([TaskSpec("t", b"x", queue="q") for _ in range(4)])]
     assert first.stop() == 0
     node = {"id": first.name, "data_dir": str(first.data)}
     settings = {**SHORT_LEASES, "limits": {"disk_free_min_bytes": 1 << 59}, "node": node}
-    low = ground.broker(settings, "low")
+    low = sandbox.broker(settings, "low")
     low.start_ready()
     with Client(low.address) as client:
         with pytest.raises(DiskFull, match="disk_free_min_bytes") as caught:
@@ -260,15 +262,15 @@ def test_below_the_watermark_submissions_are_refused_and_all_else_goes_on(ground
         assert client.purge_where(state="completed").done == 1
         with pytest.raises(NotFound):
             client.get(ids[0])
-    samples = scraped(low)
+    samples = scrape_metrics(low)
     assert samples["tq_disk_is_low", ()] == 1
-    assert low.is_ready(), "workers can go on"
+    assert low.is_ready(), "workers must be able to continue"
 
 
-# ---- looking at it ---------------------------------------------------------------------------------
+# ---- monitoring ------------------------------------------------------------------------------------
 
 
-def scraped(broker: Broker) -> dict[tuple[str, tuple[str, ...]], float]:
+def scrape_metrics(broker: Broker) -> dict[tuple[str, tuple[str, ...]], float]:
     status, text = broker.http("/metrics")
     assert status == 200
     families = list(text_string_to_metric_families(text))
@@ -280,31 +282,31 @@ def scraped(broker: Broker) -> dict[tuple[str, tuple[str, ...]], float]:
     }
 
 
-def test_metrics_follow_what_happens(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_metrics_reflect_activity(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     with Client(broker.address) as client:
         client.submit_many([TaskSpec("t", queue="q", priority=priority) for priority in (10, 150, 150, 250)])
         session = client.register_worker(["t"], ["q"])
         first, second = session.claim(2)
         session.complete(first)
-        now = scraped(broker)
-        assert now["tq_tasks_total", ("created", "q")] == 4
-        assert now["tq_tasks_total", ("completed", "q")] == 1
-        assert now["tq_tasks_pending", ("low", "q")] == 1
-        assert now["tq_tasks_pending", ("normal", "q")] == 1
-        assert now["tq_tasks_pending", ("high", "q")] == 0
-        assert now["tq_tasks_running", ("q",)] == 1
-        assert now["tq_queue_oldest_ready_seconds", ("q",)] >= 0
-        assert now["tq_workers", ()] == 1
-        assert now["tq_raft_is_leader", ()] == 1
-        assert now["tq_raft_applied_index", ()] == now["tq_raft_commit_index", ()] == client.last_index
-        eventually("its lease runs out", lambda: scraped(broker)["tq_leases_expired_total", ()] == 1, broker)
+        samples = scrape_metrics(broker)
+        assert samples["tq_tasks_total", ("created", "q")] == 4
+        assert samples["tq_tasks_total", ("completed", "q")] == 1
+        assert samples["tq_tasks_pending", ("low", "q")] == 1
+        assert samples["tq_tasks_pending", ("normal", "q")] == 1
+        assert samples["tq_tasks_pending", ("high", "q")] == 0
+        assert samples["tq_tasks_running", ("q",)] == 1
+        assert samples["tq_queue_oldest_ready_seconds", ("q",)] >= 0
+        assert samples["tq_workers", ()] == 1
+        assert samples["tq_raft_is_leader", ()] == 1
+        assert samples["tq_raft_applied_index", ()] == samples["tq_raft_commit_index", ()] == client.last_index
+        eventually("the lease expires", lambda: scrape_metrics(broker)["tq_leases_expired_total", ()] == 1, broker)
         assert isinstance(session.complete_many([(second, b"")])[0], Exception)
-        assert scraped(broker)["tq_stale_results_total", ()] == 1
+        assert scrape_metrics(broker)["tq_stale_results_total", ()] == 1
 
 
-def test_health_pages(shared_broker: Broker) -> None:
+def test_health_endpoints(shared_broker: Broker) -> None:
     broker = shared_broker
     status, text = broker.http("/health/live")
     assert (status, json.loads(text)) == (200, {"live": True})
@@ -326,11 +328,11 @@ def test_health_pages(shared_broker: Broker) -> None:
     assert broker.http("/health/live")[0] == 200
 
 
-def test_json_logs_have_context_in_each_line(ground: Sandbox) -> None:
-    broker = ground.broker(JSON_LOGS)
+def test_json_logs_have_context_in_each_line(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(JSON_LOGS)
     broker.start_ready()
     assert broker.stop() == 0
-    rows = said(broker)
+    rows = log_records(broker)
     assert [row["event"] for row in rows] == [
         "broker started",
         "became leader",

@@ -1,4 +1,4 @@
-"""How a broker starts and ends in surroundings that are not quite what it would like."""
+"""Broker startup and shutdown under unusual conditions."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from tq import Client, limits
 from tq.protocol import messages as m
 
 
-@pytest.mark.parametrize("again", [1, 5])
-def test_another_signal_ends_the_waiting_and_nothing_else(ground: Sandbox, again: int) -> None:
-    """A client does not read what it asked for: for that a broker waits when it stops."""
-    broker = ground.broker(SHORT_LEASES)
+@pytest.mark.parametrize("extra_signals", [1, 5])
+def test_second_signal_skips_the_wait_but_stops_cleanly(sandbox: Sandbox, extra_signals: int) -> None:
+    """A stopping broker normally waits for a client that has not read its responses."""
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     with Client(broker.address) as client, Wire(broker.address, receive_bytes=64 * limits.KIB) as slow:
         task = client.submit("t", b"x" * limits.PAYLOAD_BYTES_MAX, queue="q")
         for rid in (1, 2, 3):
             slow.send(m.GetTask(rid, task.id, 1))
         slow.receive(1)
-        begun = time.monotonic()
+        started_at = time.monotonic()
         broker.terminate()
-        eventually("it stops", lambda: "broker stopping" in broker.tail(), broker)
-        for _ in range(again):
+        eventually("the broker begins to stop", lambda: "broker stopping" in broker.tail(), broker)
+        for _ in range(extra_signals):
             broker.terminate()
         assert broker.wait(20) == 0
-        assert time.monotonic() - begun < limits.GRACEFUL_STOP_MS / 2_000
+        assert time.monotonic() - started_at < limits.GRACEFUL_STOP_MS / 2_000
     assert "stopped" in broker.tail()
 
 
-def test_a_broker_whose_standard_error_is_closed_works(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_broker_works_with_standard_error_closed(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.argv = ["sh", "-c", 'exec "$0" "$@" 2>&-', *broker.argv]
     broker.start_ready()
     with Client(broker.address) as client:

@@ -1,4 +1,4 @@
-"""Celery's results as notes of tq, without a worker: who writes when."""
+"""The Celery result backend without a worker: races between writers, size limits and batched reads."""
 
 from __future__ import annotations
 
@@ -24,35 +24,35 @@ def app(shared_broker: Broker) -> Iterator[Celery]:
         yield app
 
 
-def has_read_before(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Celery looks at the state before it writes one. Here the other one comes between."""
+def simulate_stale_read(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make Celery's read before a write return a stale state, as if another writer had won the race."""
     monkeypatch.setattr(app.backend, "_get_task_meta_for", lambda _id: {"status": states.PENDING})
 
 
-@pytest.mark.parametrize(("end", "result"), [(states.SUCCESS, 3), (states.FAILURE, ValueError("no"))])
-def test_the_end_stays_when_the_retry_before_it_is_written_late(
-    app: Celery, monkeypatch: pytest.MonkeyPatch, end: str, result: Any
+@pytest.mark.parametrize(("final_state", "result"), [(states.SUCCESS, 3), (states.FAILURE, ValueError("no"))])
+def test_late_retry_does_not_overwrite_a_final_state(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, final_state: str, result: Any
 ) -> None:
     id = str(uuid.uuid4())
-    app.backend.store_result(id, result, end)
+    app.backend.store_result(id, result, final_state)
     with monkeypatch.context() as patch:
-        has_read_before(app, patch)
+        simulate_stale_read(app, patch)
         app.backend.store_result(id, ValueError("later"), states.RETRY)
-    assert app.AsyncResult(id).state == end
+    assert app.AsyncResult(id).state == final_state
 
 
-def test_a_success_is_for_good(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker that was taken for dead may fail long after another one has done its task."""
+def test_success_is_never_overwritten(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that was presumed dead can report a failure long after another worker completed the task."""
     id = str(uuid.uuid4())
     app.backend.store_result(id, 3, states.SUCCESS)
     with monkeypatch.context() as patch:
-        has_read_before(app, patch)
+        simulate_stale_read(app, patch)
         for state in (states.FAILURE, states.REVOKED):
             app.backend.store_result(id, ValueError("late"), state)
     assert app.AsyncResult(id).get(timeout=10) == 3
 
 
-def test_what_failed_may_be_run_again(app: Celery) -> None:
+def test_failure_is_overwritten_by_a_rerun(app: Celery) -> None:
     id = str(uuid.uuid4())
     for state, result in [(states.FAILURE, ValueError("no")), (states.STARTED, {}), (states.RETRY, ValueError("no"))]:
         app.backend.store_result(id, result, state)
@@ -61,7 +61,7 @@ def test_what_failed_may_be_run_again(app: Celery) -> None:
     assert app.AsyncResult(id).state == states.SUCCESS
 
 
-def test_a_result_that_is_too_large(app: Celery) -> None:
+def test_oversized_result_raises_encode_error(app: Celery) -> None:
     id = str(uuid.uuid4())
     with pytest.raises(EncodeError, match=r"the result has 11,000,\d+ bytes.* 10,485,760"):
         app.backend.store_result(id, "x" * 11_000_000, states.SUCCESS)
@@ -70,8 +70,8 @@ def test_a_result_that_is_too_large(app: Celery) -> None:
         app.AsyncResult(id).get(timeout=10)
 
 
-def test_what_ended_without_a_word_of_celerys(app: Celery, client: Client) -> None:
-    """Revoked, also if a schedule has sent it or it is none of Celery's; unless nobody was to know."""
+def test_task_cancelled_in_tq_is_reported_as_revoked(app: Celery, client: Client) -> None:
+    """This includes scheduled tasks and non-Celery tasks, but not tasks with ``ignore_result``."""
     sent = app.send_task("nobody", countdown=60)
     ignored = app.send_task("nobody", countdown=60, ignore_result=True)
     message = json.loads(client.get(sent.id).payload or b"")
@@ -83,35 +83,35 @@ def test_what_ended_without_a_word_of_celerys(app: Celery, client: Client) -> No
     assert [app.AsyncResult(id).state for id in ids] == ["REVOKED"] * 3 + ["PENDING"]
 
 
-def test_who_waits_for_many_asks_once(app: Celery, shared_broker: Broker, client: Client) -> None:
-    """Also for one that was cancelled, and of which Celery will never say a word."""
+def test_get_many_batches_its_requests(app: Celery, shared_broker: Broker, client: Client) -> None:
+    """The batch also reports a cancelled task, for which Celery never stores a result."""
     ids = [str(uuid.uuid4()) for _ in range(2_500)]
     for id in ids[::100]:
         app.backend.store_result(id, 1, states.SUCCESS)
     cancelled = app.send_task("nobody", task_id=ids[-1])
     client.cancel(cancelled.id)
-    before = requests(shared_broker)
-    ended: dict[str, str] = {}
+    before = count_requests(shared_broker)
+    statuses: dict[str, str] = {}
     with pytest.raises(TimeoutError):
-        ended.update((id, meta["status"]) for id, meta in app.backend.get_many(ids, timeout=1))
-    assert ended.pop(cancelled.id) == states.REVOKED
-    assert set(ended.values()) == {states.SUCCESS}
-    assert requests(shared_broker) - before < 100
+        statuses.update((id, meta["status"]) for id, meta in app.backend.get_many(ids, timeout=1))
+    assert statuses.pop(cancelled.id) == states.REVOKED
+    assert set(statuses.values()) == {states.SUCCESS}
+    assert count_requests(shared_broker) - before < 100
 
 
-def test_the_parents_of_a_result_are_read_in_batches(app: Celery, shared_broker: Broker) -> None:
+def test_parents_of_a_result_are_read_in_batches(app: Celery, shared_broker: Broker) -> None:
     ids = [str(uuid.uuid4()) for _ in range(500)]
     header = app.GroupResult(str(uuid.uuid4()), [app.AsyncResult(id) for id in ids])
     body = app.AsyncResult(str(uuid.uuid4()), parent=header)
-    before = requests(shared_broker)
+    before = count_requests(shared_broker)
     with pytest.raises(TimeoutError):
         body.get(timeout=0.1)
-    assert requests(shared_broker) - before < 100
+    assert count_requests(shared_broker) - before < 100
     app.backend.store_result(ids[-1], ValueError("no"), states.FAILURE)
     with pytest.raises(ValueError, match="no"):
         body.get(timeout=10)
 
 
-def requests(broker: Broker) -> float:
+def count_requests(broker: Broker) -> float:
     lines = broker.http("/metrics")[1].splitlines()
     return next(float(line.split()[-1]) for line in lines if line.startswith("tq_requests_total"))

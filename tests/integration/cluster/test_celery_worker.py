@@ -1,4 +1,4 @@
-"""Celery's worker on tq as its own documentation has it: its queues, what it tells of itself, its end."""
+"""Celery's worker on tq: queues, monitoring, broker outages and lifecycle signals."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from celery import Celery
 from kombu import Queue
 
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, ProcessFailed, Sandbox, eventually
-from tests.integration.cluster.test_celery_transport import ready
+from tests.integration.cluster.test_celery_transport import start_worker
 from tq import Client
 from tq.auth import api_keys
 from tq.system import RealRandom
 
 MODULE = "tests.integration.cluster.celery_site"
-MAIN = [
+MAIN_PROCESS_SIGNALS = [
     "celeryd_init", "worker_init", "after_setup_logger", "after_setup_task_logger", "celeryd_after_setup", "worker_ready",
     "worker_shutting_down", "worker_shutdown",
 ]  # fmt: skip
-"""Signals of a worker's main process."""
-SOON = 15.0
-"""Seconds for what takes moments, on a busy machine. A claim waits for 30 s."""
+"""The signals that a worker's main process sends, in order."""
+PROMPT_S = 15.0
+"""A timeout for fast operations on a busy machine. It is shorter than the 30 seconds for which a claim waits."""
 
 
 @pytest.fixture
@@ -37,13 +37,13 @@ def app(shared_broker: Broker) -> Iterator[Celery]:
         yield app
 
 
-def worker_of(ground: Sandbox, broker: Broker, *arguments: str, name: str = "celery") -> Process:
+def make_worker(sandbox: Sandbox, broker: Broker, *arguments: str, name: str = "celery") -> Process:
     argv = [sys.executable, "-m", "celery", "-A", MODULE, "worker", "-l", "INFO", "-n", f"{name}@here", *arguments]
-    return ground.process(name, argv, [ROOT], {"BROKER_URL": f"tq://{broker.address}"})
+    return sandbox.process(name, argv, [ROOT], {"BROKER_URL": f"tq://{broker.address}"})
 
 
-def celery(*arguments: str, environ: Mapping[str, str], timeout: float = 60) -> subprocess.CompletedProcess[str]:
-    """One run of its command line."""
+def run_celery(*arguments: str, environ: Mapping[str, str], timeout: float = 60) -> subprocess.CompletedProcess[str]:
+    """Run a Celery command in a subprocess."""
     argv = [sys.executable, "-m", "celery", "-A", MODULE, *arguments]
     return subprocess.run(
         argv, cwd=ROOT, env={**os.environ, **environ}, capture_output=True, text=True, timeout=timeout, check=False
@@ -51,63 +51,71 @@ def celery(*arguments: str, environ: Mapping[str, str], timeout: float = 60) -> 
 
 
 def test_all_queues_are_served_from_the_start(
-    app: Celery, ground: Sandbox, shared_broker: Broker, client: Client
+    app: Celery, sandbox: Sandbox, shared_broker: Broker, client: Client
 ) -> None:
-    """Kombu names one after the other, and the worker finds nothing in the first one."""
-    ready(worker_of(ground, shared_broker, "-c", "1", "-P", "threads", "-Q", "first,second,third", name="queues"))
-    here = {"destination": ["queues@here"], "reply": True, "timeout": SOON}
+    """Kombu subscribes to the queues one at a time, and the first queue is empty."""
+    start_worker(
+        make_worker(sandbox, shared_broker, "-c", "1", "-P", "threads", "-Q", "first,second,third", name="queues")
+    )
+    control_options = {"destination": ["queues@here"], "reply": True, "timeout": PROMPT_S}
     for queue in ("third", "added"):
         if queue == "added":
-            app.control.add_consumer(queue, **here)
+            app.control.add_consumer(queue, **control_options)
         sent = app.send_task(f"{MODULE}.add", (1, 1), queue=queue)
-        assert client.wait(sent.id, timeout=SOON).state == "completed"
-    app.control.cancel_consumer("added", **here)
-    left = app.send_task(f"{MODULE}.add", (1, 1), queue="added")
+        assert client.wait(sent.id, timeout=PROMPT_S).state == "completed"
+    app.control.cancel_consumer("added", **control_options)
+    unserved = app.send_task(f"{MODULE}.add", (1, 1), queue="added")
     after = app.send_task(f"{MODULE}.add", (1, 1), queue="first")
-    assert client.wait(after.id, timeout=SOON).state == "completed"
-    assert client.get(left.id).state == "pending"
+    assert client.wait(after.id, timeout=PROMPT_S).state == "completed"
+    assert client.get(unserved.id).state == "pending"
 
 
-def test_a_task_that_lets_no_other_run_keeps_its_lease(
-    app: Celery, ground: Sandbox, shared_broker: Broker, client: Client, tmp_path: Path
+def test_task_that_blocks_gevent_keeps_its_lease(
+    app: Celery, sandbox: Sandbox, shared_broker: Broker, client: Client, tmp_path: Path
 ) -> None:
-    """Under gevent heartbeats are green, too. The lease lasts for 1.5 s."""
-    ready(worker_of(ground, shared_broker, "-P", "gevent", "-c", "4", "-Q", "green"))
+    """With gevent, ordinary threads are greenlets, so a blocking task could stop the heartbeats. The lease is 1.5 s."""
+    start_worker(make_worker(sandbox, shared_broker, "-P", "gevent", "-c", "4", "-Q", "green"))
     runs = tmp_path / "runs"
-    held = app.send_task(f"{MODULE}.hold", (6, str(runs)), queue="green")
-    assert client.wait(held.id, timeout=30).state == "completed"
+    blocking = app.send_task(f"{MODULE}.hold", (6, str(runs)), queue="green")
+    assert client.wait(blocking.id, timeout=30).state == "completed"
     assert runs.read_text() == "begun\n"
-    assert client.get(held.id).crashes == 0
+    assert client.get(blocking.id).crashes == 0
 
 
 BROADCAST = f"from {MODULE} import reload_cache; reload_cache.delay()"
 
 
-def test_queues_of_the_user_guide(app: Celery, ground: Sandbox, shared_broker: Broker, client: Client) -> None:
-    """A Broadcast reaches all workers, though who sends has declared nothing. Others share what they take."""
-    workers = [ready(worker_of(ground, shared_broker, "-P", "solo", name=name)) for name in ("one", "two")]
+def test_broadcast_transient_and_fanout_queues(
+    app: Celery, sandbox: Sandbox, shared_broker: Broker, client: Client
+) -> None:
+    """A broadcast reaches every worker, even if the sender declared nothing. Workers share the other queues."""
+    workers = [start_worker(make_worker(sandbox, shared_broker, "-P", "solo", name=name)) for name in ("one", "two")]
     environ = {**os.environ, "BROKER_URL": f"tq://{shared_broker.address}"}
     subprocess.run([sys.executable, "-c", BROADCAST], cwd=ROOT, env=environ, check=True, timeout=60)
     for worker in workers:
-        eventually("it hears it", lambda worker=worker: "the cache is loaded again" in worker.log.read_text(), worker)
+        eventually(
+            "the worker runs the broadcast", lambda worker=worker: "cache reloaded" in worker.log.read_text(), worker
+        )
     sent = [
         app.send_task(f"{MODULE}.add", (1, 1), queue="passing"),
         app.send_task(f"{MODULE}.add", (1, 1), exchange="news", routing_key="all", exchange_type="fanout"),
     ]
-    assert [result.get(timeout=SOON) for result in sent] == [2, 2]
-    assert [client.wait(result.id, timeout=SOON).state for result in sent] == ["completed"] * 2
+    assert [result.get(timeout=PROMPT_S) for result in sent] == [2, 2]
+    assert [client.wait(result.id, timeout=PROMPT_S).state for result in sent] == ["completed"] * 2
 
 
-def test_what_is_said_of_a_queue(app: Celery, client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_queue_arguments_are_applied_or_reported_as_ignored(
+    app: Celery, client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     app.conf.task_queues = [Queue("limited", message_ttl=0.1, max_length=2)]
-    late, waits = (app.send_task(f"{MODULE}.add", (1, 1), queue="limited", countdown=n) for n in (0, 3600))
-    assert client.wait(late.id, timeout=SOON).state == "expired"
-    assert client.get(waits.id).state == "scheduled", "a countdown is no time in a queue"
+    expiring, delayed = (app.send_task(f"{MODULE}.add", (1, 1), queue="limited", countdown=n) for n in (0, 3600))
+    assert client.wait(expiring.id, timeout=PROMPT_S).state == "expired"
+    assert client.get(delayed.id).state == "scheduled", "a countdown must not count toward the TTL"
     assert "ignores the argument x-max-length of queue limited" in caplog.text
 
 
 def test_monitors_leave_no_queue(app: Celery, client: Client) -> None:
-    """Though theirs is to be durable."""
+    """This holds even if the event queue is configured as durable."""
     app.conf.update(event_queue_durable=True, event_queue_exclusive=False)
     with app.connection_for_read() as connection:
         receiver = app.events.Receiver(connection, handlers={"*": lambda _event: None})
@@ -119,14 +127,14 @@ def test_monitors_leave_no_queue(app: Celery, client: Client) -> None:
 
 
 @pytest.mark.parametrize(("serializer", "retries"), [("json", 20), ("yaml", 0), ("pickle", 0)])
-def test_what_is_revoked_is_cancelled(app: Celery, client: Client, serializer: str, retries: int) -> None:
+def test_revoked_task_is_cancelled(app: Celery, client: Client, serializer: str, retries: int) -> None:
     app.conf.update(task_serializer=serializer, accept_content=[serializer])
     sent = app.send_task(f"{MODULE}.add", (1, 1), countdown=3600, retries=retries)
     sent.revoke()
     assert [run.state for run in client.list(id_prefix=sent.id[:32]).tasks] == ["cancelled"]
 
 
-def test_the_length_of_a_queue(app: Celery) -> None:
+def test_queue_declare_returns_the_queue_length(app: Celery) -> None:
     for number in range(3):
         app.send_task(f"{MODULE}.add", (number, 1), queue="long")
     with app.connection_for_write() as connection:
@@ -138,98 +146,110 @@ def test_the_length_of_a_queue(app: Celery) -> None:
         assert missing.value.code == 404
 
 
-@pytest.mark.parametrize("place", ["url", "options", "url of a key that is bound to queues"])
-def test_a_key_of_a_worker_is_enough_for_probes_and_is_not_told(ground: Sandbox, place: str) -> None:
+@pytest.mark.parametrize("key_location", ["url", "options", "url of a key that is bound to queues"])
+def test_worker_key_permits_probes_and_is_never_printed(sandbox: Sandbox, key_location: str) -> None:
     admin = api_keys.new(RealRandom()).text
-    file = ground.folder / "admin.key"
+    file = sandbox.folder / "admin.key"
     file.write_text(admin + "\n")
     file.chmod(0o600)
-    broker = ground.broker({**SHORT_LEASES, "auth": {"required": "true", "admin_key_file": str(file)}})
+    broker = sandbox.broker({**SHORT_LEASES, "auth": {"required": "true", "admin_key_file": str(file)}})
     broker.start_ready()
-    with Client(broker.address, api_key=admin) as chief:
-        queues = ("celery*", "reply.celery*") if "queues" in place else ()
-        key = chief.create_key("worker", role="worker", queues=queues).key
+    with Client(broker.address, api_key=admin) as admin_client:
+        queues = ("celery*", "reply.celery*") if "queues" in key_location else ()
+        key = admin_client.create_key("worker", role="worker", queues=queues).key
     environ = {"BROKER_URL": f"tq://:{key}@{broker.address},{broker.address}"}
-    if place == "options":
+    if key_location == "options":
         environ = {"BROKER_URL": f"tq://{broker.address}", "BROKER_KEY": key}
-    worker = worker_of(ground, broker, "-c", "1", "-P", "threads", "-Q", "celery")
+    worker = make_worker(sandbox, broker, "-c", "1", "-P", "threads", "-Q", "celery")
     worker.environ.update(environ)
-    ready(worker)
-    for words in (["status"], ["inspect", "ping", "-d", "celery@here"], ["inspect", "stats", "--json"], ["report"]):
-        ran = celery(*words, environ=environ)
-        assert (ran.returncode, key in ran.stdout + ran.stderr) == (0, False), (words, ran.stdout, ran.stderr)
-        if "--json" in words:
-            assert json.loads(ran.stdout)["celery@here"]["broker"]["transport"] == "tq"
+    start_worker(worker)
+    for arguments in (["status"], ["inspect", "ping", "-d", "celery@here"], ["inspect", "stats", "--json"], ["report"]):
+        completed = run_celery(*arguments, environ=environ)
+        assert (completed.returncode, key in completed.stdout + completed.stderr) == (0, False), (
+            arguments,
+            completed.stdout,
+            completed.stderr,
+        )
+        if "--json" in arguments:
+            assert json.loads(completed.stdout)["celery@here"]["broker"]["transport"] == "tq"
     assert key not in worker.log.read_text()
 
 
-AWAY = f"""
+OUTAGE_SCRIPT = f"""
 from {MODULE} import add, app
 sent = add.delay(1, 1)
 print("sent", flush=True)
 input()
-said = []
-for ask in (lambda: add.delay(1, 1), lambda: sent.state, lambda: app.control.ping(), sent.revoke,
+errors = []
+for call in (lambda: add.delay(1, 1), lambda: sent.state, lambda: app.control.ping(), sent.revoke,
             lambda: app.connection().ensure_connection(timeout=0.1)):
     try:
-        ask()
+        call()
     except Exception as error:
-        said.append(type(error).__name__)
-print(*said)
+        errors.append(type(error).__name__)
+print(*errors)
 """
 
 
-def test_who_asks_brokers_that_are_away_is_told_at_once(ground: Sandbox) -> None:
-    """A web request cannot wait for them; and an idle worker can be stopped."""
-    broker = ground.broker(SHORT_LEASES)
+def test_calls_fail_fast_while_brokers_are_unavailable(sandbox: Sandbox) -> None:
+    """A web request cannot wait for the brokers. An idle worker must also be able to stop."""
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
-    worker = ready(worker_of(ground, broker, "-c", "1", "-Q", "a,b"))
+    worker = start_worker(make_worker(sandbox, broker, "-c", "1", "-Q", "a,b"))
     environ = {**os.environ, "BROKER_URL": f"tq://{broker.address}"}
-    argv = [sys.executable, "-c", AWAY]
+    argv = [sys.executable, "-c", OUTAGE_SCRIPT]
     with subprocess.Popen(argv, cwd=ROOT, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as web:
         assert web.stdout is not None
         assert web.stdout.readline() == "sent\n"
         broker.kill()
-        said, _ = web.communicate("\n", timeout=SOON)
-    assert said.split() == ["OperationalError", "BrokerUnavailable", *["OperationalError"] * 3]
-    assert worker.stop(SOON) == 0
+        output, _ = web.communicate("\n", timeout=PROMPT_S)
+    assert output.split() == ["OperationalError", "BrokerUnavailable", *["OperationalError"] * 3]
+    assert worker.stop(PROMPT_S) == 0
 
 
-def test_a_task_waits_for_brokers(ground: Sandbox, tmp_path: Path) -> None:
-    """What it sends is not lost while they are started again, though a web request would not wait so long."""
-    broker = ground.broker(SHORT_LEASES)
+def test_send_from_a_task_waits_for_the_brokers(sandbox: Sandbox, tmp_path: Path) -> None:
+    """A message that a task sends survives a broker restart that takes longer than a web request would wait."""
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
-    worker = ready(worker_of(ground, broker, "-c", "1", "-P", "threads"))
+    worker = start_worker(make_worker(sandbox, broker, "-c", "1", "-P", "threads"))
     url = f"tq://{broker.address}"
     with Celery("caller", broker=url, backend=url, set_as_current=False) as app:
         sent = app.send_task(f"{MODULE}.send", (str(tmp_path / "begun"), str(tmp_path / "word")))
-        eventually("it has begun", (tmp_path / "begun").exists, worker)
+        eventually("the task starts", (tmp_path / "begun").exists, worker)
         broker.kill()
         (tmp_path / "word").touch()
         with pytest.raises(ProcessFailed):
-            worker.wait(10)  # longer than kombu's tries take together
+            worker.wait(10)  # This is longer than all of Kombu's retries together.
         broker.start_ready()
         assert app.AsyncResult(sent.get(timeout=30)).get(timeout=30) == 5
 
 
 @pytest.mark.parametrize("kind", ["celery", "tq"])
-def test_the_life_of_a_worker(kind: str, ground: Sandbox, shared_broker: Broker, app: Celery, tmp_path: Path) -> None:
-    """Under both workers there are the same signals, in the same order and places; what tasks log is seen, with their
-    names and ids; and no connection to the database stays open from task to task."""
-    module = "tests.integration.cluster.celery_life"
+def test_worker_signals_logging_and_database_connections(
+    kind: str, sandbox: Sandbox, shared_broker: Broker, app: Celery, tmp_path: Path
+) -> None:
+    """Celery's worker and tq's worker behave alike.
+
+    They send the same signals in the same order and processes, log task records with the task's name and ID, and close
+    the database connection between tasks.
+    """
+    module = "tests.integration.cluster.celery_signals"
     environ = {"BROKER_URL": f"tq://{shared_broker.address}", "DATABASE": str(tmp_path / "data.db")}
     if kind == "celery":
-        words = ["-m", "celery", "-A", module, "worker", "-l", "INFO", "-c", "1", "-Q", kind]
-        worker = ground.process("worker", [sys.executable, *words], [ROOT], environ)
+        arguments = ["-m", "celery", "-A", module, "worker", "-l", "INFO", "-c", "1", "-Q", kind]
+        worker = sandbox.process("worker", [sys.executable, *arguments], [ROOT], environ)
     else:
-        words = ["--celery", "--concurrency", "1", "--queues", kind]
-        worker = ground.worker(shared_broker, module, *words, path=[ROOT], environ=environ)
+        arguments = ["--celery", "--concurrency", "1", "--queues", kind]
+        worker = sandbox.worker(shared_broker, module, *arguments, path=[ROOT], environ=environ)
     worker.start()
-    sent = [app.send_task(f"{module}.look", queue=kind) for _ in range(3)]
-    assert [one.get(timeout=60) for one in sent] == [[False, 1]] * 3
-    assert worker.stop(SOON) == 0
+    sent = [app.send_task(f"{module}.inspect_process", queue=kind) for _ in range(3)]
+    assert [result.get(timeout=60) for result in sent] == [[False, 1]] * 3
+    assert worker.stop(PROMPT_S) == 0
     lines = worker.log.read_text().splitlines()
     signals = [line.split()[1:] for line in lines if line.startswith("signal ")]
-    assert [name for name, place in signals if place == "main"] == MAIN
-    assert [name for name, place in signals if place == "child"] == ["worker_process_init", "worker_process_shutdown"]
-    assert any(f"INFO/ForkPoolWorker-1] {module}.look[{sent[0].id}]: looking" in line for line in lines)
+    assert [name for name, process_role in signals if process_role == "main"] == MAIN_PROCESS_SIGNALS
+    assert [name for name, process_role in signals if process_role == "child"] == [
+        "worker_process_init",
+        "worker_process_shutdown",
+    ]
+    assert any(f"INFO/ForkPoolWorker-1] {module}.inspect_process[{sent[0].id}]: inspecting" in line for line in lines)

@@ -1,4 +1,4 @@
-"""Each command against a real broker with a real worker: what is printed where, and how it exits."""
+"""The CLI against a real broker and worker: standard output, standard error and exit codes."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from tq.client.specs import Retry
 
 
 @pytest.fixture(scope="module")
-def worker(shared_ground: Sandbox, shared_broker: Broker) -> Iterator[Process]:
-    """Runs the samples from the queues ``default`` and ``work``."""
-    worker = shared_ground.worker(
+def worker(shared_sandbox: Sandbox, shared_broker: Broker) -> Iterator[Process]:
+    """A worker that runs the sample tasks from the queues ``default`` and ``work``."""
+    worker = shared_sandbox.worker(
         shared_broker, "tq.samples", "--queues", "default,work", "--concurrency", "2", "--name", "w1"
     )
     worker.start()
@@ -52,30 +52,30 @@ def run(shared_broker: Broker, worker: Process) -> Any:
     return partial(tq_within, brokers=shared_broker.address)
 
 
-def table(text: str) -> list[dict[str, str]]:
-    """What a pipe gets for a table: lines with tabs under a line of names."""
+def parse_table(text: str) -> list[dict[str, str]]:
+    """Parse a table as it is printed to a pipe: a header line and rows, separated by tabs."""
     return list(csv.DictReader(io.StringIO(text), dialect="excel-tab"))
 
 
 # ---- submit, status, list --------------------------------------------------------------------------
 
 
-def test_a_program_of_its_own_says_the_same(run: Any, shared_broker: Broker) -> None:
+def test_in_process_cli_matches_the_subprocess(run: Any, shared_broker: Broker) -> None:
     for code, text, *arguments in (
         (0, "from a pipe", "submit", "-t", "echo", "-p", "-", "--wait"),
         (1, "", "submit", "-t", "fail", "-p", "fatal: no luck", "--wait"),
         (2, "", "status", "nonsense"),
     ):
-        one, other = run(*arguments, text=text), tq(*arguments, brokers=shared_broker.address, text=text)
-        assert (one.returncode, one.stdout) == (other.returncode, other.stdout)
-        assert one.returncode == code
+        in_process, in_subprocess = run(*arguments, text=text), tq(*arguments, brokers=shared_broker.address, text=text)
+        assert (in_process.returncode, in_process.stdout) == (in_subprocess.returncode, in_subprocess.stdout)
+        assert in_process.returncode == code
 
 
-def test_submit_and_wait_prints_the_result_alone(run: Any) -> None:
-    done = run("submit", "--type", "echo", "--payload", "hello", "--wait")
-    assert (done.returncode, done.stdout, done.stderr) == (0, "hello", "")
-    done = run("submit", "--type", "compute", "--payload", "100", "--wait", "--output", "json")
-    info = json.loads(done.stdout)
+def test_submit_and_wait_prints_only_the_result(run: Any) -> None:
+    completed = run("submit", "--type", "echo", "--payload", "hello", "--wait")
+    assert (completed.returncode, completed.stdout, completed.stderr) == (0, "hello", "")
+    completed = run("submit", "--type", "compute", "--payload", "100", "--wait", "--output", "json")
+    info = json.loads(completed.stdout)
     assert (info["state"], info["result"]) == ("completed", {"text": "25"})
     assert info["fence"].isdigit()
 
@@ -87,17 +87,17 @@ def test_submit_reads_files_and_pipes(run: Any, tmp_path: Path) -> None:
     assert run("submit", "-t", "echo", "-p", "-", "--wait", text="from a pipe").stdout == "from a pipe"
 
 
-def test_submit_tells_a_failure_by_its_exit_code(run: Any) -> None:
-    done = run("submit", "-t", "fail", "-p", "fatal: no luck", "--wait")
-    assert (done.returncode, done.stdout) == (1, "")
-    assert "is dead (permanent)" in done.stderr
-    assert "no luck" in done.stderr
-    done = run("submit", "-t", "sleep", "-p", "5", "--wait-timeout", "0.1")
-    assert done.returncode == 1
-    assert "timed out" in done.stderr
+def test_submit_reports_a_failure_in_its_exit_code(run: Any) -> None:
+    completed = run("submit", "-t", "fail", "-p", "fatal: no luck", "--wait")
+    assert (completed.returncode, completed.stdout) == (1, "")
+    assert "is dead (permanent)" in completed.stderr
+    assert "no luck" in completed.stderr
+    completed = run("submit", "-t", "sleep", "-p", "5", "--wait-timeout", "0.1")
+    assert completed.returncode == 1
+    assert "timed out" in completed.stderr
 
 
-def test_submit_twice_under_one_id(run: Any) -> None:
+def test_submit_with_a_repeated_id(run: Any) -> None:
     key = str(uuid.uuid4())
     first = run("submit", "-t", "nobody", "--id", key)
     assert (first.returncode, first.stdout) == (0, f"{key}\n")
@@ -109,7 +109,7 @@ def test_submit_twice_under_one_id(run: Any) -> None:
     assert "different type, arguments or options" in other.stderr
 
 
-def test_status_in_every_form(run: Any, client: Client) -> None:
+def test_status_in_each_output_format(run: Any, client: Client) -> None:
     task = client.submit("fail", b"fatal: told", queue="work", tags=["blue"], headers={"from": "test"})
     client.wait(task.id, 20)
     plain = run("status", task.id)
@@ -128,7 +128,7 @@ def test_status_in_every_form(run: Any, client: Client) -> None:
     assert run("status", "nonsense").returncode == 2
 
 
-def test_status_watched_to_the_end(run: Any) -> None:
+def test_status_watch_ends_at_the_final_state(run: Any) -> None:
     key = run("submit", "-t", "sleep", "-p", "1", "-q", "work").stdout.strip()
     watched = run("status", key, "--watch", "-o", "json")
     states = [json.loads(line)["state"] for line in watched.stdout.splitlines()]
@@ -138,9 +138,9 @@ def test_status_watched_to_the_end(run: Any) -> None:
 
 def test_list_filters(run: Any, client: Client, queue: str) -> None:
     items = client.submit_many([TaskSpec("nobody", queue=queue, tags=[f"tag{n}"]) for n in range(5)])
-    ids = [item.id for item in reversed(items)]  # the newest first
+    ids = [item.id for item in reversed(items)]  # Tasks are listed newest first.
     listed = run("list", "--queue", queue)
-    assert [row["id"] for row in table(listed.stdout)] == ids
+    assert [row["id"] for row in parse_table(listed.stdout)] == ids
     assert [row["id"] for row in json.loads(run("list", "-q", queue, "--tag", "tag4", "-o", "json").stdout)] == [ids[0]]
     limited = run("list", "-q", queue, "--limit", "2", "-o", "yaml")
     assert [row["id"] for row in yaml.safe_load(limited.stdout)] == ids[:2]
@@ -158,14 +158,17 @@ def test_cancel_waiting_and_running(run: Any, client: Client, queue: str) -> Non
     with client.events(running, timeout=20) as events:
         while client.get(running).state != "running":
             next(events)
-    done = run("cancel", waiting, running, "--wait", "10", "-o", "json")
-    assert done.returncode == 0, done.stderr
-    assert {row["id"]: row["state"] for row in json.loads(done.stdout)} == {waiting: "cancelled", running: "cancelled"}
+    completed = run("cancel", waiting, running, "--wait", "10", "-o", "json")
+    assert completed.returncode == 0, completed.stderr
+    assert {row["id"]: row["state"] for row in json.loads(completed.stdout)} == {
+        waiting: "cancelled",
+        running: "cancelled",
+    }
     unknown = str(uuid.uuid4())
     partly = run("cancel", waiting, unknown)
     assert partly.returncode == 1
     assert unknown in partly.stderr
-    assert [row["id"] for row in table(partly.stdout)] == [waiting]
+    assert [row["id"] for row in parse_table(partly.stdout)] == [waiting]
 
 
 def test_retry_by_id_and_by_filter(run: Any, client: Client, queue: str) -> None:
@@ -174,14 +177,14 @@ def test_retry_by_id_and_by_filter(run: Any, client: Client, queue: str) -> None
     assert run("retry", ids[0]).returncode == 0
     assert client.get(ids[0]).state == "pending"
     assert run("retry", ids[0]).returncode == 1
-    tried = run("retry", "--state", "cancelled", "--queue", queue, "--dry-run")
-    assert "would retry 2 tasks" in tried.stderr
+    dry_run = run("retry", "--state", "cancelled", "--queue", queue, "--dry-run")
+    assert "would retry 2 tasks" in dry_run.stderr
     assert client.get(ids[1]).state == "cancelled"
-    asked = run("retry", "--state", "cancelled", "--queue", queue)
-    assert asked.returncode == 2
-    assert "--yes" in asked.stderr
-    done = run("retry", "--state", "cancelled", "--queue", queue, "--yes", "--delay", "60", "-o", "json")
-    assert (done.returncode, json.loads(done.stdout)["done"]) == (0, 2)
+    unconfirmed = run("retry", "--state", "cancelled", "--queue", queue)
+    assert unconfirmed.returncode == 2
+    assert "--yes" in unconfirmed.stderr
+    completed = run("retry", "--state", "cancelled", "--queue", queue, "--yes", "--delay", "60", "-o", "json")
+    assert (completed.returncode, json.loads(completed.stdout)["done"]) == (0, 2)
     assert [client.get(key).state for key in ids] == ["pending", "scheduled", "scheduled"]
     assert run("retry").returncode == 2
     assert run("retry", ids[0], "--state", "dead").returncode == 2
@@ -190,93 +193,93 @@ def test_retry_by_id_and_by_filter(run: Any, client: Client, queue: str) -> None
 def test_purge_by_id_and_by_filter(run: Any, client: Client, queue: str) -> None:
     ids = [client.submit("nobody", queue=queue).id for _ in range(4)]
     client.cancel_many(ids[:3])
-    assert run("purge", ids[0]).returncode == 2, "nobody was asked"
+    assert run("purge", ids[0]).returncode == 2, "purging requires confirmation"
     assert run("purge", ids[0], "--yes").returncode == 0
-    gone = run("status", ids[0])
-    assert gone.returncode == 1
-    assert "purged" in gone.stderr
-    assert run("purge", ids[3], "--yes").returncode == 1, "it waits"
-    done = run("purge", "--queue", queue, "--yes", "--limit", "1")
-    assert (done.returncode, done.stdout) == (0, "purged 1 task\n")
+    purged = run("status", ids[0])
+    assert purged.returncode == 1
+    assert "purged" in purged.stderr
+    assert run("purge", ids[3], "--yes").returncode == 1, "a pending task cannot be purged"
+    completed = run("purge", "--queue", queue, "--yes", "--limit", "1")
+    assert (completed.returncode, completed.stdout) == (0, "purged 1 task\n")
     assert run("purge", "--queue", queue, "--yes").stdout == "purged 1 task\n"
     assert [info.id for info in client.list_all(queue=queue)] == [ids[3]]
 
 
-# ---- looking ---------------------------------------------------------------------------------------
+# ---- inspection ------------------------------------------------------------------------------------
 
 
 def test_explain_and_events(run: Any, client: Client, queue: str) -> None:
     task = client.submit("nobody", queue=queue)
-    why = run("explain", task.id)
-    assert why.returncode == 0
-    assert "no connected worker" in why.stdout
+    explanation = run("explain", task.id)
+    assert explanation.returncode == 0
+    assert "no connected worker" in explanation.stdout
     client.cancel(task.id)
-    happened = run("events", task.id, "--after", "0.0", "--limit", "2", "-o", "json")
-    assert [json.loads(line)["kind"] for line in happened.stdout.splitlines()] == ["created", "cancelled"]
+    events = run("events", task.id, "--after", "0.0", "--limit", "2", "-o", "json")
+    assert [json.loads(line)["kind"] for line in events.stdout.splitlines()] == ["created", "cancelled"]
     assert run("events", "--after", "x").returncode == 2
 
 
-def explained(address: str, id: str) -> str:
-    done = tq_within("explain", id, "--brokers", address)
-    assert done.returncode == 0, done.stderr
-    return str(done.stdout)
+def explain(address: str, id: str) -> str:
+    completed = tq_within("explain", id, "--brokers", address)
+    assert completed.returncode == 0, completed.stderr
+    return str(completed.stdout)
 
 
 def test_explain_in_every_state(shared_broker: Broker, worker: Process, client: Client, queue: str) -> None:
-    later, again = Retry(backoff_base=600), Retry(max_attempts=1)
+    slow_retry, no_retry = Retry(backoff_base=600), Retry(max_attempts=1)
     client.pause(f"{queue}-paused", reason="the provider is down")
     running = client.submit("sleep", b"60", queue="work", priority=255).id
     cancelled = client.submit("nobody", queue=queue).id
     client.cancel(cancelled)
-    wanted = {
+    expected = {
         running: ("running on w1", f"tq cancel {running}"),
         cancelled: ("cancelled", "tq retry"),
         client.submit("nobody", queue=queue).id: ("no connected worker", f"tq worker MODULE --queues {queue}"),
         client.submit("echo", queue=queue, delay=600).id: ("delayed", "starts automatically"),
         client.submit("send", queue=f"{queue}-paused").id: ("the provider is down", f"tq queues resume {queue}-paused"),
-        client.submit("fail", b"no luck", retry=later).id: ("will be retried", "attempt 1 failed on w1"),
-        client.submit("fail", b"no luck", retry=again).id: ("its only attempt failed", "Failed: no luck"),
+        client.submit("fail", b"no luck", retry=slow_retry).id: ("will be retried", "attempt 1 failed on w1"),
+        client.submit("fail", b"no luck", retry=no_retry).id: ("its only attempt failed", "Failed: no luck"),
         client.submit("fail", b"fatal: never").id: ("will not be retried", "is permanent"),
         client.submit("echo").id: ("completed by w1", "`tq status "),
         client.submit("nobody", queue=queue, expires_in=0.2).id: ("expired", "`tq retry "),
         client.submit("nobody", queue=queue, deadline=0.2).id: ("dead: its deadline", "restarts the deadline"),
     }
-    live = {"pending", "running", "scheduled"}
-    rest = [id for id in wanted if id != running]
-    eventually("it runs", lambda: client.get(running).state == "running", worker)
+    unfinished = {"pending", "running", "scheduled"}
+    rest = [id for id in expected if id != running]
+    eventually("the task is running", lambda: client.get(running).state == "running", worker)
     eventually(
-        "all others are where they stay",
-        lambda: sum(client.get(id).state in live and not client.get(id).history for id in rest) == 3,
+        "the other tasks reach a stable state",
+        lambda: sum(client.get(id).state in unfinished and not client.get(id).history for id in rest) == 3,
         worker,
     )
     try:
-        for id, words in wanted.items():
-            said = explained(shared_broker.address, id)
-            assert all(word in said for word in words), said
-            assert "next: " in said
+        for id, fragments in expected.items():
+            output = explain(shared_broker.address, id)
+            assert all(fragment in output for fragment in fragments), output
+            assert "next: " in output
     finally:
         client.cancel(running, wait=20)
 
 
-def test_explain_while_a_cancel_waits_for_its_handler(ground: Sandbox) -> None:
-    """A handler that hears nothing: the grace has to end it."""
-    broker = ground.broker(SHORT_LEASES)
+def test_explain_while_a_cancel_waits_for_its_handler(sandbox: Sandbox) -> None:
+    """The handler ignores the cancellation, so only the grace period can end the task."""
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     with Client(broker.address) as client, client.register_worker(["deaf"]) as session:
         id = client.submit("deaf").id
         assert len(session.claim(1, 5)) == 1
         assert client.cancel(id, grace=30) == "cancelling"
-        said = explained(broker.address, id)
-    assert "cancellation was requested" in said
-    assert "forcibly cancelled" in said
+        output = explain(broker.address, id)
+    assert "cancellation was requested" in output
+    assert "forcibly cancelled" in output
 
 
-def test_events_go_on_when_a_broker_is_back(ground: Sandbox) -> None:
-    """Away for longer than a command looks for a broker, killed with -9 while nobody else is there."""
-    broker = ground.broker(SHORT_LEASES)
+def test_events_command_resumes_after_a_broker_outage(sandbox: Sandbox) -> None:
+    """The only broker is killed, and stays down for longer than the command's connection timeout."""
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     argv = [*TQ_COMMAND, "events", "--kind", "created", "--output", "json", "--brokers", broker.address]
-    events = ground.process("events", argv)
+    events = sandbox.process("events", argv)
     events.start()
 
     def seen() -> int:
@@ -285,32 +288,32 @@ def test_events_go_on_when_a_broker_is_back(ground: Sandbox) -> None:
     with Client(broker.address) as client:
 
         def more_than(count: int) -> bool:
-            client.submit("nobody")  # again and again: nobody tells when a tail has begun
+            client.submit("nobody")  # Submit repeatedly, because the command does not signal when it has subscribed.
             return seen() > count
 
-        eventually("one is heard", lambda: more_than(0), events)
+        eventually("an event is printed", lambda: more_than(0), events)
         broker.kill()
         with pytest.raises(ProcessFailed):
-            events.wait(CONNECT_TIMEOUT_S + 1)  # it is still there
+            events.wait(CONNECT_TIMEOUT_S + 1)  # The command must keep running.
         broker.start_ready()
         before = seen()
-        eventually("one is heard again", lambda: more_than(before), events)
+        eventually("an event is printed after the restart", lambda: more_than(before), events)
     os.kill(events.pid, signal.SIGINT)
     assert events.wait(10) == 130
 
 
 def test_workers_stats_queue_depth_and_cluster_status(run: Any, client: Client, queue: str) -> None:
     client.submit_many([TaskSpec("nobody", queue=queue, priority=priority) for priority in (5, 150, 150, 250)])
-    (worker,) = table(run("workers").stdout)
+    (worker,) = parse_table(run("workers").stdout)
     assert (worker["name"], worker["queues"], worker["types"]) == ("w1", "default,work", "compute,echo,fail,sleep")
     assert json.loads(run("workers", "-o", "json").stdout)[0]["name"] == "w1"
     stats = json.loads(run("stats", "-o", "json").stdout)
     assert stats["workers"] == 1
     assert "workers\t1" in run("stats").stdout
-    depth = {row["name"]: row for row in table(run("queue-depth").stdout)}[queue]
+    depth = {row["name"]: row for row in parse_table(run("queue-depth").stdout)}[queue]
     assert (depth["high"], depth["normal"], depth["low"], depth["pending_total"]) == ("1", "2", "1", "4")
-    found = yaml.safe_load(run("queue-depth", "-o", "yaml").stdout)
-    assert {row["name"]: row for row in found}[queue]["pending_total"] == 4
+    depths = yaml.safe_load(run("queue-depth", "-o", "yaml").stdout)
+    assert {row["name"]: row for row in depths}[queue]["pending_total"] == 4
     status = json.loads(run("cluster-status", "-o", "json").stdout)
     assert status["may_lose"] == 0
     assert status["nodes"][0]["role"] == "leader"
@@ -324,29 +327,29 @@ def test_config_check_and_show(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     file.write_text('[node]\nid = "a"\nlisten = "127.0.0.1:7999"\n')
     assert tq_within("config", "check", "--config", str(file)).returncode == 0
-    shown = json.loads(tq_within("config", "show", "--config", str(file), "-o", "json", TQ_NODE__ID="b").stdout)
-    by_key = {row["key"]: (row["value"], row["origin"]) for row in shown}
+    settings = json.loads(tq_within("config", "show", "--config", str(file), "-o", "json", TQ_NODE__ID="b").stdout)
+    by_key = {row["key"]: (row["value"], row["origin"]) for row in settings}
     assert by_key["node.id"] == ("b", "TQ_NODE__ID")
     assert by_key["node.listen"] == ("127.0.0.1:7999", "file")
     assert by_key["leases.lease_ms"] == (30_000, "default")
     file.write_text("[leases]\nlease_msec = 5\n[limits]\nconnections_max = 0\n")
-    wrong = tq_within("config", "check", "--config", str(file))
-    assert (wrong.returncode, wrong.stdout) == (2, "")
-    assert "lease_ms" in wrong.stderr
-    assert "connections_max" in wrong.stderr, "all that is wrong is said at once"
+    invalid = tq_within("config", "check", "--config", str(file))
+    assert (invalid.returncode, invalid.stdout) == (2, "")
+    assert "lease_ms" in invalid.stderr
+    assert "connections_max" in invalid.stderr, "all errors must be reported together"
     broker = tq("broker", "--config", str(file))
     assert broker.returncode == 2
     assert "lease_ms" in broker.stderr
 
 
 def test_without_a_broker_the_exit_code_is_3() -> None:
-    done = tq("stats", brokers=f"127.0.0.1:{find_free_ports(1)[0]}")
-    assert (done.returncode, done.stdout) == (3, "")
-    assert "tq broker --config FILE" in done.stderr
-    assert "Traceback" not in done.stderr
+    completed = tq("stats", brokers=f"127.0.0.1:{find_free_ports(1)[0]}")
+    assert (completed.returncode, completed.stdout) == (3, "")
+    assert "tq broker --config FILE" in completed.stderr
+    assert "Traceback" not in completed.stderr
 
 
-def test_usage_is_2_and_help_lists_the_commands() -> None:
+def test_usage_errors_exit_with_2_and_help_lists_the_commands() -> None:
     assert tq_within("submit").returncode == 2
     assert tq_within("dance").returncode == 2
     assert tq_within("--version").stdout.startswith("tq ")

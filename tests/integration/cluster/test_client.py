@@ -1,5 +1,7 @@
-"""What a client is promised when its broker dies and comes back. What it can do at all:
-``tests/integration/conformance/test_clients.py``."""
+"""Client guarantees across a broker restart.
+
+``tests/integration/conformance/test_clients.py`` tests the client API itself.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +16,8 @@ from tq import Client, TaskSpec
 from tq.client.specs import Retry
 from tq.errors import QueueFull
 
-PATIENCE_S = 120.0
-"""More than it takes a busy machine to start a broker, with calls that wait for it."""
+RESTART_TIMEOUT_S = 120.0
+"""A timeout that is longer than a broker restart on a busy machine."""
 
 
 def kill_and_start(broker: Broker) -> None:
@@ -23,14 +25,14 @@ def kill_and_start(broker: Broker) -> None:
     broker.start_ready()
 
 
-def test_settings_of_a_queue_outlive_a_kill_of_the_broker(shared_broker: Broker, client: Client, queue: str) -> None:
-    given = client.set_queue(queue, max_length=1, retry=Retry(max_attempts=2))
+def test_queue_settings_survive_a_broker_kill(shared_broker: Broker, client: Client, queue: str) -> None:
+    settings = client.set_queue(queue, max_length=1, retry=Retry(max_attempts=2))
     paused = client.pause(queue, "a test", by="ana").paused
     client.submit("t", queue=queue)
     kill_and_start(shared_broker)
     (row,) = [row for row in client.queues() if row.name == queue]
     assert row.settings.paused == paused
-    assert (row.settings.max_length, row.settings.retry) == (given.max_length, given.retry)
+    assert (row.settings.max_length, row.settings.retry) == (settings.max_length, settings.retry)
     with pytest.raises(QueueFull):
         client.submit("t", queue=queue)
     with client.register_worker(["t"], [queue]) as session:
@@ -39,33 +41,31 @@ def test_settings_of_a_queue_outlive_a_kill_of_the_broker(shared_broker: Broker,
         assert len(session.claim()) == 1
 
 
-def test_calls_outlive_a_kill_of_the_broker_and_nothing_is_done_twice(
-    shared_broker: Broker, client: Client, queue: str
-) -> None:
+def test_calls_survive_a_broker_kill_without_duplicate_tasks(shared_broker: Broker, client: Client, queue: str) -> None:
     ids = [str(uuid.uuid4()) for _ in range(400)]
     with Client(shared_broker.address) as other, ThreadPoolExecutor(9) as pool:
         parked = other.register_worker(["late"], [queue])
-        claim = pool.submit(parked.claim, 1, PATIENCE_S, timeout=PATIENCE_S)
+        claim = pool.submit(parked.claim, 1, RESTART_TIMEOUT_S, timeout=RESTART_TIMEOUT_S)
         half = threading.Event()
 
         def submit(number: int) -> str:
             if number == 100:
                 half.set()
-            return client.submit("t", b"%d" % number, id=ids[number], queue=queue, timeout=PATIENCE_S).outcome
+            return client.submit("t", b"%d" % number, id=ids[number], queue=queue, timeout=RESTART_TIMEOUT_S).outcome
 
         outcomes = [pool.submit(submit, number) for number in range(400)]
-        assert half.wait(PATIENCE_S)
+        assert half.wait(RESTART_TIMEOUT_S)
         kill_and_start(shared_broker)
-        said = [outcome.result(PATIENCE_S) for outcome in outcomes]
-        assert set(said) <= {"created", "duplicate"}
+        results = [outcome.result(RESTART_TIMEOUT_S) for outcome in outcomes]
+        assert set(results) <= {"created", "duplicate"}
         assert {task.id for task in client.list_all(queue=queue)} == set(ids)
-        # The claim that was parked when the broker died is parked again, under its number.
+        # The client resends the claim that was waiting when the broker died, with the same sequence number.
         late = client.submit("late", queue=queue)
-        assert [grant.id for grant in claim.result(PATIENCE_S)] == [late.id]
+        assert [grant.id for grant in claim.result(RESTART_TIMEOUT_S)] == [late.id]
         parked.close()
 
 
-def test_a_session_goes_on_over_a_restart(shared_broker: Broker, client: Client, queue: str) -> None:
+def test_session_survives_a_broker_restart(shared_broker: Broker, client: Client, queue: str) -> None:
     session = client.register_worker(["t"], [queue])
     client.submit_many([TaskSpec("t", queue=queue), TaskSpec("t", queue=queue)])
     first, second = session.claim(2)
@@ -79,7 +79,7 @@ def test_a_session_goes_on_over_a_restart(shared_broker: Broker, client: Client,
     assert [client.get(task.id).state for task in (first, second)] == ["completed", "dead"]
 
 
-def test_events_go_on_over_a_restart(shared_broker: Broker, client: Client, queue: str) -> None:
+def test_event_stream_survives_a_broker_restart(shared_broker: Broker, client: Client, queue: str) -> None:
     with client.events(timeout=20) as events:
         seen = ((event.kind, event.id) for event in events if event.queue == queue)
         before = client.submit("t", queue=queue)

@@ -1,4 +1,4 @@
-"""The examples of the client's page are run, one after the other, against a real broker with the sample worker."""
+"""Run each example in docs/client.md against a real broker and the sample worker."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"
 
 
 @pytest.fixture(scope="module")
-def address(shared_ground: Sandbox, shared_broker: Broker) -> str:
-    worker = shared_ground.worker(shared_broker, "tq.samples")
+def address(shared_sandbox: Sandbox, shared_broker: Broker) -> str:
+    worker = shared_sandbox.worker(shared_broker, "tq.samples")
     worker.start()
     return shared_broker.address
 
@@ -28,7 +28,7 @@ def test_there_are_examples_for_threads_and_for_coroutines() -> None:
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
 def test_each_example_works(number: int, address: str, capsys: pytest.CaptureFixture[str]) -> None:
     text = EXAMPLES[number]
-    assert "127.0.0.1:7379" in text, "an example stands for itself"
+    assert "127.0.0.1:7379" in text, "each example must create its own client"
     exec(compile(text.replace("127.0.0.1:7379", address), f"{PAGE.name}, example {number}", "exec"), {})
     if "print(info.state, info.result)" in text:
         assert capsys.readouterr().out == "completed b'hello'\n"

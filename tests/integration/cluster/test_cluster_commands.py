@@ -1,5 +1,4 @@
-"""``make cluster`` and its kin, as a user types them: start, look, break, stop. On
-free ports, in a folder of its own."""
+"""``make cluster`` and its related commands, on free ports and in a temporary directory."""
 
 from __future__ import annotations
 
@@ -29,16 +28,16 @@ SECONDS_MAX = 60.0
 
 @pytest.fixture
 def file(tmp_path: Path) -> Iterator[Path]:
-    """A description of three nodes; whatever of it still runs at the end is killed."""
+    """The path of a three-node cluster file. Processes that are still running after the test are killed."""
     path = tmp_path / "three.toml"
-    path.write_text(description(find_free_ports(9)))
+    path.write_text(cluster_toml(find_free_ports(9)))
     yield path
     cluster = Cluster(spec.read(path))
     for managed in (*cluster.nodes, cluster.proxy):
         managed.signal(signal.SIGKILL)
 
 
-def description(ports: list[int]) -> str:
+def cluster_toml(ports: list[int]) -> str:
     nodes = [
         f'[[nodes]]\nid = "n{number + 1}"\nlisten = "127.0.0.1:{ports[3 * number]}"\n'
         f'peer_listen = "127.0.0.1:{ports[3 * number + 1]}"\nmetrics_listen = "127.0.0.1:{ports[3 * number + 2]}"\n'
@@ -55,47 +54,47 @@ def run(module: str, file: Path, *arguments: str) -> subprocess.CompletedProcess
     )  # fmt: skip
 
 
-def done(module: str, file: Path, *arguments: str) -> str:
+def run_successfully(module: str, file: Path, *arguments: str) -> str:
     result = run(module, file, *arguments)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
-def eventually(what: str, look: object) -> None:
-    end = perf_counter() + SECONDS_MAX
-    while not look():  # type: ignore[operator]
-        assert perf_counter() < end, what
+def eventually(description: str, condition: object) -> None:
+    deadline = perf_counter() + SECONDS_MAX
+    while not condition():  # type: ignore[operator]
+        assert perf_counter() < deadline, description
         Event().wait(0.05)
 
 
-def nodes_of(file: Path) -> list[Node]:
+def read_nodes(file: Path) -> list[Node]:
     return Cluster(spec.read(file)).nodes
 
 
-def test_up_break_and_down(file: Path) -> None:
-    """In the background: a leader is there when it returns, a killed node is started by a second one, down ends all."""
-    said = done("up", file, "--background")
+def test_background_cluster_starts_recovers_and_stops(file: Path) -> None:
+    """``up`` returns once there is a leader, a second ``up`` restarts a killed node, and ``--down`` stops all nodes."""
+    output = run_successfully("up", file, "--background")
     cluster = Cluster(spec.read(file))
-    assert re.search(r"n\d is the leader", said)
-    assert cluster.spec.addresses in said
+    assert re.search(r"n\d is the leader", output)
+    assert cluster.spec.addresses in output
     with Client(cluster.spec.addresses) as client:
         task = client.submit("echo", b"kept")
     pids = {node.name: node.pid for node in cluster.nodes}
 
-    assert "SIGKILL" in done("faults", file, "kill", "leader")
+    assert "SIGKILL" in run_successfully("faults", file, "kill", "leader")
     killed = next(node for node in cluster.nodes if node.pid is None)
-    again = done("up", file, "--background")
-    assert f"{killed.name} started" in again
-    assert again.count("already running") == 2
+    second_output = run_successfully("up", file, "--background")
+    assert f"{killed.name} started" in second_output
+    assert second_output.count("already running") == 2
     assert {node.name for node in cluster.nodes if node.pid == pids[node.name]} == set(pids) - {killed.name}
 
-    assert "paused" in done("faults", file, "pause", "n1")
+    assert "paused" in run_successfully("faults", file, "pause", "n1")
     assert psutil.Process(cluster.nodes[0].pid).status() == psutil.STATUS_STOPPED
-    assert "stopped n1, n2, n3" in done("up", file, "--down")  # also the one that stands still
+    assert "stopped n1, n2, n3" in run_successfully("up", file, "--down")  # This includes the paused node.
     assert all(node.pid is None for node in cluster.nodes)
-    assert "no nodes are running" in done("up", file, "--down")
+    assert "no nodes are running" in run_successfully("up", file, "--down")
 
-    done("up", file, "--background")
+    run_successfully("up", file, "--background")
     with Client(cluster.spec.addresses) as client:
         assert client.get(task.id).state == "pending"
 
@@ -105,28 +104,28 @@ def test_foreground_follows_the_logs_until_ctrl_c(file: Path) -> None:
     with out.open("wb") as sink:
         shell = subprocess.Popen([sys.executable, "-m", "cluster.up", "--file", str(file)], cwd=ROOT, stdout=sink)
     try:
-        eventually("it is up", lambda: "Ctrl-C" in out.read_text() or shell.poll() is not None)
+        eventually("the cluster starts", lambda: "Ctrl-C" in out.read_text() or shell.poll() is not None)
         second = run("up", file)
         assert second.returncode == 1
         assert "already running" in second.stderr
         assert "make cluster-down" in second.stderr
-        done("faults", file, "kill", "n2")
-        eventually("its end is told", lambda: "cluster | n2 has exited" in out.read_text())
-        done("faults", file, "start", "n2")
-        eventually("it is back", lambda: out.read_text().count("cluster | n2 is running again") == 1)
-        eventually("it serves", lambda: nodes_of(file)[1].role() is not None)
+        run_successfully("faults", file, "kill", "n2")
+        eventually("the exit is reported", lambda: "cluster | n2 has exited" in out.read_text())
+        run_successfully("faults", file, "start", "n2")
+        eventually("the restart is reported", lambda: out.read_text().count("cluster | n2 is running again") == 1)
+        eventually("the restarted node is serving", lambda: read_nodes(file)[1].role() is not None)
         shell.send_signal(signal.SIGINT)
         assert shell.wait(SECONDS_MAX) == 0
     finally:
         shell.kill()
-    assert all(node.pid is None for node in nodes_of(file))
+    assert all(node.pid is None for node in read_nodes(file))
     lines = out.read_text().splitlines()
     assert all(re.match(r"(n[123]|cluster) \| ", line) for line in lines)
-    for node in ("n1", "n2", "n3"):  # also what they said last
+    for node in ("n1", "n2", "n3"):  # Each node's final log line must be shown.
         assert any(line.startswith(f"{node} | ") and "stopped" in line for line in lines), node
 
 
-def test_a_port_that_is_taken_is_named_and_nothing_is_left(file: Path) -> None:
+def test_port_in_use_is_reported_and_no_node_keeps_running(file: Path) -> None:
     taken = spec.read(file).nodes[2].listen
     host, _, port = taken.rpartition(":")
     with socket.create_server((host, int(port))):
@@ -135,49 +134,50 @@ def test_a_port_that_is_taken_is_named_and_nothing_is_left(file: Path) -> None:
         assert result.returncode == 1
         assert "n3 exited during startup" in result.stderr
         assert taken in result.stdout + result.stderr
-    assert all(node.pid is None for node in nodes_of(file))
+    assert all(node.pid is None for node in read_nodes(file))
 
 
-def test_a_node_that_is_cut_off_leads_no_more_and_comes_back(file: Path) -> None:
-    done("up", file, "--background", "--links")
+def test_partitioned_leader_steps_down_and_rejoins(file: Path) -> None:
+    run_successfully("up", file, "--background", "--links")
     cluster = Cluster(spec.read(file))
     leader = cluster.node("leader")
     rest = [node for node in cluster.nodes if node is not leader]
-    done("faults", file, "cut", leader.name)
-    eventually("another leads", lambda: "leader" in [node.role() for node in rest])
-    eventually("the old one has noticed", lambda: leader.role() is None)
+    run_successfully("faults", file, "cut", leader.name)
+    eventually("another node is the leader", lambda: "leader" in [node.role() for node in rest])
+    eventually("the old leader steps down", lambda: leader.role() is None)
     with Client(",".join(node.spec.listen for node in rest)) as client:
         assert client.submit("echo", b"x").outcome == "created"
-    done("faults", file, "heal", leader.name)
-    eventually("it follows", lambda: leader.role() == "follower")
+    run_successfully("faults", file, "heal", leader.name)
+    eventually("the old leader is a follower", lambda: leader.role() == "follower")
 
 
-def test_a_leader_that_is_stopped_hands_over_first(file: Path) -> None:
-    done("up", file, "--background")
+def test_stopped_leader_transfers_leadership_first(file: Path) -> None:
+    run_successfully("up", file, "--background")
     cluster = Cluster(spec.read(file))
     leader = cluster.node("leader")
     with Client(cluster.spec.addresses) as client:
         term = client.cluster_status()["cluster"]["term"]
-        done("faults", file, "stop", leader.name)
+        run_successfully("faults", file, "stop", leader.name)
         assert client.submit("echo", b"x").outcome == "created"
-        shown = client.cluster_status()["cluster"]
+        status = client.cluster_status()["cluster"]
     log = leader.log.read_text()
-    handed = re.search(r"transferring leadership .*to=(n\d)", log)
-    assert handed, log
-    assert (shown["leader"], shown["term"]) == (handed.group(1), term + 1)  # nobody's time ran out
-    assert "stopped" in log[handed.end() :]
+    transfer = re.search(r"transferring leadership .*to=(n\d)", log)
+    assert transfer, log
+    # A single new term shows that no election timeout expired.
+    assert (status["leader"], status["term"]) == (transfer.group(1), term + 1)
+    assert "stopped" in log[transfer.end() :]
 
 
-def test_what_cannot_be_done_is_told(file: Path) -> None:
-    done("up", file, "--background")
+def test_invalid_fault_commands_are_reported(file: Path) -> None:
+    run_successfully("up", file, "--background")
     assert "make cluster LINKS=1" in run("faults", file, "cut", "n1").stderr
     assert "n9. The nodes are n1, n2, n3" in run("faults", file, "kill", "n9").stderr
     assert "already running" in run("faults", file, "start", "n1").stderr
-    done("faults", file, "stop", "n1")
+    run_successfully("faults", file, "stop", "n1")
     assert "is not running" in run("faults", file, "pause", "n1").stderr
 
 
-def test_a_pid_that_came_again_is_left_alone(file: Path) -> None:
+def test_reused_pid_is_not_signalled(file: Path) -> None:
     cluster = Cluster(spec.read(file))
     cluster.spec.folder.mkdir()
     (cluster.spec.folder / "n1.pid").write_text(f"{os.getpid()}\n")
@@ -185,23 +185,23 @@ def test_a_pid_that_came_again_is_left_alone(file: Path) -> None:
     assert not cluster.nodes[0].signal(0)
 
 
-def test_status_is_told_by_any_node_also_with_one_down(file: Path) -> None:
-    done("up", file, "--background")
+def test_any_node_reports_the_status_with_one_node_down(file: Path) -> None:
+    run_successfully("up", file, "--background")
     cluster = spec.read(file)
-    done("faults", file, "kill", "n3")
+    run_successfully("faults", file, "kill", "n3")
     for node in cluster.nodes[:2]:
         result = tq("cluster-status", "--output", "json", brokers=node.listen)
         assert result.returncode == 0, result.stderr
-        shown = json.loads(result.stdout)
-        assert [one["reachable"] for one in shown["nodes"]] == [True, True, False]
-        assert shown["may_lose"] == 0
+        status = json.loads(result.stdout)
+        assert [row["reachable"] for row in status["nodes"]] == [True, True, False]
+        assert status["may_lose"] == 0
 
 
-# ---- the description ---------------------------------------------------------------------------------------
+# ---- the cluster file ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         ("folder = 'data'", "nodes must have"),
         ("folder = 'data'\nnode = 1", "unknown key node"),
@@ -210,16 +210,16 @@ def test_status_is_told_by_any_node_also_with_one_down(file: Path) -> None:
         ("folder = [", "cannot read"),
     ],
 )
-def test_a_description_that_cannot_be_used(tmp_path: Path, text: str, told: str) -> None:
+def test_invalid_cluster_file_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "x.toml"
     path.write_text(text)
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=message):
         spec.read(path)
 
 
-def test_two_nodes_are_refused_as_a_broker_refuses_them(tmp_path: Path) -> None:
+def test_two_node_cluster_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "two.toml"
-    path.write_text(description(find_free_ports(6)))
+    path.write_text(cluster_toml(find_free_ports(6)))
     with pytest.raises(ConfigError, match="a cluster must have 1, 3, 5 or 7"):
         spec.write(spec.read(path))
 
@@ -233,7 +233,7 @@ def test_writing_again_keeps_the_secret(file: Path) -> None:
     assert (cluster.folder / spec.SECRET).read_text() == secret
 
 
-def test_three_toml_has_the_known_ports() -> None:
+def test_three_toml_has_the_documented_ports() -> None:
     nodes = spec.read(spec.DEFAULT_FILE).nodes
     assert [node.listen for node in nodes] == ["127.0.0.1:7379", "127.0.0.1:7389", "127.0.0.1:7399"]
     assert [node.peer_listen for node in nodes] == ["127.0.0.1:7380", "127.0.0.1:7390", "127.0.0.1:7400"]

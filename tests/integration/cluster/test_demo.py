@@ -1,4 +1,4 @@
-"""``make demo`` on a part of the files: what it promises comes, and nothing is left of it."""
+"""``make demo`` with fewer files: its output, and its cleanup."""
 
 from __future__ import annotations
 
@@ -23,36 +23,36 @@ from tq.testing import inline
 DEMO = [sys.executable, "-m", "cluster.demo", "--files", "200"]
 
 
-def test_the_demo_survives_its_kills_and_sums_up() -> None:
-    """On a terminal, where its page stays until Ctrl-C."""
+def test_demo_survives_its_kills_and_prints_correct_totals() -> None:
+    """Run the demo on a terminal, where it keeps serving the web UI until Ctrl-C."""
     master, terminal = os.openpty()
     demo = subprocess.Popen(DEMO, cwd=ROOT, stdout=terminal, stderr=subprocess.STDOUT)
     os.close(terminal)
     with open(master, encoding="utf-8", newline="") as screen:
-        said = ""
+        output = ""
         try:
-            while "Press Ctrl-C" not in said:
-                said += screen.readline().replace("\r\n", "\n")
-        except OSError:  # the end of a terminal
-            raise AssertionError(said) from None
-        address = re.search(r"still running at (.*)\n", said)
-        assert address is not None, said
-        if address[1].startswith("http"):  # else the port of the page is taken
+            while "Press Ctrl-C" not in output:
+                output += screen.readline().replace("\r\n", "\n")
+        except OSError:  # A terminal signals the end of its output with an error.
+            raise AssertionError(output) from None
+        address = re.search(r"still running at (.*)\n", output)
+        assert address is not None, output
+        if address[1].startswith("http"):  # No URL is printed if the web UI's port is in use.
             with urllib.request.urlopen(address[1], timeout=30) as page:
                 assert b"<h1>" in page.read()
         demo.send_signal(signal.SIGINT)
         assert demo.wait(30) == 0
-    leader = re.search(r"kill -9 \d+: (n\d), the leader", said)
-    assert leader is not None, said
-    assert re.search(rf"new leader is (?!{leader[1]})n\d", said), said
-    assert re.search(r"\d tasks completed, \d+ running, \d+ pending", said), said
-    assert "No such file or directory" in said
-    sums = re.findall(r"  (201 files, .* words)\n", said)
-    assert len(sums) == 2, said
+    leader = re.search(r"kill -9 \d+: (n\d), the leader", output)
+    assert leader is not None, output
+    assert re.search(rf"new leader is (?!{leader[1]})n\d", output), output
+    assert re.search(r"\d tasks completed, \d+ running, \d+ pending", output), output
+    assert "No such file or directory" in output
+    sums = re.findall(r"  (201 files, .* words)\n", output)
+    assert len(sums) == 2, output
     assert sums[0] == sums[1]
 
 
-def test_ctrl_c_ends_all_its_processes_and_removes_its_folder(tmp_path: Path) -> None:
+def test_ctrl_c_ends_child_processes_and_removes_the_directory(tmp_path: Path) -> None:
     environ = {**os.environ, "TMPDIR": str(tmp_path)}
     demo = subprocess.Popen(DEMO, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environ)
     try:
@@ -70,11 +70,11 @@ def test_ctrl_c_ends_all_its_processes_and_removes_its_folder(tmp_path: Path) ->
     assert not list(tmp_path.iterdir())
 
 
-def test_a_worker_that_ends_by_itself_is_a_failure_at_once(ground: Sandbox) -> None:
-    begun = time.monotonic()
+def test_demo_fails_immediately_if_a_worker_exits(sandbox: Sandbox) -> None:
+    started_at = time.monotonic()
     with pytest.raises(DemoFailed, match=r"worker-\d exited unexpectedly"):
-        Demo(ground, "tests.integration.cluster.no_such_module").run([ROOT / "README.md"])
-    assert time.monotonic() - begun < 60
+        Demo(sandbox, "tests.integration.cluster.no_such_module").run([ROOT / "README.md"])
+    assert time.monotonic() - started_at < 60
 
 
 def test_counts_are_summed_up(tmp_path: Path) -> None:

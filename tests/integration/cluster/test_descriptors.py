@@ -1,4 +1,4 @@
-"""A broker whose process may open few files, and more connections than that."""
+"""A broker with a low file descriptor limit and more connections than that limit."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ FILES = 100
 SILENT = 300
 
 
-def limited(ground: Sandbox, files: int) -> Broker:
-    broker = ground.broker({**SHORT_LEASES, "storage": {"log_keep_bytes": 4 << 20}})
+def make_limited_broker(sandbox: Sandbox, files: int) -> Broker:
+    broker = sandbox.broker({**SHORT_LEASES, "storage": {"log_keep_bytes": 4 << 20}})
     broker.argv = ["sh", "-c", f'ulimit -n {files} && exec "$0" "$@"', *broker.argv]
     return broker
 
 
-def test_connections_that_ask_for_nothing_stop_nobody(ground: Sandbox) -> None:
-    """Half of them never say HELLO, the others nothing more. The log needs new files meanwhile."""
-    broker = limited(ground, FILES)
+def test_idle_connections_do_not_block_clients(sandbox: Sandbox) -> None:
+    """Half of the idle connections send nothing, and half send only HELLO. Meanwhile, the log needs new files."""
+    broker = make_limited_broker(sandbox, FILES)
     broker.start_ready()
     silent = []
     try:
@@ -31,7 +31,7 @@ def test_connections_that_ask_for_nothing_stop_nobody(ground: Sandbox) -> None:
                 sock.sendall(ClientConnection().send(m.Hello(1, 1, 1, "silent")))
             silent.append(sock)
         with Client(broker.address, timeout=20) as client:
-            for _ in range(8):  # a segment of the log has one megabyte here
+            for _ in range(8):  # With these settings, a log segment holds one megabyte.
                 client.submit("t", b"x" * (1 << 19), queue="q")
             assert client.stats()["connections"] < FILES
         assert broker.is_ready()
@@ -41,8 +41,8 @@ def test_connections_that_ask_for_nothing_stop_nobody(ground: Sandbox) -> None:
     assert broker.stop() == 0
 
 
-def test_too_few_for_a_broker_are_said_at_its_start(ground: Sandbox) -> None:
-    broker = limited(ground, 40)
+def test_insufficient_descriptor_limit_is_reported_at_startup(sandbox: Sandbox) -> None:
+    broker = make_limited_broker(sandbox, 40)
     broker.start()
     assert broker.wait(20) == 1
     assert "`ulimit -n`" in broker.tail()

@@ -14,14 +14,14 @@ PAGE = ROOT / "docs" / "integrations.md"
 HAS_TASKS = django.VERSION >= (6,)
 
 
-class Developer(Reader):
-    """Adds to the settings that are there."""
+class DjangoReader(Reader):
+    """A page runner that appends settings blocks to the existing settings file."""
 
     def save(self, name: str, text: str) -> None:
         if not HAS_TASKS:
             text = text.replace("from django.tasks", "from django_tasks")
         if name == "shop/settings.py":
-            before = (self.ground.folder / name).read_text()
+            before = (self.sandbox.folder / name).read_text()
             text = before + text + ("" if HAS_TASKS else 'INSTALLED_APPS += ["django_tasks"]\n')
         super().save(name, text)
 
@@ -37,11 +37,11 @@ print(result.status, result.return_value, result.attempts, result.worker_ids)
 
 
 @pytest.mark.timeout(300)
-def test_the_page_can_be_followed(ground: Sandbox) -> None:
-    """It begins where a broker runs."""
-    broker = ground.broker()
+def test_examples_work(sandbox: Sandbox) -> None:
+    """The page assumes that a broker is running."""
+    broker = sandbox.broker()
     broker.start_ready()
-    reader = Developer(ground)
+    reader = DjangoReader(sandbox)
     reader.ports["7379"] = broker.address.rpartition(":")[2]
     reader.environ["TQ_BROKERS"] = broker.address
     for block in blocks(PAGE):
@@ -54,12 +54,12 @@ def test_the_page_can_be_followed(ground: Sandbox) -> None:
     reader.close()
 
 
-def test_a_worker_says_what_it_cannot_begin_with(ground: Sandbox) -> None:
-    (ground.folder / "settings.py").write_text(
+def test_worker_command_reports_invalid_settings_and_options(sandbox: Sandbox) -> None:
+    (sandbox.folder / "settings.py").write_text(
         f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
         f'TASKS = {{"default": {{"BACKEND": "{"django.tasks" if HAS_TASKS else "django_tasks"}.backends.dummy.DummyBackend"}}}}\n'
     )
-    for number, (arguments, why) in enumerate(
+    for number, (arguments, message) in enumerate(
         [
             ([], "TASKS['default'] is not a tq backend"),
             (["--backend", "mail"], "'mail'. Set `--backend` to one of: default"),
@@ -68,7 +68,7 @@ def test_a_worker_says_what_it_cannot_begin_with(ground: Sandbox) -> None:
         ]
     ):
         argv = [sys.executable, "-m", "django", "tq_worker", "--settings", "settings", *arguments]
-        process = ground.process(f"worker-{number}", argv, [ground.folder, ROOT])
+        process = sandbox.process(f"worker-{number}", argv, [sandbox.folder, ROOT])
         process.start()
         assert process.wait(60) != 0
-        assert why in process.log.read_text()
+        assert message in process.log.read_text()

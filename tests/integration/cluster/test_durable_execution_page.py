@@ -9,5 +9,5 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-def test_examples_print_the_documented_output(ground: Sandbox) -> None:
-    follow(ground, ROOT / "docs" / "durable-execution.md")
+def test_examples_print_the_documented_output(sandbox: Sandbox) -> None:
+    follow(sandbox, ROOT / "docs" / "durable-execution.md")

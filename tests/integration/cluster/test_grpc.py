@@ -1,4 +1,4 @@
-"""gRPC on a real broker, asked by a client that grpcio's own tools have made."""
+"""The gRPC API of a real broker, called through stubs that grpcio-tools generates."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ Stub = Any
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """What a user makes of the file."""
+def proto(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    """The messages and the stub that are generated from tq.proto."""
     folder = tmp_path_factory.mktemp("stubs")
     protoset.compile_to(f"--python_out={folder}", f"--grpc_python_out={folder}")
     sys.path.insert(0, str(folder))
@@ -43,9 +43,9 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 
 @pytest.fixture(scope="module")
-def broker(shared_ground: Sandbox) -> Broker:
+def broker(shared_sandbox: Sandbox) -> Broker:
     address = f"127.0.0.1:{find_free_ports(1)[0]}"
-    broker = shared_ground.broker({"grpc": {"listen": address}, "leases": {"lease_ms": 2_000, "heartbeat_ms": 500}})
+    broker = shared_sandbox.broker({"grpc": {"listen": address}, "leases": {"lease_ms": 2_000, "heartbeat_ms": 500}})
     broker.grpc = address
     broker.start_ready()
     return broker
@@ -59,150 +59,155 @@ def channel(broker: Broker) -> Iterator[grpc.Channel]:
 
 
 @pytest.fixture
-def stub(made: Any, channel: grpc.Channel) -> Stub:
-    return made.TqStub(channel)
+def stub(proto: Any, channel: grpc.Channel) -> Stub:
+    return proto.TqStub(channel)
 
 
-def test_a_task_from_submit_to_result(made: Any, stub: Stub, queue: str) -> None:
-    task = made.Task(
+def test_task_lifecycle_from_submission_to_result(proto: Any, stub: Stub, queue: str) -> None:
+    task = proto.Task(
         type="h", payload=b'{"n": 1}', content_type="application/json", queue=queue, idempotency_key=queue, tags=["a"],
-        headers={"x": "y"}, retry=made.Retry(max_attempts=2), priority=0,
+        headers={"x": "y"}, retry=proto.Retry(max_attempts=2), priority=0,
     )  # fmt: skip
     first, again = stub.SubmitTask(task), stub.SubmitTask(task)
     assert (first.outcome, again.outcome, again.id) == ("created", "duplicate", first.id)
-    session = stub.OpenSession(made.OpenSessionRequest(types=["h"], queues=[queue]))
-    claim = made.ClaimTasksRequest(id=session.id, seq=1, max=5, wait=5)
+    session = stub.OpenSession(proto.OpenSessionRequest(types=["h"], queues=[queue]))
+    claim = proto.ClaimTasksRequest(id=session.id, seq=1, max=5, wait=5)
     (granted,) = stub.ClaimTasks(claim).items
     assert (granted.payload, granted.priority, dict(granted.headers)) == (b'{"n": 1}', 0, {"x": "y"})
-    held = made.Held(id=granted.id, fence=granted.fence)
-    assert not stub.SendHeartbeat(made.SendHeartbeatRequest(id=session.id, tasks=[held])).lost
-    at = {"id": session.id, "task": granted.id, "fence": granted.fence}
-    stub.ReportProgress(made.ReportProgressRequest(**at, done=0, total=2))
-    stub.KeepCheckpoint(made.KeepCheckpointRequest(**at, data=b"half"))
-    running = stub.GetTask(made.GetTaskRequest(id=first.id))
+    held = proto.Held(id=granted.id, fence=granted.fence)
+    assert not stub.SendHeartbeat(proto.SendHeartbeatRequest(id=session.id, tasks=[held])).lost
+    attempt = {"id": session.id, "task": granted.id, "fence": granted.fence}
+    stub.ReportProgress(proto.ReportProgressRequest(**attempt, done=0, total=2))
+    stub.KeepCheckpoint(proto.KeepCheckpointRequest(**attempt, data=b"half"))
+    running = stub.GetTask(proto.GetTaskRequest(id=first.id))
     assert (running.state, running.progress.total, running.checkpoint_bytes) == ("running", 2, 4)
-    stub.KeepCheckpoint(made.KeepCheckpointRequest(**at))
-    outcome = made.Outcome(id=granted.id, fence=granted.fence, outcome="completed", result=b"\xff")
-    report = made.ReportResultsRequest(id=session.id, results=[outcome])
+    stub.KeepCheckpoint(proto.KeepCheckpointRequest(**attempt))
+    outcome = proto.Outcome(id=granted.id, fence=granted.fence, outcome="completed", result=b"\xff")
+    report = proto.ReportResultsRequest(id=session.id, results=[outcome])
     assert stub.ReportResults(report).items == ["applied"]
-    stub.CloseSession(made.CloseSessionRequest(id=session.id))
-    ended = stub.GetTask(made.GetTaskRequest(id=first.id, wait=20))
-    assert (ended.state, ended.result, ended.tags, ended.attempts_max) == ("completed", b"\xff", ["a"], 2)
-    assert not ended.HasField("reason")
-    assert stub.GetResult(made.GetResultRequest(id=first.id)).data == b"\xff"
-    assert "completed" in stub.ExplainTask(made.ExplainTaskRequest(id=first.id)).why
-    assert [info.id for info in stub.ListTasks(made.ListTasksRequest(filter=made.Filter(queue=queue))).items] == [
+    stub.CloseSession(proto.CloseSessionRequest(id=session.id))
+    finished = stub.GetTask(proto.GetTaskRequest(id=first.id, wait=20))
+    assert (finished.state, finished.result, finished.tags, finished.attempts_max) == ("completed", b"\xff", ["a"], 2)
+    assert not finished.HasField("reason")
+    assert stub.GetResult(proto.GetResultRequest(id=first.id)).data == b"\xff"
+    assert "completed" in stub.ExplainTask(proto.ExplainTaskRequest(id=first.id)).why
+    assert [info.id for info in stub.ListTasks(proto.ListTasksRequest(filter=proto.Filter(queue=queue))).items] == [
         first.id
     ]
-    new = stub.RunTaskAgain(made.RunTaskAgainRequest(id=first.id))
+    new = stub.RunTaskAgain(proto.RunTaskAgainRequest(id=first.id))
     assert (new.state, new.id != first.id) == ("pending", True)
 
 
-def test_many_at_once(made: Any, stub: Stub, queue: str) -> None:
-    tasks = [made.Task(type="t", queue=queue), made.Task(type="t", queue=queue, depends_on=[made.After(task="0" * 32)])]
-    good, bad = stub.SubmitTasks(made.SubmitTasksRequest(tasks=tasks)).items
+def test_batch_submission_and_bulk_cancellation(proto: Any, stub: Stub, queue: str) -> None:
+    tasks = [
+        proto.Task(type="t", queue=queue),
+        proto.Task(type="t", queue=queue, depends_on=[proto.After(task="0" * 32)]),
+    ]
+    good, bad = stub.SubmitTasks(proto.SubmitTasksRequest(tasks=tasks)).items
     assert (good.outcome, bad.error.code) == ("created", "INVALID")
-    some = made.Filter(queue=queue, state=["live"])
-    dry = stub.CancelTasks(made.CancelTasksRequest(filter=some, dry_run=True))
+    task_filter = proto.Filter(queue=queue, state=["live"])
+    dry = stub.CancelTasks(proto.CancelTasksRequest(filter=task_filter, dry_run=True))
     assert (dry.count, [info.id for info in dry.first]) == (1, [good.id])
-    assert stub.CancelTasks(made.CancelTasksRequest(filter=some)).done == 1
-    refused(lambda: stub.CancelTasks(made.CancelTasksRequest()), "INVALID_ARGUMENT", "INVALID", "at least one")
+    assert stub.CancelTasks(proto.CancelTasksRequest(filter=task_filter)).done == 1
+    assert_rejected(lambda: stub.CancelTasks(proto.CancelTasksRequest()), "INVALID_ARGUMENT", "INVALID", "at least one")
 
 
-def test_a_promise_is_answered_by_its_id_or_key(made: Any, stub: Stub, queue: str) -> None:
-    first, second = (stub.SubmitTask(made.Task(type="allowed", queue=queue, promise=True)).id for _ in range(2))
-    answer = made.CompleteTaskRequest(id=first, result=b'{"by": "ana"}')
-    assert [stub.CompleteTask(answer).state for _ in range(2)] == ["completed"] * 2
-    found = stub.GetResult(made.GetResultRequest(id=first))
-    assert (json.loads(found.data), found.content_type) == ({"by": "ana"}, "application/json")
-    refused(
-        lambda: stub.CompleteTask(made.CompleteTaskRequest(id=first, result=b"1")),
+def test_promise_is_completed_by_id_or_key(proto: Any, stub: Stub, queue: str) -> None:
+    first, second = (stub.SubmitTask(proto.Task(type="allowed", queue=queue, promise=True)).id for _ in range(2))
+    request = proto.CompleteTaskRequest(id=first, result=b'{"by": "ana"}')
+    assert [stub.CompleteTask(request).state for _ in range(2)] == ["completed"] * 2
+    result = stub.GetResult(proto.GetResultRequest(id=first))
+    assert (json.loads(result.data), result.content_type) == ({"by": "ana"}, "application/json")
+    assert_rejected(
+        lambda: stub.CompleteTask(proto.CompleteTaskRequest(id=first, result=b"1")),
         "FAILED_PRECONDITION", "CONFLICT", "",
     )  # fmt: skip
-    assert stub.CompleteTask(made.CompleteTaskRequest(id=second, error="nobody is here")).state == "dead"
-    assert stub.GetTask(made.GetTaskRequest(id=second)).error.message == "nobody is here"
+    assert stub.CompleteTask(proto.CompleteTaskRequest(id=second, error="nobody is here")).state == "dead"
+    assert stub.GetTask(proto.GetTaskRequest(id=second)).error.message == "nobody is here"
     photo = {"result": b"\xff", "content_type": "image/png"}
-    early = stub.CompletePromise(made.CompletePromiseRequest(name="delivered", key="2026/17", queue=queue, **photo))
-    assert stub.GetResult(made.GetResultRequest(id=early.id)).data == b"\xff"
-    both = made.CompletePromiseRequest(name="delivered", key="18", result=b"1", error="lost")
-    refused(lambda: stub.CompletePromise(both), "INVALID_ARGUMENT", "INVALID", "both a result and an error")
+    early = stub.CompletePromise(proto.CompletePromiseRequest(name="delivered", key="2026/17", queue=queue, **photo))
+    assert stub.GetResult(proto.GetResultRequest(id=early.id)).data == b"\xff"
+    both = proto.CompletePromiseRequest(name="delivered", key="18", result=b"1", error="lost")
+    assert_rejected(lambda: stub.CompletePromise(both), "INVALID_ARGUMENT", "INVALID", "both a result and an error")
 
 
-def test_queues_and_schedules(made: Any, stub: Stub, queue: str) -> None:
-    assert stub.SetQueue(made.SetQueueRequest(name=queue, max_length=0, rate="5/s")).max_length == 0
-    settings = stub.SetQueue(made.SetQueueRequest(name=queue, reset=["max_length"]))
+def test_queues_and_schedules(proto: Any, stub: Stub, queue: str) -> None:
+    assert stub.SetQueue(proto.SetQueueRequest(name=queue, max_length=0, rate="5/s")).max_length == 0
+    settings = stub.SetQueue(proto.SetQueueRequest(name=queue, reset=["max_length"]))
     assert (settings.HasField("max_length"), settings.rate) == (False, "5/s")
-    assert stub.PauseQueue(made.PauseRequest(name=queue, reason="r")).paused.reason == "r"
+    assert stub.PauseQueue(proto.PauseRequest(name=queue, reason="r")).paused.reason == "r"
     assert queue in {info.name for info in stub.ListQueues(Empty()).items}
-    assert not stub.ResumeQueue(made.NameRequest(name=queue)).HasField("paused")
-    assert stub.GetScale(made.GetScaleRequest(queue=[queue])).backlog == 0
-    asked = made.SetCronRequest(name=queue, expression="0 3 * * *", task=made.Task(type="t", queue=queue))
-    cron = stub.SetCron(asked)
+    assert not stub.ResumeQueue(proto.NameRequest(name=queue)).HasField("paused")
+    assert stub.GetScale(proto.GetScaleRequest(queue=[queue])).backlog == 0
+    request = proto.SetCronRequest(name=queue, expression="0 3 * * *", task=proto.Task(type="t", queue=queue))
+    cron = stub.SetCron(request)
     assert (cron.type, len(cron.next), cron.HasField("last_at")) == ("t", 3, False)
-    id = stub.RunCron(made.NameRequest(name=queue)).id
-    assert stub.GetTask(made.GetTaskRequest(id=id)).queue == queue
-    assert stub.RemoveCron(made.NameRequest(name=queue)) == Empty()
+    id = stub.RunCron(proto.NameRequest(name=queue)).id
+    assert stub.GetTask(proto.GetTaskRequest(id=id)).queue == queue
+    assert stub.RemoveCron(proto.NameRequest(name=queue)) == Empty()
 
 
-def test_events(made: Any, stub: Stub, queue: str) -> None:
-    id = stub.SubmitTask(made.Task(type="t", queue=queue)).id
-    events = stub.FollowEvents(made.FollowEventsRequest(task=id))
+def test_event_stream_resumes_from_a_cursor(proto: Any, stub: Stub, queue: str) -> None:
+    id = stub.SubmitTask(proto.Task(type="t", queue=queue)).id
+    events = stub.FollowEvents(proto.FollowEventsRequest(task=id))
     events.initial_metadata()
-    stub.CancelTask(made.CancelTaskRequest(id=id))
+    stub.CancelTask(proto.CancelTaskRequest(id=id))
     cancelled = next(events)
     assert (cancelled.kind, cancelled.id, cancelled.gap) == ("cancelled", id, False)
-    stub.RetryTask(made.RetryTaskRequest(id=id))
+    stub.RetryTask(proto.RetryTaskRequest(id=id))
     events.cancel()
-    behind = stub.FollowEvents(made.FollowEventsRequest(task=id, after=cancelled.cursor), timeout=20)
-    assert next(behind).kind == "retried"
-    behind.cancel()
+    resumed = stub.FollowEvents(proto.FollowEventsRequest(task=id, after=cancelled.cursor), timeout=20)
+    assert next(resumed).kind == "retried"
+    resumed.cancel()
 
 
-def test_parts(made: Any, stub: Stub, broker: Broker, queue: str) -> None:
-    id = stub.SubmitTask(made.Task(type="t", queue=queue)).id
-    parts = stub.StreamParts(made.StreamPartsRequest(id=id), timeout=60)
+def test_partial_results_are_streamed(proto: Any, stub: Stub, broker: Broker, queue: str) -> None:
+    id = stub.SubmitTask(proto.Task(type="t", queue=queue)).id
+    parts = stub.StreamParts(proto.StreamPartsRequest(id=id), timeout=60)
     parts.initial_metadata()
     with Client(broker.address) as client:
         client.tell([(queue, id, encode_part(Part(data, "text/plain"))) for data in (b"one", b"two")])
-    stub.CancelTask(made.CancelTaskRequest(id=id))
+    stub.CancelTask(proto.CancelTaskRequest(id=id))
     assert [(part.data, part.content_type) for part in parts] == [(b"one", "text/plain"), (b"two", "text/plain")]
 
 
-def test_errors_say_what_to_do(made: Any, stub: Stub, queue: str) -> None:
-    refused(lambda: stub.SubmitTask(made.Task()), "INVALID_ARGUMENT", "INVALID", "type is missing")
-    refused(lambda: stub.SubmitTask(made.Task(type="t", priority=256)), "INVALID_ARGUMENT", "INVALID", "priority")
-    refused(lambda: stub.GetTask(made.GetTaskRequest(id="1" * 32)), "NOT_FOUND", "NOT_FOUND", "")
-    id = stub.SubmitTask(made.Task(type="h", queue=queue, retry=made.Retry(max_attempts=1))).id
-    refused(lambda: stub.GetResult(made.GetResultRequest(id=id)), "FAILED_PRECONDITION", "WAIT_TIMEOUT", "")
-    session = stub.OpenSession(made.OpenSessionRequest(types=["h"], queues=[queue]))
-    (granted,) = stub.ClaimTasks(made.ClaimTasksRequest(id=session.id, seq=1, wait=5)).items
-    outcome = made.Outcome(id=id, fence=granted.fence, outcome="failed", error="ü\n" * 5_000)
-    stub.ReportResults(made.ReportResultsRequest(id=session.id, results=[outcome]))
-    refused(lambda: stub.GetResult(made.GetResultRequest(id=id)), "FAILED_PRECONDITION", "TASK_FAILED", "ü\nü")
+def test_errors_have_a_status_code_and_message(proto: Any, stub: Stub, queue: str) -> None:
+    assert_rejected(lambda: stub.SubmitTask(proto.Task()), "INVALID_ARGUMENT", "INVALID", "type is missing")
+    assert_rejected(
+        lambda: stub.SubmitTask(proto.Task(type="t", priority=256)), "INVALID_ARGUMENT", "INVALID", "priority"
+    )
+    assert_rejected(lambda: stub.GetTask(proto.GetTaskRequest(id="1" * 32)), "NOT_FOUND", "NOT_FOUND", "")
+    id = stub.SubmitTask(proto.Task(type="h", queue=queue, retry=proto.Retry(max_attempts=1))).id
+    assert_rejected(lambda: stub.GetResult(proto.GetResultRequest(id=id)), "FAILED_PRECONDITION", "WAIT_TIMEOUT", "")
+    session = stub.OpenSession(proto.OpenSessionRequest(types=["h"], queues=[queue]))
+    (granted,) = stub.ClaimTasks(proto.ClaimTasksRequest(id=session.id, seq=1, wait=5)).items
+    outcome = proto.Outcome(id=id, fence=granted.fence, outcome="failed", error="ü\n" * 5_000)
+    stub.ReportResults(proto.ReportResultsRequest(id=session.id, results=[outcome]))
+    assert_rejected(lambda: stub.GetResult(proto.GetResultRequest(id=id)), "FAILED_PRECONDITION", "TASK_FAILED", "ü\nü")
 
 
-def refused(call: Any, status: str, code: str, said: str) -> None:
-    with pytest.raises(grpc.RpcError) as told:
+def assert_rejected(call: Any, status: str, code: str, fragment: str) -> None:
+    with pytest.raises(grpc.RpcError) as caught:
         call()
-    assert (told.value.code().name, dict(told.value.trailing_metadata())["tq-code"]) == (status, code)
-    assert said in told.value.details()
+    assert (caught.value.code().name, dict(caught.value.trailing_metadata())["tq-code"]) == (status, code)
+    assert fragment in caught.value.details()
 
 
-def test_who_leaves_takes_nothing(made: Any, stub: Stub, broker: Broker, queue: str) -> None:
+def test_abandoned_claim_leases_no_task(proto: Any, stub: Stub, broker: Broker, queue: str) -> None:
     def parked() -> int:
         return int(json.loads(tq("stats", "--brokers", broker.address, "--output", "json").stdout)["claims_parked"])
 
-    session = stub.OpenSession(made.OpenSessionRequest(types=["h"], queues=[queue]))
-    claim = stub.ClaimTasks.future(made.ClaimTasksRequest(id=session.id, seq=1, wait=25))
-    eventually("it waits", lambda: parked() == 1, broker)
+    session = stub.OpenSession(proto.OpenSessionRequest(types=["h"], queues=[queue]))
+    claim = stub.ClaimTasks.future(proto.ClaimTasksRequest(id=session.id, seq=1, wait=25))
+    eventually("the claim is waiting", lambda: parked() == 1, broker)
     claim.cancel()
-    eventually("it is given up", lambda: parked() == 0, broker)
-    with pytest.raises(grpc.RpcError) as told:
-        stub.ClaimTasks(made.ClaimTasksRequest(id=session.id, seq=2, wait=25), timeout=0.5)
-    assert told.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
-    eventually("that one, too", lambda: parked() == 0, broker)
-    id = stub.SubmitTask(made.Task(type="h", queue=queue)).id
-    info = stub.GetTask(made.GetTaskRequest(id=id))
+    eventually("the cancelled claim is dropped", lambda: parked() == 0, broker)
+    with pytest.raises(grpc.RpcError) as caught:
+        stub.ClaimTasks(proto.ClaimTasksRequest(id=session.id, seq=2, wait=25), timeout=0.5)
+    assert caught.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
+    eventually("the timed-out claim is dropped", lambda: parked() == 0, broker)
+    id = stub.SubmitTask(proto.Task(type="h", queue=queue)).id
+    info = stub.GetTask(proto.GetTaskRequest(id=id))
     assert (info.state, info.crashes) == ("pending", 0)
 
 
@@ -216,8 +221,8 @@ def test_health_and_reflection(channel: grpc.Channel) -> None:
     assert file.service[0].method[0].name == "SubmitTask"
 
 
-def test_who_asks_often_whether_it_is_alive_stays_connected(broker: Broker) -> None:
-    """In bytes: grpcio's own client asks every 10 s at most."""
+def test_frequent_pings_do_not_close_the_connection(broker: Broker) -> None:
+    """The test sends raw HTTP/2 frames, because grpcio's client pings at most every 10 seconds."""
     settings, ping, pong, count = 4, 6, (6, 1), 20
 
     def frame(kind: int, data: bytes = b"") -> bytes:
@@ -225,39 +230,41 @@ def test_who_asks_often_whether_it_is_alive_stays_connected(broker: Broker) -> N
 
     with socket.create_connection(parse_address("grpc.listen", broker.grpc), timeout=20) as client:
         client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(settings) + count * frame(ping, b"8 bytes."))
-        heard: list[tuple[int, int]] = []
-        with client.makefile("rb") as answers:
-            while heard.count(pong) < count:
-                head = answers.read(9)
-                assert head, f"it has closed the connection after {heard}"
-                heard.append((head[3], head[4]))
-                answers.read(int.from_bytes(head[:3]))
+        frames: list[tuple[int, int]] = []
+        with client.makefile("rb") as stream:
+            while frames.count(pong) < count:
+                head = stream.read(9)
+                assert head, f"the broker closed the connection after {frames}"
+                frames.append((head[3], head[4]))
+                stream.read(int.from_bytes(head[:3]))
 
 
-def test_over_tls_with_a_key(made: Any, ground: Sandbox, tmp_path: Path) -> None:
-    """Where others may come: as the page, it asks for both. New certificates are used without a restart."""
+def test_public_listeners_require_tls_and_a_key_and_reload_certificates(
+    proto: Any, sandbox: Sandbox, tmp_path: Path
+) -> None:
+    """This applies to both gRPC and HTTP. The new certificate takes effect without a restart."""
     old, new = Signer(tmp_path, "old"), Signer(tmp_path, "new")
     tls, (new_cert, new_key) = old.section(), new.pair("127.0.0.1")
     grpc_port, port = find_free_ports(2)
-    broker = ground.broker({
+    broker = sandbox.broker({
         "tls": tls, "auth": {"required": "true"},
         "grpc": {"listen": f"0.0.0.0:{grpc_port}"}, "http": {"listen": f"0.0.0.0:{port}"},
     })  # fmt: skip
     broker.start()
-    refuses_without_a_key(made, grpc_port, old)
+    assert_key_required(proto, grpc_port, old)
     assert serves_https(port, old)
     Path(new_key).replace(tls["key_file"])
     Path(new_cert).replace(tls["cert_file"])
-    refuses_without_a_key(made, grpc_port, new)
+    assert_key_required(proto, grpc_port, new)
     serves_https(port, old)
     assert serves_https(port, new)
 
 
-def refuses_without_a_key(made: Any, port: int, signer: Signer) -> None:
+def assert_key_required(proto: Any, port: int, signer: Signer) -> None:
     credentials = grpc.ssl_channel_credentials(Path(signer.ca_file).read_bytes())
     with grpc.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
         grpc.channel_ready_future(channel).result(30)
-        refused(lambda: made.TqStub(channel).ListQueues(Empty()), "UNAUTHENTICATED", "UNAUTHENTICATED", "key")
+        assert_rejected(lambda: proto.TqStub(channel).ListQueues(Empty()), "UNAUTHENTICATED", "UNAUTHENTICATED", "key")
 
 
 def serves_https(port: int, signer: Signer) -> bool:
@@ -278,15 +285,15 @@ def serves_https(port: int, signer: Signer) -> bool:
 )
 
 
-@pytest.mark.usefixtures("made", "channel")  # The channel fixture waits for the gRPC listener.
-def test_the_example_works(shared_ground: Sandbox, broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
-    shared_ground.worker(broker, "tq.samples").start()
+@pytest.mark.usefixtures("proto", "channel")  # The channel fixture waits for the gRPC listener.
+def test_example_works(shared_sandbox: Sandbox, broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
+    shared_sandbox.worker(broker, "tq.samples").start()
     exec(EXAMPLE.replace("127.0.0.1:8081", broker.grpc), {})
     assert capsys.readouterr().out == "completed\n"
 
 
-def test_a_taken_port_is_said(ground: Sandbox, broker: Broker) -> None:
-    other = ground.broker({"grpc": {"listen": broker.grpc}}, "other")
+def test_port_in_use_is_reported(sandbox: Sandbox, broker: Broker) -> None:
+    other = sandbox.broker({"grpc": {"listen": broker.grpc}}, "other")
     other.start()
     assert other.wait(20) == 1
     assert "grpc.listen" in other.tail()

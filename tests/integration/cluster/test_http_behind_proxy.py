@@ -1,4 +1,4 @@
-"""The page below a path that a proxy gives it, and its links to logs."""
+"""The web UI under a proxy's path prefix, and its links to logs."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ LOGS = "https://logs.example/?q={id}+{worker}&from={time_ms}"
 
 
 @pytest.fixture(scope="module")
-def web(shared_ground: Sandbox, shared_broker: Broker) -> WebServer:
-    shared_ground.worker(shared_broker, "tq.samples").start()
-    return start_web_server(shared_ground, shared_broker, "--path-prefix", "/ops/tq", "--log-url", LOGS)
+def web(shared_sandbox: Sandbox, shared_broker: Broker) -> WebServer:
+    shared_sandbox.worker(shared_broker, "tq.samples").start()
+    return start_web_server(shared_sandbox, shared_broker, "--path-prefix", "/ops/tq", "--log-url", LOGS)
 
 
 @pytest.mark.parametrize("path", ["/", "/tasks", "/queues/default", "/crons", "/cluster", "/nothing"])
-def test_all_links_obey_the_prefix(web: WebServer, path: str) -> None:
-    cut_off, left_on = web.request("GET", f"/{path}"), web.request("GET", f"//ops/tq{path}")
-    assert cut_off.status == left_on.status
-    addresses = re.findall(r'(?:href|src|action)="(/[^"]*)"', left_on.body.decode())
+def test_all_links_use_the_prefix(web: WebServer, path: str) -> None:
+    stripped, unstripped = web.request("GET", f"/{path}"), web.request("GET", f"//ops/tq{path}")
+    assert stripped.status == unstripped.status
+    addresses = re.findall(r'(?:href|src|action)="(/[^"]*)"', unstripped.body.decode())
     assert all(address.startswith("/ops/tq/") for address in addresses)
     assert addresses or path == "/nothing"
 
 
-def test_redirects_and_cookies_obey_it(web: WebServer) -> None:
-    pressed = web.request("POST", "//ops/tq/do/pause_queue", body=b"name=q&back=/queues")
-    assert (pressed.status, pressed.headers["location"]) == (303, "/ops/tq/queues")
-    assert "Path=/ops/tq/;" in pressed.headers["set-cookie"]
+def test_redirects_and_cookies_use_the_prefix(web: WebServer) -> None:
+    response = web.request("POST", "//ops/tq/do/pause_queue", body=b"name=q&back=/queues")
+    assert (response.status, response.headers["location"]) == (303, "/ops/tq/queues")
+    assert "Path=/ops/tq/;" in response.headers["set-cookie"]
     assert web.request("GET", "//ops/tq/search?q=q").headers["location"] == "/ops/tq/queues/q"
     assert web.request("GET", "//ops/tq/queues/", Accept="text/html").headers["location"] == "/ops/tq/queues"
     assert web.request("GET", "////evil.example/", Accept="text/html").headers["location"] == "/ops/tq/evil.example"
@@ -38,37 +38,37 @@ def test_redirects_and_cookies_obey_it(web: WebServer) -> None:
     assert web.request("GET", "//ops/tq/api/v1/openapi.json").json["servers"] == [{"url": "/ops/tq/api/v1"}]
 
 
-def test_a_task_links_to_its_logs(web: WebServer) -> None:
+def test_task_links_to_its_logs(web: WebServer) -> None:
     id = web.submit("echo", "default")
     task = web.request("GET", f"/tasks/{id}?wait=20").json
     page = web.request("GET", f"//tasks/{id}").body.decode()
     link = f"https://logs.example/?q={id}+{task['worker']}&amp;from={task['started_at'] * 1000:.0f}"
-    assert page.count(f'href="{link}"') == 2, "of the last attempt, and in the list of them"
+    assert page.count(f'href="{link}"') == 2, "the summary and the attempt list must each have the link"
 
 
 @pytest.mark.parametrize("option", ["--path-prefix=tq", "--path-prefix=/tq/", "--log-url=javascript:alert(1)"])
-def test_what_cannot_be_is_refused(option: str) -> None:
-    done = tq("web", option)
-    assert done.returncode != 0
-    assert option.partition("=")[2] in done.stderr
+def test_invalid_options_are_rejected(option: str) -> None:
+    completed = tq("web", option)
+    assert completed.returncode != 0
+    assert option.partition("=")[2] in completed.stderr
 
 
 @pytest.mark.parametrize("prefix", ["/tasks", "/queues", "/api", "/static", "/do"])
-def test_a_path_that_is_one_of_ours(shared_ground: Sandbox, shared_broker: Broker, prefix: str) -> None:
-    """As proxies ask that strip it, that leave it on, and that say so."""
-    web = start_web_server(shared_ground, shared_broker, "--path-prefix", prefix)
+def test_prefix_may_equal_one_of_the_routes(shared_sandbox: Sandbox, shared_broker: Broker, prefix: str) -> None:
+    """Test proxies that strip the prefix, that keep it, and that send it in X-Forwarded-Prefix."""
+    web = start_web_server(shared_sandbox, shared_broker, "--path-prefix", prefix)
     id = web.submit("t", "tasks")
     screens = {
         "/": "", "/tasks": "Tasks", f"/tasks/{id}": "t ", "/queues": "Queues", "/queues/mail": "mail", "/queues/~?name=tasks": "tasks",
     }  # fmt: skip
     for path, title in screens.items():
-        asked = [web.request("GET", f"/{path}", X_Forwarded_Prefix=prefix), web.request("GET", f"/{prefix}{path}")]
+        responses = [web.request("GET", f"/{path}", X_Forwarded_Prefix=prefix), web.request("GET", f"/{prefix}{path}")]
         if path != "/":
-            asked.append(web.request("GET", f"/{path}"))
-        for answer in asked:
-            assert (answer.status, f"<title>{title}" in answer.body.decode()) == (200, True), path
-    for before in ("/", f"/{prefix}"):
-        assert web.request("GET", f"{before}/api/v1/tasks/{id}").json["id"] == id
-        assert web.request("GET", f"{before}/static/page.css").status == 200
+            responses.append(web.request("GET", f"/{path}"))
+        for response in responses:
+            assert (response.status, f"<title>{title}" in response.body.decode()) == (200, True), path
+    for root in ("/", f"/{prefix}"):
+        assert web.request("GET", f"{root}/api/v1/tasks/{id}").json["id"] == id
+        assert web.request("GET", f"{root}/static/page.css").status == 200
     assert f'href="{prefix}/queues/' in web.request("GET", "//queues").body.decode()
     web.process.stop()

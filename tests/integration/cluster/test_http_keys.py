@@ -12,20 +12,20 @@ from tq import Client
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_ground: Sandbox) -> Iterator[tuple[WebServer, Client]]:
-    admin = shared_ground.folder / "http-admin.key"
+def cluster(shared_sandbox: Sandbox) -> Iterator[tuple[WebServer, Client]]:
+    admin = shared_sandbox.folder / "http-admin.key"
     assert tq("keys", "new", str(admin)).returncode == 0
-    broker = shared_ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
+    broker = shared_sandbox.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
     broker.start_ready()
     with Client(broker.address, api_key=admin) as client:
-        yield start_web_server(shared_ground, broker), client
+        yield start_web_server(shared_sandbox, broker), client
 
 
 @pytest.mark.parametrize(
     ("name", "permissions", "queues"),
     [("all", "operator", []), ("bound", "operator", ["shop"]), ("operate", ["operate"], [])],
 )
-def test_an_idempotency_key_belongs_to_one_request(
+def test_idempotency_key_belongs_to_one_request(
     cluster: tuple[WebServer, Client], name: str, permissions: str | list[str], queues: list[str]
 ) -> None:
     web, client = cluster
@@ -37,7 +37,7 @@ def test_an_idempotency_key_belongs_to_one_request(
     assert statuses == [200, 200, 422]
 
 
-def test_a_secret_may_contain_any_letter(cluster: tuple[WebServer, Client]) -> None:
+def test_secret_may_contain_any_letter(cluster: tuple[WebServer, Client]) -> None:
     web, client = cluster
     secret = "grünes-Fahrrad-voilà"  # In UTF-8 it ends with a byte that is white space in Latin-1.
     client.create_key("ute", "viewer", key=f"ute:{secret}")
@@ -56,6 +56,6 @@ def test_only_static_files_may_be_cached(cluster: tuple[WebServer, Client]) -> N
     assert "immutable" in web.request("GET", "//static/page.css").headers["cache-control"]
 
 
-def test_a_form_with_too_many_fields_is_not_a_server_error(cluster: tuple[WebServer, Client]) -> None:
+def test_form_with_too_many_fields_is_not_a_server_error(cluster: tuple[WebServer, Client]) -> None:
     web, _client = cluster
     assert web.request("POST", "//login", body=b"a=1&" * 1_000).status < 500

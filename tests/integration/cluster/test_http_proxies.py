@@ -1,5 +1,7 @@
-"""Real proxies before the page of a node, set up as docs/http.md has it, and as people copy it from elsewhere. The
-visitor comes over plain HTTP, where browsers say least of whose page has sent a form."""
+"""Real reverse proxies in front of a node, configured as in docs/http.md and in other common ways.
+
+The visitor uses plain HTTP, over which browsers send the least information about a form's origin.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +21,15 @@ from tests.integration.cluster.processes import ROOT, Broker, Process, Sandbox, 
 from tests.support.programs import program
 
 NAME = "tasks.example"
-ASKER = "127.0.0.9"
-"""Of the visitor: any address of this machine is one of ours."""
-PAGE = dict(blocks(ROOT / "docs" / "http.md"))
-"""Its blocks, by language."""
+VISITOR_ADDRESS = "127.0.0.9"
+"""The visitor's source address. It is a loopback address that differs from the proxy's."""
+DOCUMENTED_BLOCKS = dict(blocks(ROOT / "docs" / "http.md"))
+"""The code blocks of docs/http.md, by language."""
 
 
 @attrs.frozen
-class Shown:
-    """A web UI as people see it: by ``tasks.example``, or another name, and a port of the proxy."""
+class ProxiedSite:
+    """The web UI as a visitor reaches it, through the proxy's host name and port."""
 
     port: int
     prefix: str = ""
@@ -37,137 +39,141 @@ class Shown:
     def site(self) -> str:
         return f"http://{self.name}:{self.port}"
 
-    def ask(self, method: str, path: str, form: str = "", **headers: str) -> HttpResponse:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=30, source_address=(ASKER, 0))
-        named = {"Host": f"{self.name}:{self.port}", "Accept": "text/html"}
+    def request(self, method: str, path: str, form: str = "", **headers: str) -> HttpResponse:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=30, source_address=(VISITOR_ADDRESS, 0))
+        request_headers = {"Host": f"{self.name}:{self.port}", "Accept": "text/html"}
         if form:
-            named |= {"Origin": self.site, "Content-Type": "application/x-www-form-urlencoded"}
-        named |= {name.replace("_", "-"): value for name, value in headers.items()}
+            request_headers |= {"Origin": self.site, "Content-Type": "application/x-www-form-urlencoded"}
+        request_headers |= {name.replace("_", "-"): value for name, value in headers.items()}
         try:
-            connection.request(method, self.prefix + path, form.encode(), named)
-            answer = connection.getresponse()
-            return HttpResponse(answer.status, {n.lower(): v for n, v in answer.getheaders()}, answer.read())
+            connection.request(method, self.prefix + path, form.encode(), request_headers)
+            response = connection.getresponse()
+            return HttpResponse(response.status, {n.lower(): v for n, v in response.getheaders()}, response.read())
         finally:
             connection.close()
 
 
 @pytest.fixture(scope="module")
-def ours() -> tuple[str, str]:
-    """Addresses of the broker's page, and of its gRPC."""
-    page, calls = find_free_ports(2)
-    return f"127.0.0.1:{page}", f"127.0.0.1:{calls}"
+def backends() -> tuple[str, str]:
+    """The broker's HTTP and gRPC addresses."""
+    http_port, grpc_port = find_free_ports(2)
+    return f"127.0.0.1:{http_port}", f"127.0.0.1:{grpc_port}"
 
 
 @pytest.fixture(scope="module")
-def broker(shared_ground: Sandbox, ours: tuple[str, str]) -> Broker:
-    key = shared_ground.folder / "admin.key"
+def broker(shared_sandbox: Sandbox, backends: tuple[str, str]) -> Broker:
+    key = shared_sandbox.folder / "admin.key"
     assert tq("keys", "new", str(key)).returncode == 0
-    broker = shared_ground.broker({
+    broker = shared_sandbox.broker({
         "auth": {"required": "true", "admin_key_file": str(key)},
-        "http": {"listen": ours[0], "hosts": NAME}, "grpc": {"listen": ours[1]},
+        "http": {"listen": backends[0], "hosts": NAME}, "grpc": {"listen": backends[1]},
     })  # fmt: skip
     broker.start_ready()
     return broker
 
 
 @pytest.fixture(scope="module")
-def below(shared_ground: Sandbox, broker: Broker) -> str:
-    """The address of another one, below a path that is one of our own, too."""
-    return start_web_server(shared_ground, broker, "--host", NAME, "--path-prefix", "/tasks").address
+def prefixed_backend(shared_sandbox: Sandbox, broker: Broker) -> str:
+    """The address of a second web server, whose path prefix equals one of its routes."""
+    return start_web_server(shared_sandbox, broker, "--host", NAME, "--path-prefix", "/tasks").address
 
 
-def use(shown: Shown, ground: Sandbox, *, is_told: bool = True) -> None:
-    """Sign in, look around, press a button. is_told: the proxy says who asks."""
-    key = (ground.folder / "admin.key").read_text().strip()
-    to_login = shown.ask("GET", "/queues?name=a")
-    assert (to_login.status, _path(to_login)) == (303, f"{shown.prefix}/login?next=%2Fqueues%3Fname%3Da")
-    entered = shown.ask("POST", "/login", f"key={key}&next=/tasks")
-    assert (entered.status, _path(entered)) == (303, f"{shown.prefix}/tasks"), entered.body
-    cookie = entered.headers["set-cookie"].partition(";")[0]
-    assert f"Path={shown.prefix}/;" in entered.headers["set-cookie"]
-    assert "Secure" not in entered.headers["set-cookie"]
-    over_tls = shown.ask("POST", "/login", f"key={key}", Origin=f"https://{shown.name}")
-    assert "Secure" in over_tls.headers["set-cookie"], "also where the proxy does not say it"
+def check_web_ui(site: ProxiedSite, sandbox: Sandbox, *, forwards_address: bool = True) -> None:
+    """Sign in, open pages and submit a form. ``forwards_address`` is true if the proxy sends the visitor's address."""
+    key = (sandbox.folder / "admin.key").read_text().strip()
+    to_login = site.request("GET", "/queues?name=a")
+    assert (to_login.status, _redirect_path(to_login)) == (303, f"{site.prefix}/login?next=%2Fqueues%3Fname%3Da")
+    login = site.request("POST", "/login", f"key={key}&next=/tasks")
+    assert (login.status, _redirect_path(login)) == (303, f"{site.prefix}/tasks"), login.body
+    cookie = login.headers["set-cookie"].partition(";")[0]
+    assert f"Path={site.prefix}/;" in login.headers["set-cookie"]
+    assert "Secure" not in login.headers["set-cookie"]
+    over_tls = site.request("POST", "/login", f"key={key}", Origin=f"https://{site.name}")
+    assert "Secure" in over_tls.headers["set-cookie"], "an HTTPS origin must set Secure even without a proxy header"
     for path, title in (("/", ""), ("/tasks", "Tasks"), ("/queues", "Queues"), ("/queues/mail", "mail")):
-        page = shown.ask("GET", path, Cookie=cookie)
+        page = site.request("GET", path, Cookie=cookie)
         assert (page.status, f"<title>{title}" in page.body.decode()) == (200, True), path
     static = re.findall(r'(?:href|src)="([^"]*/static/[^"]*)"', page.body.decode())
-    assert {shown.ask("GET", path.removeprefix(shown.prefix)).status for path in static} == {200}
-    pressed = shown.ask("POST", "/do/pause_queue", "name=mail&back=/queues", Cookie=cookie)
-    assert (pressed.status, _path(pressed)) == (303, f"{shown.prefix}/queues")
+    assert {site.request("GET", path.removeprefix(site.prefix)).status for path in static} == {200}
+    paused = site.request("POST", "/do/pause_queue", "name=mail&back=/queues", Cookie=cookie)
+    assert (paused.status, _redirect_path(paused)) == (303, f"{site.prefix}/queues")
     token = {"Cookie": cookie, "Authorization": "Bearer of-the-proxy"}
-    assert b"Sign out" in shown.ask("GET", "/queues", **token).body
-    for other in ("http://elsewhere.example", f"http://elsewhere.example:{shown.port}", "null"):
-        assert shown.ask("POST", "/do/resume_queue", "name=mail", Cookie=cookie, Origin=other).status == 403
-    audit = shown.ask("GET", "/api/v1/audit", Authorization=f"Bearer {key}").json["items"]
+    assert b"Sign out" in site.request("GET", "/queues", **token).body
+    for other in ("http://elsewhere.example", f"http://elsewhere.example:{site.port}", "null"):
+        assert site.request("POST", "/do/resume_queue", "name=mail", Cookie=cookie, Origin=other).status == 403
+    audit = site.request("GET", "/api/v1/audit", Authorization=f"Bearer {key}").json["items"]
     assert (audit[0]["what"], audit[0]["facts"]["paused"]) == ("queue.set", True)
-    assert audit[0]["address"].partition(":")[0] == (ASKER if is_told else "127.0.0.1")
+    assert audit[0]["address"].partition(":")[0] == (VISITOR_ADDRESS if forwards_address else "127.0.0.1")
 
 
-def documented(language: str, ours: tuple[str, str], grpc_port: int) -> str:
-    """With ports of this test, but for the one at which people come."""
-    text = PAGE[language].replace("127.0.0.1:8080", ours[0]).replace("127.0.0.1:8081", ours[1])
+def documented_config(language: str, backends: tuple[str, str], grpc_port: int) -> str:
+    """Return a documented proxy configuration with this test's ports, except for the public HTTP port."""
+    text = DOCUMENTED_BLOCKS[language].replace("127.0.0.1:8080", backends[0]).replace("127.0.0.1:8081", backends[1])
     return re.sub(r"(listen |bind :)81\b", lambda match: f"{match[1].rstrip(':')}127.0.0.1:{grpc_port}", text)
 
 
-def call(port: int) -> None:
-    """By gRPC, with a check as balancers make it."""
+def check_grpc_health(port: int) -> None:
+    """Send a gRPC health check, as a load balancer does."""
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
         request = health_pb2.HealthCheckRequest(service="tq.v1.Tq")
-        answer = health_pb2_grpc.HealthStub(channel).Check(request, wait_for_ready=True, timeout=30)
-        assert answer.status == health_pb2.HealthCheckResponse.SERVING
+        response = health_pb2_grpc.HealthStub(channel).Check(request, wait_for_ready=True, timeout=30)
+        assert response.status == health_pb2.HealthCheckResponse.SERVING
 
 
-def _path(answer: HttpResponse) -> str:
-    """Of a redirect, which some proxies make a whole address."""
-    return re.sub(r"^http://[^/]+", "", answer.headers["location"])
+def _redirect_path(response: HttpResponse) -> str:
+    """Return a redirect's path. Some proxies rewrite the location to an absolute URL."""
+    return re.sub(r"^http://[^/]+", "", response.headers["location"])
 
 
 # ---- nginx -------------------------------------------------------------------------------------------
 
-ALONE = "proxy_pass http://{page};"
+PROXY_PASS = "proxy_pass http://{page};"
 NGINX = {
-    "proxy_pass alone": ("/", ALONE, ""),
+    "proxy_pass alone": ("/", PROXY_PASS, ""),
     "an upstream": ("/", "proxy_pass http://tq_servers;", ""),
-    "Host without the port": ("/", f"{ALONE} proxy_set_header Host $host;", ""),
-    "Host with the port of nginx": ("/", f"{ALONE} proxy_set_header Host $host:80;", ""),
+    "Host without the port": ("/", f"{PROXY_PASS} proxy_set_header Host $host;", ""),
+    "Host with the port of nginx": ("/", f"{PROXY_PASS} proxy_set_header Host $host:80;", ""),
     "the path stripped": ("/tasks/", "proxy_pass http://{below}/;", "/tasks"),
     "the path stripped, but for a slash": ("/tasks", "proxy_pass http://{below}/;", "/tasks"),
     "the path left on": ("/tasks", "proxy_pass http://{below};", "/tasks"),
 }
-"""By what is special: location, what it does, the path that people see."""
+"""The nginx variants by name: the location, its directives, and the public path prefix."""
 
 
 @pytest.fixture(scope="module")
-def nginx(shared_ground: Sandbox, broker: Broker, ours: tuple[str, str], below: str) -> dict[str, Shown]:
-    """All of them, by one process."""
+def nginx(
+    shared_sandbox: Sandbox, broker: Broker, backends: tuple[str, str], prefixed_backend: str
+) -> dict[str, ProxiedSite]:
+    """One nginx process that serves every variant."""
     ports = find_free_ports(len(NGINX) + 2)
-    servers = [f"upstream tq_servers {{ server {ours[0]}; }}"]
-    for port, (path, does, _prefix) in zip(ports, NGINX.values(), strict=False):
-        does = does.replace("{page}", ours[0]).replace("{below}", below)
-        servers.append(f"server {{ listen 127.0.0.1:{port}; location {path} {{ {does} }} }}")
-    servers.append(documented("nginx", ours, ports[-1]).replace("listen 80;", f"listen 127.0.0.1:{ports[-2]};"))
-    folder = shared_ground.folder
+    servers = [f"upstream tq_servers {{ server {backends[0]}; }}"]
+    for port, (path, directives, _prefix) in zip(ports, NGINX.values(), strict=False):
+        directives = directives.replace("{page}", backends[0]).replace("{below}", prefixed_backend)
+        servers.append(f"server {{ listen 127.0.0.1:{port}; location {path} {{ {directives} }} }}")
+    servers.append(
+        documented_config("nginx", backends, ports[-1]).replace("listen 80;", f"listen 127.0.0.1:{ports[-2]};")
+    )
+    folder = shared_sandbox.folder
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     temporary = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
     text = f"daemon off; master_process off; pid {folder}/nginx.pid; events {{}}\nhttp {{ access_log off; {temporary}\n"
     (folder / "nginx.conf").write_text(text + "\n".join(servers) + "\n}\n")
     argv = [program("nginx"), "-e", "stderr", "-c", f"{folder}/nginx.conf"]
-    _start(shared_ground.process("nginx", argv), Shown(ports[0]))
-    shown = {name: Shown(port, NGINX[name][2]) for name, port in zip(NGINX, ports, strict=False)}
-    return {**shown, "as documented": Shown(ports[-2]), "gRPC": Shown(ports[-1])}
+    _start(shared_sandbox.process("nginx", argv), ProxiedSite(ports[0]))
+    sites = {name: ProxiedSite(port, NGINX[name][2]) for name, port in zip(NGINX, ports, strict=False)}
+    return {**sites, "as documented": ProxiedSite(ports[-2]), "gRPC": ProxiedSite(ports[-1])}
 
 
-@pytest.mark.parametrize("how", [*NGINX, "as documented"])
-def test_nginx(nginx: dict[str, Shown], shared_ground: Sandbox, how: str) -> None:
-    use(nginx[how], shared_ground, is_told=how == "as documented")
+@pytest.mark.parametrize("variant", [*NGINX, "as documented"])
+def test_nginx(nginx: dict[str, ProxiedSite], shared_sandbox: Sandbox, variant: str) -> None:
+    check_web_ui(nginx[variant], shared_sandbox, forwards_address=variant == "as documented")
 
 
-def test_nginx_passes_on_grpc(nginx: dict[str, Shown]) -> None:
-    call(nginx["gRPC"].port)
+def test_nginx_forwards_grpc(nginx: dict[str, ProxiedSite]) -> None:
+    check_grpc_health(nginx["gRPC"].port)
 
 
-# ---- the others: a file, and a command, that listen at a port ------------------------------------------
+# ---- other proxies: each function writes a configuration and returns the command -------------------
 
 
 def haproxy(folder: Path, text: str, port: int) -> list[str]:
@@ -178,7 +184,8 @@ def haproxy(folder: Path, text: str, port: int) -> list[str]:
 def traefik(folder: Path, text: str, port: int) -> list[str]:
     (folder / "tq.yaml").write_text(text)
     entry = f"--entrypoints.web.address=127.0.0.1:{port}"
-    quiet = ("--global.checknewversion=false", "--global.sendanonymoususage=false")  # it would ask its makers
+    # Traefik would otherwise contact its vendor.
+    quiet = ("--global.checknewversion=false", "--global.sendanonymoususage=false")
     return [program("traefik"), f"--providers.file.filename={folder}/tq.yaml", entry, *quiet]
 
 
@@ -189,43 +196,45 @@ def caddy(folder: Path, text: str, port: int) -> list[str]:
 
 
 def apache(folder: Path, text: str, port: int) -> list[str]:
-    here = f"127.0.0.1:{port}"
-    own = f"ServerName localhost\nPidFile {folder}/apache.pid\nDefaultRuntimeDir {folder}\nErrorLog /dev/stderr\n"
+    address = f"127.0.0.1:{port}"
+    preamble = f"ServerName localhost\nPidFile {folder}/apache.pid\nDefaultRuntimeDir {folder}\nErrorLog /dev/stderr\n"
     modules = [
         f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n"
         for name in ("mpm_event", "authz_core", "proxy", "proxy_http")
     ]
-    (folder / "apache.conf").write_text(f"{own}Listen {here}\n{''.join(modules)}{text.replace('*:80', here)}")
+    (folder / "apache.conf").write_text(
+        f"{preamble}Listen {address}\n{''.join(modules)}{text.replace('*:80', address)}"
+    )
     return [program("apache2"), "-X", "-d", str(folder), "-f", f"{folder}/apache.conf"]
 
 
 @pytest.mark.parametrize(
     ("language", "prepare"), [("haproxy", haproxy), ("yaml", traefik), ("caddy", caddy), ("apache", apache)]
 )
-def test_others_as_documented(
-    shared_ground: Sandbox,
+def test_other_proxies_work_as_documented(
+    shared_sandbox: Sandbox,
     broker: Broker,
-    ours: tuple[str, str],
+    backends: tuple[str, str],
     language: str,
     prepare: Callable[[Path, str, int], list[str]],
 ) -> None:
     port, grpc_port = find_free_ports(2)
-    argv = prepare(shared_ground.folder, documented(language, ours, grpc_port), port)
-    process = shared_ground.process(language, argv)
-    _start(process, Shown(port))
-    use(Shown(port), shared_ground)
-    if ":8081" in PAGE[language]:
-        call(grpc_port)
+    argv = prepare(shared_sandbox.folder, documented_config(language, backends, grpc_port), port)
+    process = shared_sandbox.process(language, argv)
+    _start(process, ProxiedSite(port))
+    check_web_ui(ProxiedSite(port), shared_sandbox)
+    if ":8081" in DOCUMENTED_BLOCKS[language]:
+        check_grpc_health(grpc_port)
     process.stop()
 
 
-def _start(process: Process, shown: Shown) -> None:
+def _start(process: Process, site: ProxiedSite) -> None:
     process.start()
 
-    def shows() -> bool:
+    def is_serving() -> bool:
         try:
-            return shown.ask("GET", "/login").status == 200
+            return site.request("GET", "/login").status == 200
         except OSError:
             return False
 
-    eventually("it shows the page", shows, process)
+    eventually("the proxy serves the login page", is_serving, process)

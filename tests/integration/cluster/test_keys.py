@@ -1,4 +1,4 @@
-"""Three real brokers that ask for keys: the first one comes from a file, the others from the log."""
+"""Three brokers that require API keys. The admin key comes from a file, and the other keys from the Raft log."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from tq.protocol import messages as m
 from tq.system import RealRandom
 
 
-def code(reply: Any) -> str:
-    """Of an error."""
+def error_code(reply: Any) -> str:
+    """Return the code of an error reply."""
     assert isinstance(reply, m.ErrorReply), reply
     assert reply.error[0] in ERRORS
     return str(reply.error[0])
 
 
-def ask(wire: Wire, message: m.Message) -> Any:
+def request(wire: Wire, message: m.Message) -> Any:
     wire.send(message)
     return wire.receive(1)[0]
 
 
-def test_a_key_is_good_at_all_nodes_until_it_is_revoked(ground: Sandbox, tmp_path: Path) -> None:
+def test_key_is_valid_at_every_node_until_it_is_revoked(sandbox: Sandbox, tmp_path: Path) -> None:
     admin, ci = api_keys.new(RealRandom()), api_keys.new(RealRandom())
     file = tmp_path / "admin.key"
     file.write_text(admin.text + "\n")
     file.chmod(0o600)
     auth = {"required": True, "admin_key_file": str(file)}
-    nodes = ground.brokers(3, {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}, "auth": auth})
+    nodes = sandbox.brokers(3, {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}, "auth": auth})
     start_all(nodes)
     first, second, third = [node.address for node in nodes]
-    with Wire(first) as stranger, Wire(second, key=ci.text) as early:
-        assert (code(stranger.hello), code(early.hello)) == ("UNAUTHENTICATED", "UNAUTHENTICATED")
-    with Wire(first, key=admin.text) as chief:
-        asked = {
+    with Wire(first) as anonymous, Wire(second, key=ci.text) as early:
+        assert (error_code(anonymous.hello), error_code(early.hello)) == ("UNAUTHENTICATED", "UNAUTHENTICATED")
+    with Wire(first, key=admin.text) as admin_wire:
+        key_spec = {
             "id": ci.id,
             "name": "ci",
             "secret": ["sha256", ci.hash],
@@ -45,34 +45,35 @@ def test_a_key_is_good_at_all_nodes_until_it_is_revoked(ground: Sandbox, tmp_pat
             "queues": ["mail"],
         }
 
-        def is_made() -> bool:
-            """Not before all nodes have said that they know keys."""
-            reply = ask(chief, m.Keys(1, "create", asked))
+        def try_create_key() -> bool:
+            """Try to create the key, which fails until all nodes have reported that they support keys."""
+            reply = request(admin_wire, m.Keys(1, "create", key_spec))
             return isinstance(reply, m.KeysReply) and reply.keys[0]["name"] == "ci"
 
-        eventually("it is made", is_made, nodes[0])
-        with Wire(second, key=ci.text) as one, Wire(third, key=ci.text) as two:
+        eventually("the key is created", try_create_key, nodes[0])
+        with Wire(second, key=ci.text) as second_wire, Wire(third, key=ci.text) as third_wire:
             task = encode(Spec(bytes(16), "echo", b"", "mail"))
-            assert ask(one, m.SubmitTask(1, [task])).items == [0]
-            again = ask(two, m.SubmitTask(1, [task]))
-            while isinstance(again, m.ErrorReply) and from_wire(again.error).retryable:  # as a client does
-                again = ask(two, m.SubmitTask(1, [task]))
+            assert request(second_wire, m.SubmitTask(1, [task])).items == [0]
+            again = request(third_wire, m.SubmitTask(1, [task]))
+            # A real client retries in the same way.
+            while isinstance(again, m.ErrorReply) and from_wire(again.error).retryable:
+                again = request(third_wire, m.SubmitTask(1, [task]))
             assert isinstance(again, m.SubmitReply), again
-            assert again.items[0][0] == 1  # a duplicate
-            assert code(ask(two, m.Queues(2))) == "PERMISSION_DENIED"
-            assert ask(chief, m.Keys(2, "revoke", {"key": "ci"})).keys[0]["revoked"]
-            for wire in (one, two):
+            assert again.items[0][0] == 1  # The outcome is "duplicate".
+            assert error_code(request(third_wire, m.Queues(2))) == "PERMISSION_DENIED"
+            assert request(admin_wire, m.Keys(2, "revoke", {"key": "ci"})).keys[0]["revoked"]
+            for wire in (second_wire, third_wire):
                 (last,) = wire.rest()
-                assert (last.rid, code(last)) == (None, "UNAUTHENTICATED")
+                assert (last.rid, error_code(last)) == (None, "UNAUTHENTICATED")
 
-        def is_refused(address: str) -> bool:
+        def is_rejected(address: str) -> bool:
             with Wire(address, key=ci.text) as late:
-                return isinstance(late.hello, m.ErrorReply) and code(late.hello) == "UNAUTHENTICATED"
+                return isinstance(late.hello, m.ErrorReply) and error_code(late.hello) == "UNAUTHENTICATED"
 
-        # The leader parts with its clients at once, and with those of a node that
-        # has yet to hear that the key has ended.
-        eventually("the second node has heard of it", lambda: is_refused(second), nodes[1])
+        # The leader disconnects its own clients immediately. It also rejects the clients of a node that has not yet
+        # applied the revocation.
+        eventually("the second node rejects the key", lambda: is_rejected(second), nodes[1])
         nodes[0].kill()
         with Wire(second, key=ci.text) as late:
-            assert code(late.hello) in ("UNAUTHENTICATED", "UNAVAILABLE")
-    eventually("another leader says that the key has ended", lambda: is_refused(third), nodes[2])
+            assert error_code(late.hello) in ("UNAUTHENTICATED", "UNAVAILABLE")
+    eventually("the key is rejected after the failover", lambda: is_rejected(third), nodes[2])

@@ -1,4 +1,4 @@
-"""Somebody pastes an API key into each field, address and option that there is: no answer, log or file has it."""
+"""An API key that is pasted into any field, URL or option never appears in a response, log or file."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tq.auth import api_keys
 from tq.system import RealRandom
 from tq.web.api.routes import OPERATIONS_BY_NAME
 
-SHOWN = 20
-"""Characters of a secret that nothing may have."""
+SECRET_SUFFIX_CHARS = 20
+"""The length of the key's suffix that must not appear anywhere."""
 
 
 @pytest.fixture(scope="module")
-def shop(shared_ground: Sandbox) -> Shop:
-    return Shop(shared_ground)
+def shop(shared_sandbox: Sandbox) -> Shop:
+    return Shop(shared_sandbox)
 
 
 @pytest.fixture(scope="module")
@@ -26,34 +26,40 @@ def key() -> str:
     return api_keys.new(RealRandom()).text
 
 
-def test_http_repeats_no_key(shop: Shop, key: str) -> None:
+def test_http_api_never_echoes_a_key(shop: Shop, key: str) -> None:
     for name, arguments in ROWS.items():
-        path, more = arguments(shop, "shop")
+        path, fields = arguments(shop, "shop")
         for field in OPERATIONS_BY_NAME[name].validators:
             if field in path:
-                answer = shop.ask(shop.key, name, {**path, field: key}, more)
+                response = shop.request(shop.key, name, {**path, field: key}, fields)
             else:
-                answer = shop.ask(shop.key, name, path, {**more, field: key})
-            assert key[-SHOWN:] not in answer.body.decode() + str(answer.headers), (name, field)
+                response = shop.request(shop.key, name, path, {**fields, field: key})
+            assert key[-SECRET_SUFFIX_CHARS:] not in response.body.decode() + str(response.headers), (name, field)
     for field in ("type", "queue", "id", "idempotency_key", "order_key", "concurrency_key", "rate_key", "fair_key"):
-        answer = shop.ask(shop.key, "submit_tasks", {}, {"type": "t", "queue": "shop", field: key})
-        assert (answer.status, key[-SHOWN:] in answer.body.decode()) == (400, False), (field, answer)
-    for more in ({"tags": [key]}, {"headers": {"x": key}}, {"headers": {key: "x"}}, {"unique": {"key": key}}):
-        answer = shop.ask(shop.key, "submit_tasks", {}, {"type": "t", "queue": "shop", **more})
-        assert (answer.status, key[-SHOWN:] in answer.body.decode()) == (400, False), (more, answer)
-    _look_at_files(shop, key)
+        response = shop.request(shop.key, "submit_tasks", {}, {"type": "t", "queue": "shop", field: key})
+        assert (response.status, key[-SECRET_SUFFIX_CHARS:] in response.body.decode()) == (400, False), (
+            field,
+            response,
+        )
+    for fields in ({"tags": [key]}, {"headers": {"x": key}}, {"headers": {key: "x"}}, {"unique": {"key": key}}):
+        response = shop.request(shop.key, "submit_tasks", {}, {"type": "t", "queue": "shop", **fields})
+        assert (response.status, key[-SECRET_SUFFIX_CHARS:] in response.body.decode()) == (400, False), (
+            fields,
+            response,
+        )
+    _assert_key_not_on_disk(shop, key)
 
 
-def test_pages_repeat_no_key(shop: Shop, key: str) -> None:
+def test_web_ui_never_echoes_a_key(shop: Shop, key: str) -> None:
     addresses = [f"/search?q={key}", f"/tasks/{key}", f"/queues/{key}", f"/{key}", f"/?{key}", f"/login?next={key}"]
     addresses += [
         f"/tasks?{field}={key}" for field in ("tag", "type", "queue", "worker", "error", "id_prefix", "state", "x")
     ]
     addresses += [f"{page}{'&' if '?' in page else '?'}name={key}" for page in PAGES]
     for address in addresses:
-        answer = shop.web.request("GET", f"/{address}", Authorization=f"Bearer {shop.key}")
-        assert key[-SHOWN:] not in answer.body.decode() + str(answer.headers), address
-    _look_at_files(shop, key)
+        response = shop.web.request("GET", f"/{address}", Authorization=f"Bearer {shop.key}")
+        assert key[-SECRET_SUFFIX_CHARS:] not in response.body.decode() + str(response.headers), address
+    _assert_key_not_on_disk(shop, key)
 
 
 COMMANDS = (
@@ -65,19 +71,19 @@ COMMANDS = (
 )  # fmt: skip
 
 
-def test_commands_repeat_no_key(shop: Shop, key: str) -> None:
+def test_commands_never_echo_a_key(shop: Shop, key: str) -> None:
     for command in COMMANDS:
-        done = tq_within(*command.format(key=key).split(), brokers=shop.broker.address, TQ_API_KEY=shop.key)
-        assert key[-SHOWN:] not in done.stdout + done.stderr, (command, done.stderr)
-    _look_at_files(shop, key)
+        completed = tq_within(*command.format(key=key).split(), brokers=shop.broker.address, TQ_API_KEY=shop.key)
+        assert key[-SECRET_SUFFIX_CHARS:] not in completed.stdout + completed.stderr, (command, completed.stderr)
+    _assert_key_not_on_disk(shop, key)
 
 
-def _look_at_files(shop: Shop, key: str) -> None:
-    """Logs, the journal, the store."""
-    found = [
+def _assert_key_not_on_disk(shop: Shop, key: str) -> None:
+    """Check the logs, the journal and the store."""
+    leaks = [
         file
         for file in shop.broker.data.parent.rglob("*")
-        if file.is_file() and key[-SHOWN:].encode() in file.read_bytes()
+        if file.is_file() and key[-SECRET_SUFFIX_CHARS:].encode() in file.read_bytes()
     ]
-    assert not found
-    assert quote(key) == key, "else it might stand there in another form"
+    assert not leaks
+    assert quote(key) == key, "a key that URL encoding changes could escape this search"

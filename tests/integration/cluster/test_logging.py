@@ -1,4 +1,4 @@
-"""What tasks log, in the log of a real worker, in users' own files, and with the errors that the cluster keeps."""
+"""Log records of tasks in the worker's log, in the user's handlers, and in stored errors."""
 
 from __future__ import annotations
 
@@ -11,37 +11,42 @@ from tq.client.models import TaskInfo
 WAIT_S = 60.0
 
 
-def test_what_a_task_logs_is_not_lost(ground: Sandbox, shared_broker: Broker, client: Client, queue: str) -> None:
-    """Wherever it runs."""
-    environ = {"TQ_TEST_FOLDER": str(ground.folder)}
-    words = ["--queues", queue, "--log-format", "json"]
-    worker = ground.worker(
-        shared_broker, "tests.integration.cluster.logging_handlers", *words, name="worker", path=[ROOT], environ=environ
+def test_task_logs_reach_every_destination(sandbox: Sandbox, shared_broker: Broker, client: Client, queue: str) -> None:
+    """This holds in every executor."""
+    environ = {"TQ_TEST_FOLDER": str(sandbox.folder)}
+    options = ["--queues", queue, "--log-format", "json"]
+    worker = sandbox.worker(
+        shared_broker,
+        "tests.integration.cluster.logging_handlers",
+        *options,
+        name="worker",
+        path=[ROOT],
+        environ=environ,
     )
     worker.start()
     types = ["thread", "process", "trio", "asyncio"]
     sent = {client.submit(name, queue=queue, retry=Retry(max_attempts=1)).id: name for name in types}
-    ends = [client.wait(id, WAIT_S) for id in sent]
+    infos = [client.wait(id, WAIT_S) for id in sent]
     assert worker.stop() == 0
 
     lines = [json.loads(line) for line in worker.log.read_text().splitlines()]
     paid = {line["id"]: line for line in lines if line["event"] == "paid"}
-    assert len([line for line in lines if line["event"] == "paid"]) == len(sent), "once"
-    told = {(line["id"], line["type"], line["level"], line["logger"], line["order"]) for line in paid.values()}
-    assert told == {(id, name, "info", "shop", 7) for id, name in sent.items()}
+    assert len([line for line in lines if line["event"] == "paid"]) == len(sent), "each record must be logged once"
+    records = {(line["id"], line["type"], line["level"], line["logger"], line["order"]) for line in paid.values()}
+    assert records == {(id, name, "info", "shop", 7) for id, name in sent.items()}
 
-    own = (ground.folder / "own.log").read_text().splitlines()
-    assert {line for line in own if line.endswith("paid")} == {f"{id} {name} paid" for id, name in sent.items()}
-    for end in ends:
-        assert_kept(end)
+    user_log = (sandbox.folder / "own.log").read_text().splitlines()
+    assert {line for line in user_log if line.endswith("paid")} == {f"{id} {name} paid" for id, name in sent.items()}
+    for info in infos:
+        assert_error_includes_log(info)
 
 
 def test_timeouts_deadlines_and_crashes_keep_their_last_lines(
-    ground: Sandbox, shared_broker: Broker, client: Client, queue: str
+    sandbox: Sandbox, shared_broker: Broker, client: Client, queue: str
 ) -> None:
-    environ = {"TQ_TEST_FOLDER": str(ground.folder)}
+    environ = {"TQ_TEST_FOLDER": str(sandbox.folder)}
     options = ["--queues", queue, "--concurrency", "8"]
-    worker = ground.worker(
+    worker = sandbox.worker(
         shared_broker, "tests.integration.cluster.logging_handlers", *options, path=[ROOT], environ=environ
     )
     worker.start()
@@ -60,8 +65,8 @@ def test_timeouts_deadlines_and_crashes_keep_their_last_lines(
         assert "info shop: waiting" in attempt.error[2]
 
 
-def assert_kept(end: TaskInfo) -> None:
-    assert end.error is not None
-    head, line, blank, trace, *_ = end.error[2].splitlines()
+def assert_error_includes_log(info: TaskInfo) -> None:
+    assert info.error is not None
+    head, line, blank, trace, *_ = info.error[2].splitlines()
     assert (head, blank, trace) == ("Last lines of its log:", "", "Traceback (most recent call last):")
     assert line.endswith("info shop: paid order=7")

@@ -1,4 +1,4 @@
-"""The page of a node speaks with it by a socket in its directory, for who asks the page."""
+"""The built-in web UI connects to its broker through a Unix socket, and forwards the visitor's address."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from tests.integration.cluster.http import WebServer
 from tests.integration.cluster.processes import Sandbox, eventually, find_free_ports, tq
 
 
-def test_a_change_is_written_down_with_the_address_of_who_made_it(ground: Sandbox) -> None:
-    admin = ground.folder / "admin.key"
+def test_audit_log_records_the_address_of_the_visitor(sandbox: Sandbox) -> None:
+    admin = sandbox.folder / "admin.key"
     assert tq("keys", "new", str(admin)).returncode == 0
     port = find_free_ports(1)[0]
     http = {"listen": f"127.0.0.1:{port}"}
-    broker = ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}, "http": http})
+    broker = sandbox.broker({"auth": {"required": "true", "admin_key_file": str(admin)}, "http": http})
     broker.start_ready()
-    web = WebServer(ground, broker.address)
+    web = WebServer(sandbox, broker.address)
     web.port, web.address = port, f"127.0.0.1:{port}"
     proxied = {"Authorization": f"Bearer {admin.read_text().strip()}", "X-Forwarded-For": "192.0.2.7"}
-    eventually("it leads", lambda: web.request("GET", "/queues", **proxied).status == 200, broker)
+    eventually("the broker is the leader", lambda: web.request("GET", "/queues", **proxied).status == 200, broker)
     assert web.request("POST", "/keys", {"name": "ro", "role": "viewer"}, **proxied).status == 201
     (change,) = web.request("GET", "/audit", **proxied).json["items"]
     assert (change["by"], change["address"]) == ("file-admin", "192.0.2.7")
-    (place,) = Path(ground.folder).rglob("page.sock")
-    assert place.parent.stat().st_mode & 0o077 == 0
+    (socket_path,) = Path(sandbox.folder).rglob("page.sock")
+    assert socket_path.parent.stat().st_mode & 0o077 == 0
     assert broker.stop() == 0
-    assert not place.exists()
+    assert not socket_path.exists()

@@ -1,4 +1,4 @@
-"""What a data directory still knows when its node is gone."""
+"""Reading tasks from the data directory of a stopped node."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tq.errors import ConfigError
 from tq.statemachine.views.task_view import PART_PAYLOAD
 
 
-def test_the_tasks_of_a_directory_are_read_and_it_stays_as_it_is(ground: Sandbox) -> None:
-    settings = {**SHORT_LEASES, "storage": {"checkpoint_ms": 10_000}}  # so that most stands in the log alone
-    broker = ground.broker(settings)
+def test_tasks_are_read_without_modifying_the_directory(sandbox: Sandbox) -> None:
+    settings = {**SHORT_LEASES, "storage": {"checkpoint_ms": 10_000}}  # Most tasks then exist only in the log.
+    broker = sandbox.broker(settings)
     broker.start_ready()
     with Client(broker.address) as client:
         client.submit_many([TaskSpec("echo", b"%d" % number, queue="q") for number in range(1_000)])
@@ -25,7 +25,7 @@ def test_the_tasks_of_a_directory_are_read_and_it_stays_as_it_is(ground: Sandbox
         with pytest.raises(ConfigError, match="in use by a running broker"), read_tasks.open_state(str(broker.data)):
             pass
         broker.kill()
-        lost = ground.folder / "lost"
+        lost = sandbox.folder / "lost"
         shutil.move(broker.data, lost)
         for _ in range(2):
             with read_tasks.open_state(str(lost)) as txn:
@@ -37,7 +37,7 @@ def test_the_tasks_of_a_directory_are_read_and_it_stays_as_it_is(ground: Sandbox
         assert sum(1 for _ in client.list_all(state="pending")) == 1_001
 
 
-def test_what_is_no_data_directory(tmp_path: Path) -> None:
+def test_missing_data_directory_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="not a tq data directory"), read_tasks.open_state(str(tmp_path / "typo")):
         pass
     assert not (tmp_path / "typo").exists()

@@ -1,5 +1,7 @@
-"""An outbox in a real database: rows and tasks are compared at the end. None is lost, none is there twice, none
-without its row; whatever died meanwhile."""
+"""The outbox on real databases.
+
+Even if relays and brokers are killed, each committed row must produce exactly one task, and other rows none.
+"""
 
 from __future__ import annotations
 
@@ -45,18 +47,18 @@ def server() -> Iterator[Server]:
 
 
 @pytest.fixture(params=["postgresql", "sqlite"])
-def url(request: pytest.FixtureRequest, ground: Sandbox) -> Iterator[str]:
-    """Of an empty database with an outbox, and a table of orders."""
-    found = f"sqlite:///{ground.folder}/shop.db"
+def url(request: pytest.FixtureRequest, sandbox: Sandbox) -> Iterator[str]:
+    """The URL of an empty database with the outbox tables and a table of orders."""
+    database_url = f"sqlite:///{sandbox.folder}/shop.db"
     if request.param == "postgresql":
-        found = request.getfixturevalue("server").url
-    create_tables(found)
-    with connect(found) as connection:
+        database_url = request.getfixturevalue("server").url
+    create_tables(database_url)
+    with connect(database_url) as connection:
         connection.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
         connection.commit()
-    yield found
+    yield database_url
     if request.param == "postgresql":
-        with connect(found) as connection:
+        with connect(database_url) as connection:
             connection.execute("DROP TABLE orders, tq_outbox, tq_outbox_relay")
 
 
@@ -66,13 +68,13 @@ def connect(url: str) -> Any:
     return psycopg.connect(url)
 
 
-def order(connection: Any, number: int) -> None:
+def place_order(connection: Any, number: int) -> None:
     connection.execute(f"INSERT INTO orders VALUES ({number})")
     with outbox(connection):
         charge.submit(number)
 
 
-def orders(url: str) -> list[int]:
+def order_ids(url: str) -> list[int]:
     connection = connect(url)
     try:
         return [row[0] for row in connection.execute("SELECT id FROM orders ORDER BY id").fetchall()]
@@ -80,7 +82,7 @@ def orders(url: str) -> list[int]:
         connection.close()
 
 
-def waiting(url: str) -> int:
+def count_waiting(url: str) -> int:
     connection = connect(url)
     try:
         count: int = connection.execute("SELECT COUNT(*) FROM tq_outbox").fetchone()[0]
@@ -89,69 +91,69 @@ def waiting(url: str) -> int:
         connection.close()
 
 
-def charged(broker: Broker) -> list[int]:
+def charged_orders(broker: Broker) -> list[int]:
     with Client(broker.address) as client:
         return sorted(
             json.loads(client.get(task.id, parts=1).payload or b"")["order"] for task in client.list_all(queue="shop")
         )
 
 
-def relay(ground: Sandbox, url: str, broker: Broker, number: int) -> Process:
-    return ground.process(f"relay-{number}", [*TQ_COMMAND, "outbox", url, "--brokers", broker.address], [ROOT])
+def make_relay(sandbox: Sandbox, url: str, broker: Broker, number: int) -> Process:
+    return sandbox.process(f"relay-{number}", [*TQ_COMMAND, "outbox", url, "--brokers", broker.address], [ROOT])
 
 
 @pytest.mark.timeout(600)
-def test_a_relay_may_die_at_each_step(ground: Sandbox, url: str) -> None:
-    broker = ground.broker()
+def test_relay_can_be_killed_at_each_step(sandbox: Sandbox, url: str) -> None:
+    broker = sandbox.broker()
     broker.start_ready()
     number = 0
     connection = connect(url)
-    argv = [sys.executable, "-m", "tests.integration.cluster.mortal_relay", url, broker.address]
+    argv = [sys.executable, "-m", "tests.integration.cluster.crashing_relay", url, broker.address]
     with subprocess.Popen(argv, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as relays:
         assert relays.stdin is not None
         assert relays.stdout is not None
         for step in range(1, 100):
             for _ in range(3):
                 number += 1
-                order(connection, number)
+                place_order(connection, number)
             connection.commit()
             print(step, file=relays.stdin, flush=True)
             code = int(relays.stdout.readline())
             if code == 0:
                 break
             assert code == -signal.SIGKILL
-            connection.execute("UPDATE tq_outbox_relay SET until_ms = 0")  # as if the time of its lease were over
+            connection.execute("UPDATE tq_outbox_relay SET until_ms = 0")  # Expire the killed relay's lease.
             connection.commit()
         relays.stdin.close()
     connection.close()
     assert code == 0
     assert step > 10
-    assert waiting(url) == 0
-    assert charged(broker) == orders(url) == list(range(1, number + 1))
+    assert count_waiting(url) == 0
+    assert charged_orders(broker) == order_ids(url) == list(range(1, number + 1))
 
 
 @pytest.mark.timeout(600)
-def test_ten_relays_while_brokers_and_relays_die(ground: Sandbox, url: str) -> None:
-    """Three threads take orders all the while; some are rolled back, as a whole or to a savepoint."""
-    broker = ground.broker()
+def test_ten_relays_survive_broker_and_relay_kills(sandbox: Sandbox, url: str) -> None:
+    """Three threads place orders throughout. Some orders are rolled back, either fully or to a savepoint."""
+    broker = sandbox.broker()
     broker.start_ready()
-    relays = [relay(ground, url, broker, number) for number in range(10)]
-    for one in relays:
-        one.start()
-    chance = random.Random(5)
+    relays = [make_relay(sandbox, url, broker, number) for number in range(10)]
+    for process in relays:
+        process.start()
+    rng = random.Random(5)
     failed: list[BaseException] = []
 
     def shop(first: int) -> None:
-        own = random.Random(first)
+        thread_rng = random.Random(first)
         connection = connect(url)
         try:
             for number in range(first, first + 400):
-                order(connection, number)
-                if own.random() < 0.3:
+                place_order(connection, number)
+                if thread_rng.random() < 0.3:
                     connection.execute("SAVEPOINT more")
-                    order(connection, number + 1_000_000)
-                    connection.execute(f"{own.choice(['RELEASE', 'ROLLBACK TO'])} SAVEPOINT more")
-                if own.random() < 0.2:
+                    place_order(connection, number + 1_000_000)
+                    connection.execute(f"{thread_rng.choice(['RELEASE', 'ROLLBACK TO'])} SAVEPOINT more")
+                if thread_rng.random() < 0.2:
                     connection.rollback()
                 else:
                     connection.commit()
@@ -165,26 +167,26 @@ def test_ten_relays_while_brokers_and_relays_die(ground: Sandbox, url: str) -> N
     for thread in shops:
         thread.start()
     for turn in range(4):
-        one = chance.choice(relays)
-        one.kill()
-        one.start()
+        process = rng.choice(relays)
+        process.kill()
+        process.start()
         if turn % 2:
             broker.kill()
             broker.start_ready()
     for thread in shops:
         thread.join()
     assert not failed
-    eventually("all is sent", lambda: waiting(url) == 0, broker, 120)
-    for one in relays:
-        one.stop()
-    assert charged(broker) == orders(url)
-    assert len(orders(url)) > 800
+    eventually("the outbox is empty", lambda: count_waiting(url) == 0, broker, 120)
+    for process in relays:
+        process.stop()
+    assert charged_orders(broker) == order_ids(url)
+    assert len(order_ids(url)) > 800
 
 
-def test_each_kind_of_connection(ground: Sandbox, server: Server) -> None:
+def test_outbox_accepts_each_connection_type(sandbox: Sandbox, server: Server) -> None:
     """PostgreSQL is polled frequently even if ``every`` is an hour."""
     create_tables(server.url)
-    broker = ground.broker()
+    broker = sandbox.broker()
     broker.start_ready()
     engine = sqlalchemy.create_engine(server.url.replace("postgresql:", "postgresql+psycopg:"))
     aengine = create_async_engine(engine.url)
@@ -212,19 +214,19 @@ def test_each_kind_of_connection(ground: Sandbox, server: Server) -> None:
             charge.submit(3)
         engine.dispose()
         asyncio.run(submit_async())
-        eventually("all is sent", lambda: waiting(server.url) == 0, broker)
-    assert charged(broker) == [1, 2, 3, 4, 6, 7, 8]
+        eventually("the outbox is empty", lambda: count_waiting(server.url) == 0, broker)
+    assert charged_orders(broker) == [1, 2, 3, 4, 6, 7, 8]
 
 
-def test_a_key_without_permission(ground: Sandbox) -> None:
-    """Tasks of a queue that the key may not use stay, with the reason. With a key that may submit nothing all wait."""
-    url = f"sqlite:///{ground.folder}/keys.db"
+def test_rows_stay_if_the_key_lacks_permission(sandbox: Sandbox) -> None:
+    """Rows for a forbidden queue are kept with their error. If the key cannot submit at all, all rows wait."""
+    url = f"sqlite:///{sandbox.folder}/keys.db"
     create_tables(url)
     secret = api_keys.new(RealRandom()).text
-    file = ground.folder / "admin.key"
+    file = sandbox.folder / "admin.key"
     file.touch(0o600)
     file.write_text(secret)
-    broker = ground.broker({"auth": {"required": True, "admin_key_file": str(file)}})
+    broker = sandbox.broker({"auth": {"required": True, "admin_key_file": str(file)}})
     broker.start_ready()
     with Client(broker.address, api_key=secret) as admin:
         connection = connect(url)
@@ -249,10 +251,10 @@ def test_a_key_without_permission(ground: Sandbox) -> None:
         assert len(admin.list().tasks) == 5
 
 
-def test_calls_of_celery_in_a_process_that_has_never_seen_a_broker(ground: Sandbox) -> None:
-    url = f"sqlite:///{ground.folder}/celery.db"
+def test_celery_calls_are_stored_without_contacting_a_broker(sandbox: Sandbox) -> None:
+    url = f"sqlite:///{sandbox.folder}/celery.db"
     create_tables(url)
-    broker = ground.broker()
+    broker = sandbox.broker()
     celery = Celery("shop", broker=f"tq://{broker.address}", set_as_current=False)
 
     @celery.task
@@ -288,21 +290,21 @@ with transaction.atomic():
 """
 
 
-def test_django_on_postgresql(ground: Sandbox, server: Server) -> None:
+def test_django_on_postgresql(sandbox: Sandbox, server: Server) -> None:
     with psycopg.connect(server.url, autocommit=True) as connection:
         connection.execute("CREATE DATABASE django")
-    (ground.folder / "settings.py").write_text(SETTINGS.format(host=server.folder))
-    broker = ground.broker()
+    (sandbox.folder / "settings.py").write_text(SETTINGS.format(host=server.folder))
+    broker = sandbox.broker()
     broker.start_ready()
     environ = {"TQ_BROKERS": broker.address, "DJANGO_SETTINGS_MODULE": "settings"}
 
     def process(name: str, *arguments: str) -> Process:
-        found = ground.process(name, [sys.executable, *arguments], [ground.folder, ROOT], environ)
-        found.start()
-        return found
+        started = sandbox.process(name, [sys.executable, *arguments], [sandbox.folder, ROOT], environ)
+        started.start()
+        return started
 
     assert process("migrate", "-m", "django", "migrate").wait(60) == 0
     relay = process("relay", "-m", "django", "tq_outbox")
     assert process("shop", "-c", SHOP).wait(60) == 0
-    eventually("it is sent", lambda: charged(broker) == [1], relay)
+    eventually("the task is submitted", lambda: charged_orders(broker) == [1], relay)
     assert relay.stop() == 0

@@ -19,9 +19,9 @@ pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.SecurityWarni
 
 
 @pytest.fixture
-def path(ground: Sandbox) -> str:
-    create_tables(f"sqlite:///{ground.folder}/shop.db")
-    return f"{ground.folder}/shop.db"
+def path(sandbox: Sandbox) -> str:
+    create_tables(f"sqlite:///{sandbox.folder}/shop.db")
+    return f"{sandbox.folder}/shop.db"
 
 
 @pytest.fixture
@@ -31,9 +31,9 @@ def connection(path: str) -> Iterator[sqlite3.Connection]:
 
 
 def test_chords_retries_replacements_and_revocations(
-    ground: Sandbox, path: str, connection: sqlite3.Connection
+    sandbox: Sandbox, path: str, connection: sqlite3.Connection
 ) -> None:
-    broker = ground.broker()
+    broker = sandbox.broker()
     url = f"tq://{broker.address}"
     celery = Celery("shop", broker=url, backend=url, set_as_current=False)
     celery.conf.worker_hijack_root_logger = False
@@ -46,7 +46,7 @@ def test_chords_retries_replacements_and_revocations(
 
     @celery.task(bind=True, shared=False)
     def stubborn(self: Any) -> None:
-        with closing(sqlite3.connect(path)) as own, own, outbox(own):
+        with closing(sqlite3.connect(path)) as task_connection, task_connection, outbox(task_connection):
             echo.delay(-1)
             if self.request.retries == 0:
                 raise self.retry(countdown=0)

@@ -27,11 +27,11 @@ KEY = api_keys.new(RealRandom()).text
 @pytest.fixture(scope="module")
 def clusters() -> Iterator[list[Broker]]:
     """Two separate clusters that require the same API key."""
-    with Sandbox() as ground:
-        file = ground.folder / "admin.key"
+    with Sandbox() as sandbox:
+        file = sandbox.folder / "admin.key"
         file.touch(0o600)
         file.write_text(KEY)
-        brokers = [ground.broker({"auth": {"required": True, "admin_key_file": str(file)}}, name) for name in "ab"]
+        brokers = [sandbox.broker({"auth": {"required": True, "admin_key_file": str(file)}}, name) for name in "ab"]
         start_all(brokers)
         yield brokers
 
@@ -96,24 +96,24 @@ def test_rows_are_matched_by_cluster_and_not_by_address(
     assert all(brokers in caplog.text for brokers in foreign)
 
 
-def test_a_load_balancer_is_recognized_over_tls(ground: Sandbox, url: str) -> None:
-    files = issue(Signer(ground.folder, "ours"), ground.folder, "broker")
-    broker = ground.broker({"tls": files})
+def test_load_balancer_is_recognized_over_tls(sandbox: Sandbox, url: str) -> None:
+    files = issue(Signer(sandbox.folder, "ours"), sandbox.folder, "broker")
+    broker = sandbox.broker({"tls": files})
     broker.start_ready()
     with load_balancer(broker) as balanced, Client(broker.address, ca_file=files["ca_file"]) as client:
         write(url, f"tqs://{balanced}")
         assert Relay(url, client).send() == 1
 
 
-def test_a_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one(
-    ground: Sandbox, url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one(
+    sandbox: Sandbox, url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(destinations, "RECHECK_MS", 0)
-    old, new = ground.broker(name="old"), ground.broker(name="new")
+    old, new = sandbox.broker(name="old"), sandbox.broker(name="new")
     old.start_ready()
-    backup = str(ground.folder / "tq.backup")
+    backup = str(sandbox.folder / "tq.backup")
     assert tq("backup", backup, brokers=old.address).returncode == 0
-    assert tq("restore", backup, "--config", str(ground.folder / "new.toml")).returncode == 0
+    assert tq("restore", backup, "--config", str(sandbox.folder / "new.toml")).returncode == 0
     new.start_ready()
     task = write(url, old.address)
     with Client(new.address) as client:
@@ -130,7 +130,7 @@ def test_a_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one
     assert any(record.levelno == logging.WARNING and "restored" in record.getMessage() for record in caplog.records)
 
 
-def test_a_busy_relay_does_not_starve_the_relay_of_another_cluster(
+def test_busy_relay_does_not_starve_the_relay_of_another_cluster(
     clusters: list[Broker], url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_lease, "TURN_MS", 100)

@@ -51,8 +51,8 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture(scope="module")
 def broker() -> Iterator[Broker]:
-    with Sandbox() as ground:
-        broker = ground.broker()
+    with Sandbox() as sandbox:
+        broker = sandbox.broker()
         broker.start_ready()
         yield broker
 
@@ -61,7 +61,7 @@ def broker() -> Iterator[Broker]:
 class Shop:
     """An empty database, and a queue of the same name."""
 
-    ground: Sandbox
+    sandbox: Sandbox
     server: Server
     broker: Broker
     name: str
@@ -75,11 +75,11 @@ class Shop:
 
     def start(self, program: str, driver: str, *arguments: str, port: int = 5432, timeout: int = 600) -> Process:
         settings = SETTINGS.format(name=self.name, host=self.server.folder, port=port)
-        (self.ground.folder / "settings.py").write_text(settings)
+        (self.sandbox.folder / "settings.py").write_text(settings)
         arguments = arguments or (("tq_outbox",) if program == "django" else ("outbox", self.url(port)))
         argv = [sys.executable, "-c", LAUNCHER.format(program=program, driver=driver, timeout=timeout), *arguments]
         environ = {"TQ_BROKERS": self.broker.address, "DJANGO_SETTINGS_MODULE": "settings", "PGAPPNAME": "relay"}
-        process = self.ground.process(arguments[0], argv, [self.ground.folder, ROOT], environ)
+        process = self.sandbox.process(arguments[0], argv, [self.sandbox.folder, ROOT], environ)
         process.start()
         return process
 
@@ -111,11 +111,11 @@ class Shop:
 
 
 @pytest.fixture
-def shop(ground: Sandbox, server: Server, broker: Broker) -> Shop:
+def shop(sandbox: Sandbox, server: Server, broker: Broker) -> Shop:
     name = f"shop{next(NUMBERS)}"
     with psycopg.connect(server.url, autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")
-    return Shop(ground, server, broker, name)
+    return Shop(sandbox, server, broker, name)
 
 
 def wait_for_log(relay: Process, text: str) -> None:
@@ -124,7 +124,7 @@ def wait_for_log(relay: Process, text: str) -> None:
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 @pytest.mark.parametrize("program", ["tq", "django"])
-def test_a_relay_survives_missing_tables_a_lost_connection_and_silence(shop: Shop, program: str, driver: str) -> None:
+def test_relay_survives_missing_tables_a_lost_connection_and_silence(shop: Shop, program: str, driver: str) -> None:
     relay = shop.start(program, driver, timeout=1)
     wait_for_log(relay, "no outbox tables")
     create_tables(shop.url())
@@ -151,7 +151,7 @@ def test_sigterm_stops_a_relay_that_is_blocked_in_the_driver(shop: Shop) -> None
 
 
 @pytest.mark.parametrize("program", ["tq", "django"])
-def test_a_relay_leaves_no_state_on_a_pooled_connection(shop: Shop, program: str) -> None:
+def test_relay_leaves_no_state_on_a_pooled_connection(shop: Shop, program: str) -> None:
     create_tables(shop.url())
     with pgbouncer(shop.server) as port:
         relay = shop.start(program, "psycopg", port=port)
@@ -175,10 +175,10 @@ def test_each_driver_writes_rows_of_its_transaction(shop: Shop, driver: Any, opt
         with outbox(connection):
             broker.client.submit("ship")
             connection.rollback()
-            kept = broker.client.submit("ship", payload)
+            committed = broker.client.submit("ship", payload)
             connection.commit()
         assert Relay(shop.url(), broker.client).send() == 1
-        assert broker.client.get(kept.id).payload == payload
+        assert broker.client.get(committed.id).payload == payload
 
 
 @pytest.mark.parametrize("is_scoped", [False, True])
@@ -204,7 +204,7 @@ def test_tables_can_be_created_concurrently(shop: Shop) -> None:
     assert shop.query("SELECT COUNT(*) FROM tq_outbox") == [0]
 
 
-def test_a_database_without_an_encoding(server: Server) -> None:
+def test_database_without_an_encoding(server: Server) -> None:
     with psycopg.connect(server.url, autocommit=True) as connection:
         connection.execute("CREATE DATABASE ascii ENCODING 'SQL_ASCII' TEMPLATE template0")
     url = server.url.replace("/postgres?", "/ascii?")

@@ -1,5 +1,4 @@
-"""The bounds of a real broker at real sockets: the largest payloads, more requests and
-connections than it takes, slow readers."""
+"""A real broker's limits: the largest payloads, too many requests or connections, and slow readers."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 
 
-def test_ten_megabytes_in_and_ten_out(client: Client, queue: str) -> None:
+def test_maximum_payload_and_result_sizes(client: Client, queue: str) -> None:
     payload = b"p" * limits.PAYLOAD_BYTES_MAX
     result = b"r" * limits.RESULT_BYTES_MAX
     task = client.submit("t", payload, queue=queue)
@@ -34,7 +33,7 @@ def test_ten_megabytes_in_and_ten_out(client: Client, queue: str) -> None:
     assert caught.value.detail["bound"] == limits.PAYLOAD_BYTES_MAX
 
 
-def test_claims_of_large_tasks_are_cut_to_what_a_frame_takes(client: Client, queue: str) -> None:
+def test_claims_of_large_tasks_are_limited_to_one_frame(client: Client, queue: str) -> None:
     payload = b"p" * (4 * limits.MIB)
     ids = [client.submit("t", payload, queue=queue).id for _ in range(5)]
     with client.register_worker(["t"], [queue]) as session:
@@ -47,37 +46,37 @@ def test_claims_of_large_tasks_are_cut_to_what_a_frame_takes(client: Client, que
     assert claimed == ids
 
 
-def test_too_many_requests_are_refused_and_each_is_answered(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_excess_requests_are_rejected_with_backpressure(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     wires = [Wire(broker.address) for _ in range(45)]
     count = limits.REQUESTS_IN_FLIGHT_MAX - 100
-    broker.pause()  # so that all of them are there when it looks
+    broker.pause()  # All requests then arrive before the broker reads any.
     ids = {}
     for number, wire in enumerate(wires):
         for rid in range(1, count + 1):
             ids[number, rid] = uuid.uuid4().bytes
         wire.send(*(m.SubmitTask(rid, [encode(Spec(ids[number, rid], "t", b""))]) for rid in range(1, count + 1)))
     broker.resume()
-    created, refused = set(), set()
+    created, rejected = set(), set()
     for number, wire in enumerate(wires):
         with wire:
             for reply in wire.receive(count):
                 if isinstance(reply, m.ErrorReply):
                     assert reply.error[0] == Backpressure.code
-                    refused.add(ids[number, reply.rid])
+                    rejected.add(ids[number, reply.rid])
                 else:
                     created.add(ids[number, reply.rid])
-    assert len(created) + len(refused) == 45 * count
-    assert refused, "more than the broker holds was sent at once"
+    assert len(created) + len(rejected) == 45 * count
+    assert rejected, "the requests must exceed the broker's capacity"
     assert len(created) >= limits.PROPOSER_QUEUE_COMMANDS_MAX
     with Client(broker.address) as client:
-        found = {uuid.UUID(task.id).bytes for task in client.list_all()}
-    assert found == created
+        stored = {uuid.UUID(task.id).bytes for task in client.list_all()}
+    assert stored == created
 
 
-def test_a_full_broker_refuses_connections_and_the_client_comes_back(ground: Sandbox) -> None:
-    broker = ground.broker({**SHORT_LEASES, "limits": {"connections_max": 1, "disk_free_min_bytes": 0}})
+def test_client_reconnects_after_the_connection_limit_rejects_it(sandbox: Sandbox) -> None:
+    broker = sandbox.broker({**SHORT_LEASES, "limits": {"connections_max": 1, "disk_free_min_bytes": 0}})
     broker.start_ready()
     with Client(broker.address) as first:
         first.submit("t", queue="q")
@@ -92,20 +91,20 @@ def test_a_full_broker_refuses_connections_and_the_client_comes_back(ground: San
             assert third.stats()["connections"] == 1
 
 
-def test_a_reader_of_events_that_does_not_read_is_cut_off_and_told(ground: Sandbox) -> None:
-    broker = ground.broker(SHORT_LEASES)
+def test_slow_event_subscriber_is_dropped_and_notified(sandbox: Sandbox) -> None:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     with Wire(broker.address, receive_bytes=64 * limits.KIB) as slow, Client(broker.address) as client:
         slow.send(m.Subscribe(1, None, None))
         slow.receive(1)
         assert client.stats()["subscriptions"] == 1
-        tag = "x" * limits.NAME_CHARS_MAX  # in each event as the name of the queue
+        long_queue = "x" * limits.NAME_CHARS_MAX  # Each event contains the queue name.
         for _ in range(200):
-            client.submit_many([TaskSpec("t", queue=tag) for _ in range(1_000)])
+            client.submit_many([TaskSpec("t", queue=long_queue) for _ in range(1_000)])
             if client.stats()["subscriptions"] == 0:
                 break
         assert client.stats()["subscriptions"] == 0
         events = slow.receive(1)
         while not events[-1].last:
             events = slow.receive(1)
-        assert client.stats()["connections"] == 2, "the connection itself goes on"
+        assert client.stats()["connections"] == 2, "the subscriber's connection must stay open"

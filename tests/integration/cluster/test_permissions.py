@@ -1,8 +1,8 @@
-"""What each operation of HTTP and gRPC, each page and each command shows to a key, and what they do for it.
+"""Authorization of every HTTP and gRPC operation, web UI page and CLI command.
 
-Nothing tells a key that is bound to a queue of another one; ``tests/unit/broker/authz/test_policy.py`` has the same for
-the protocol, more closely. And who is refused has changed nothing: what an operation asks besides needs no permission
-that it does not name.
+A key that is restricted to some queues learns nothing about other queues. A rejected request changes nothing, and an
+operation needs only the permissions that it declares. ``tests/unit/broker/authz/test_policy.py`` tests the same rules
+in more detail for the wire protocol.
 """
 
 from __future__ import annotations
@@ -31,32 +31,36 @@ from tq.web.api.routes import OPERATIONS_BY_NAME
 
 EVERY_DAY = "0 3 * * *"
 HIDDEN, OTHER = "salaries", "others"
-"""``OTHER``: for keys that see all queues."""
+"""``OTHER`` is the queue for tests of unrestricted keys."""
 
 
 class Shop:
-    """One broker with keys. Of the queue ``salaries`` each thing has the word ``wage`` in it, or an id in ``ids``."""
+    """A broker that requires API keys.
 
-    def __init__(self, ground: Sandbox) -> None:
+    Every object in the queue ``salaries`` contains the word ``wage`` or has its ID in ``ids``, so that a leak can be
+    detected.
+    """
+
+    def __init__(self, sandbox: Sandbox) -> None:
         self.key = api_keys.new(RealRandom()).text
-        file = ground.folder / "admin.key"
+        file = sandbox.folder / "admin.key"
         file.write_text(self.key)
         file.chmod(0o600)
         leases = {"leases": {"lease_ms": 600_000, "heartbeat_ms": 200_000, "session_ms": 600_000}}
         auth = {"required": True, "admin_key_file": str(file)}
-        self.broker = ground.broker({**SHORT_LEASES, **leases, "auth": auth})
+        self.broker = sandbox.broker({**SHORT_LEASES, **leases, "auth": auth})
         self.broker.start_ready()
         self.admin = Client(self.broker.address, api_key=self.key)
         self.grpc = f"127.0.0.1:{find_free_ports(1)[0]}"
-        self.web = WebServer(ground, self.broker.address, "--grpc", self.grpc)
+        self.web = WebServer(sandbox, self.broker.address, "--grpc", self.grpc)
         self.web.process.start()
-        eventually("it listens", lambda: self.web.is_serving("/openapi.json"), self.web.process)
+        eventually("the web server is listening", lambda: self.web.is_serving("/openapi.json"), self.web.process)
         self.ids: set[str] = set()
         self._count = 0
 
-    # ---- one of each -------------------------------------------------------------------------------
+    # ---- object factories --------------------------------------------------------------------------
 
-    def new(self, id: str) -> str:
+    def track_id(self, id: str) -> str:
         self.ids.add(id)
         return id
 
@@ -65,25 +69,25 @@ class Shop:
         return f"wage-{self._count}"
 
     def task(self, queue: str) -> str:
-        return self.new(self.admin.submit("wage", queue=queue, tags=["wage"]).id)
+        return self.track_id(self.admin.submit("wage", queue=queue, tags=["wage"]).id)
 
-    def ended(self, queue: str) -> str:
+    def finished_task(self, queue: str) -> str:
         id = self.task(queue)
         self.admin.cancel(id)
         return id
 
-    def question(self, queue: str) -> str:
-        return self.new(self.admin.submit("wage", queue=queue, promise=True).id)
+    def promise(self, queue: str) -> str:
+        return self.track_id(self.admin.submit("wage", queue=queue, promise=True).id)
 
     def group(self, queue: str) -> str:
         group, task = self.admin.new_ids(2)
         self.admin.submit_groups([TaskSpec("wage", id=task, queue=queue)], [GroupSpec(group, [task], name="wage")])
-        self.new(task)
-        return self.new(group)
+        self.track_id(task)
+        return self.track_id(group)
 
     def job(self, queue: str) -> str:
         self.admin.cancel_where(queue=queue, type="nothing")
-        return self.new(self.admin.jobs(limit=1)[0].operation)
+        return self.track_id(self.admin.jobs(limit=1)[0].operation)
 
     def cron(self, queue: str) -> str:
         name = self.name()
@@ -95,27 +99,27 @@ class Shop:
 
     def session(self, queue: str) -> str:
         document = {"types": ["wage"], "queues": [queue], "name": self.name()}
-        return self.new(self.ask(self.key, "open_session", {}, document).json["id"])
+        return self.track_id(self.request(self.key, "open_session", {}, document).json["id"])
 
-    # ---- asking ------------------------------------------------------------------------------------
+    # ---- requests ----------------------------------------------------------------------------------
 
-    def ask(self, key: str, name: str, path: dict[str, str], more: Any) -> HttpResponse:
+    def request(self, key: str, name: str, path: dict[str, str], fields: Any) -> HttpResponse:
         operation = OPERATIONS_BY_NAME[name]
         address = operation.path
         for field, value in path.items():
             address = address.replace(f"{{{field}}}", quote(value, safe=""))
         if operation.has_json_body:
-            return self.web.request(operation.method, address, more, Authorization=f"Bearer {key}")
+            return self.web.request(operation.method, address, fields, Authorization=f"Bearer {key}")
         return self.web.request(
-            operation.method, f"{address}?{urlencode(more, doseq=True)}", Authorization=f"Bearer {key}"
+            operation.method, f"{address}?{urlencode(fields, doseq=True)}", Authorization=f"Bearer {key}"
         )
 
-    def told(self, text: str, asked: object) -> list[str]:
-        """What a text tells of the other queue, beside what was asked."""
-        return [mark for mark in (HIDDEN, "wage", *self.ids) if mark in text and mark not in str(asked)]
+    def find_leaks(self, text: str, request: object) -> list[str]:
+        """Return the markers of the hidden queue that appear in ``text`` but not in ``request``."""
+        return [marker for marker in (HIDDEN, "wage", *self.ids) if marker in text and marker not in str(request)]
 
-    def all(self) -> tuple[Any, ...]:
-        """All that can be changed."""
+    def snapshot(self) -> tuple[Any, ...]:
+        """Return a snapshot of all state that a request can change."""
         admin = self.admin
         return (
             sorted((task.id, task.state, task.attempt) for task in admin.list(limit=1_000).tasks),
@@ -128,24 +132,24 @@ class Shop:
 
 
 Arguments = Callable[[Shop, str], tuple[dict[str, str], Any]]
-"""Of an operation, about this queue: those of the path, and the others."""
+"""A function that returns an operation's path parameters and other fields for a queue."""
 
 
-def about(make: Callable[[Shop, str], str], field: str = "id", **more: Any) -> Arguments:
-    return lambda shop, queue: ({field: make(shop, queue)}, more)
+def on_object(make: Callable[[Shop, str], str], field: str = "id", **fields: Any) -> Arguments:
+    return lambda shop, queue: ({field: make(shop, queue)}, fields)
 
 
-def of_session(**more: Any) -> Arguments:
+def on_session(**fields: Any) -> Arguments:
     def make(shop: Shop, queue: str) -> tuple[dict[str, str], Any]:
         return {"id": shop.session(queue)}, {
-            name: value(shop, queue) if callable(value) else value for name, value in more.items()
+            name: value(shop, queue) if callable(value) else value for name, value in fields.items()
         }
 
     return make
 
 
-def plain(**more: Any) -> Arguments:
-    return lambda _shop, _queue: ({}, more)
+def plain(**fields: Any) -> Arguments:
+    return lambda _shop, _queue: ({}, fields)
 
 
 def filtered(shop: Shop, queue: str) -> tuple[dict[str, str], Any]:
@@ -153,8 +157,8 @@ def filtered(shop: Shop, queue: str) -> tuple[dict[str, str], Any]:
     return {}, {"queue": queue}
 
 
-def of_queue(**more: Any) -> Arguments:
-    return lambda _shop, queue: ({"name": queue}, more)
+def on_queue(**fields: Any) -> Arguments:
+    return lambda _shop, queue: ({"name": queue}, fields)
 
 
 ROWS: dict[str, Arguments] = {
@@ -164,37 +168,37 @@ ROWS: dict[str, Arguments] = {
     "retry_tasks": filtered,
     "purge_tasks": filtered,
     "list_jobs": plain(),
-    "get_job": about(Shop.job),
-    "stop_job": about(Shop.job),
-    "get_task": about(Shop.task),
-    "get_result": about(Shop.ended),
-    "explain_task": about(Shop.task),
-    "list_steps": about(Shop.task),
-    "stream_parts": about(Shop.ended),
-    "complete_task": about(Shop.question),
+    "get_job": on_object(Shop.job),
+    "stop_job": on_object(Shop.job),
+    "get_task": on_object(Shop.task),
+    "get_result": on_object(Shop.finished_task),
+    "explain_task": on_object(Shop.task),
+    "list_steps": on_object(Shop.task),
+    "stream_parts": on_object(Shop.finished_task),
+    "complete_task": on_object(Shop.promise),
     "complete_promise": lambda shop, _queue: ({"name": "wage", "key": shop.name()}, {}),
-    "cancel_task": about(Shop.task),
-    "retry_task": about(Shop.ended),
-    "run_task_again": about(Shop.ended),
-    "purge_task": about(Shop.ended),
-    "get_group": about(Shop.group),
-    "list_members": about(Shop.group),
+    "cancel_task": on_object(Shop.task),
+    "retry_task": on_object(Shop.finished_task),
+    "run_task_again": on_object(Shop.finished_task),
+    "purge_task": on_object(Shop.finished_task),
+    "get_group": on_object(Shop.group),
+    "list_members": on_object(Shop.group),
     "list_queues": plain(),
-    "get_queue": of_queue(),
-    "set_queue": of_queue(max_length=900),
-    "pause_queue": of_queue(reason="wage"),
-    "resume_queue": of_queue(),
+    "get_queue": on_queue(),
+    "set_queue": on_queue(max_length=900),
+    "pause_queue": on_queue(reason="wage"),
+    "resume_queue": on_queue(),
     "get_scale": lambda _shop, queue: ({}, {"queue": [queue]}),
     "list_failures": plain(),
     "list_crons": plain(),
-    "get_cron": about(Shop.cron, "name"),
+    "get_cron": on_object(Shop.cron, "name"),
     "set_cron": lambda shop, queue: ({"name": shop.cron(queue)}, {"expression": "@hourly", "task": {"type": "t", "queue": "shop" if queue == HIDDEN else queue}}),
-    "remove_cron": about(Shop.cron, "name"),
-    "run_cron": about(Shop.cron, "name"),
-    "pause_cron": about(Shop.cron, "name"),
-    "resume_cron": about(Shop.cron, "name"),
+    "remove_cron": on_object(Shop.cron, "name"),
+    "run_cron": on_object(Shop.cron, "name"),
+    "pause_cron": on_object(Shop.cron, "name"),
+    "resume_cron": on_object(Shop.cron, "name"),
     "list_workers": plain(),
-    "drain_worker": about(Shop.session, "name"),
+    "drain_worker": on_object(Shop.session, "name"),
     "get_stats": plain(),
     "get_history": plain(),
     "list_problems": plain(),
@@ -206,86 +210,88 @@ ROWS: dict[str, Arguments] = {
     "revoke_key": lambda shop, _queue: ({"key": shop.new_key()}, {}),
     "list_audit": plain(),
     "open_session": lambda _shop, queue: ({}, {"types": ["wage"], "queues": [queue]}),
-    "close_session": of_session(),
-    "claim_tasks": of_session(seq=1, max=5),
-    "report_results": of_session(results=lambda shop, queue: [{"id": shop.task(queue), "fence": "1", "outcome": "released"}]),
-    "send_heartbeat": of_session(),
-    "report_progress": of_session(task=Shop.task, fence="1", done=1),
-    "keep_checkpoint": of_session(task=Shop.task, fence="1", data_base64="eA=="),
+    "close_session": on_session(),
+    "claim_tasks": on_session(seq=1, max=5),
+    "report_results": on_session(results=lambda shop, queue: [{"id": shop.task(queue), "fence": "1", "outcome": "released"}]),
+    "send_heartbeat": on_session(),
+    "report_progress": on_session(task=Shop.task, fence="1", done=1),
+    "keep_checkpoint": on_session(task=Shop.task, fence="1", data_base64="eA=="),
 }  # fmt: skip
 STREAMS = {"follow_task", "follow_events"}
 
 
 @pytest.fixture(scope="module")
-def shop(shared_ground: Sandbox) -> Shop:
-    found = Shop(shared_ground)
-    for make in (Shop.task, Shop.ended, Shop.group, Shop.job, Shop.cron, Shop.session):
-        make(found, HIDDEN)
-    found.admin.pause(HIDDEN, reason="wage")
-    found.admin.submit("pack", queue="shop")
-    return found
+def shop(shared_sandbox: Sandbox) -> Shop:
+    shop = Shop(shared_sandbox)
+    for make in (Shop.task, Shop.finished_task, Shop.group, Shop.job, Shop.cron, Shop.session):
+        make(shop, HIDDEN)
+    shop.admin.pause(HIDDEN, reason="wage")
+    shop.admin.submit("pack", queue="shop")
+    return shop
 
 
-def test_each_operation_has_its_row() -> None:
+def test_each_operation_has_test_arguments() -> None:
     assert ROWS.keys() | STREAMS == OPERATIONS_BY_NAME.keys()
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_http_tells_nothing_of_other_queues(shop: Shop, name: str) -> None:
+def test_http_reveals_nothing_about_other_queues(shop: Shop, name: str) -> None:
     key = shop.admin.create_key(f"bound-{name}", ["submit", "read", "work", "operate"], queues=["shop"]).key
-    path, more = ROWS[name](shop, HIDDEN)
-    before = shop.all()
-    answer = shop.ask(key or "", name, path, more)
-    assert not shop.told(answer.body.decode(), (path, more)), answer
-    assert answer.status < 500
+    path, fields = ROWS[name](shop, HIDDEN)
+    before = shop.snapshot()
+    response = shop.request(key or "", name, path, fields)
+    assert not shop.find_leaks(response.body.decode(), (path, fields)), response
+    assert response.status < 500
     if name != "open_session":
-        assert shop.all() == before
+        assert shop.snapshot() == before
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_who_is_refused_by_http_has_changed_nothing(shop: Shop, name: str) -> None:
-    """And whoever has a permission that the operation names gets all of its answer."""
+def test_rejected_http_request_changes_nothing(shop: Shop, name: str) -> None:
+    """A key with a permission that the operation declares must not be rejected."""
     for permission in NAMES:
         key = shop.admin.create_key(f"{permission}-{name}", [permission]).key
-        path, more = ROWS[name](shop, OTHER)
-        before = shop.all()
-        answer = shop.ask(key or "", name, path, more)
-        may = bool(OPERATIONS_BY_NAME[name].permissions & (NAMES[permission])) or NAMES[permission] is Permission.ADMIN
-        assert (answer.status != 403) == may, (permission, answer)
-        assert may or shop.all() == before
+        path, fields = ROWS[name](shop, OTHER)
+        before = shop.snapshot()
+        response = shop.request(key or "", name, path, fields)
+        is_allowed = (
+            bool(OPERATIONS_BY_NAME[name].permissions & (NAMES[permission])) or NAMES[permission] is Permission.ADMIN
+        )
+        assert (response.status != 403) == is_allowed, (permission, response)
+        assert is_allowed or shop.snapshot() == before
 
 
 # ---- gRPC --------------------------------------------------------------------------------------------
 
 
-def test_grpc_tells_nothing_of_other_queues(shop: Shop) -> None:
-    """It has the same operations; a message is filled with what the document of HTTP would have."""
+def test_grpc_reveals_nothing_about_other_queues(shop: Shop) -> None:
+    """gRPC has the same operations as HTTP, so its messages are built from the same arguments."""
     key = shop.admin.create_key("bound-grpc", ["submit", "read", "work", "operate"], queues=["shop"]).key
     pool = DescriptorPool()
-    before, answered = None, 0
+    before, success_count = None, 0
     with grpc.insecure_channel(shop.grpc) as channel:
         for method in protobuf.load_service(pool).methods:
             name = "_".join(re.findall("[A-Z][a-z]*", method.name)).lower()
             if name not in ROWS:
                 continue
-            path, more = ROWS[name](shop, HIDDEN)
+            path, fields = ROWS[name](shop, HIDDEN)
             request = GetMessageClass(method.input_type)()
-            json_format.ParseDict({**path, **more, "filter": more}, request, ignore_unknown_fields=True)
+            json_format.ParseDict({**path, **fields, "filter": fields}, request, ignore_unknown_fields=True)
             call = channel.unary_unary(
                 f"/{protobuf.SERVICE}/{method.name}",
                 type(request).SerializeToString,
                 GetMessageClass(method.output_type).FromString,
             )
-            before = shop.all()
+            before = shop.snapshot()
             try:
-                answer = str(call(request, metadata=[("authorization", f"Bearer {key}")], timeout=30))
-                answered += 1
+                response = str(call(request, metadata=[("authorization", f"Bearer {key}")], timeout=30))
+                success_count += 1
             except grpc.RpcError as error:
-                answer = str(error)
-            assert not shop.told(answer, request), (name, answer)
+                response = str(error)
+            assert not shop.find_leaks(response, request), (name, response)
             if name != "open_session":
-                assert shop.all() == before, name
-    assert answered >= 5, "lists are made"
+                assert shop.snapshot() == before, name
+    assert success_count >= 5, "the list operations must succeed"
 
 
 # ---- pages and commands ------------------------------------------------------------------------------
@@ -297,21 +303,21 @@ PAGES = (
 
 
 @pytest.mark.parametrize("role", ["operator", "viewer", "app"])
-def test_pages_open_and_tell_nothing_of_other_queues(shop: Shop, role: str) -> None:
+def test_pages_reveal_nothing_about_other_queues(shop: Shop, role: str) -> None:
     key = shop.admin.create_key(f"page-{role}", role, queues=["shop"]).key
     for page in PAGES:
-        answer = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
-        assert answer.status == 200, (page, answer)
-        assert not shop.told(answer.body.decode(), page), page
+        response = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
+        assert response.status == 200, (page, response)
+        assert not shop.find_leaks(response.body.decode(), page), page
     for page in (
         f"/tasks/{shop.task(HIDDEN)}",
         f"/groups/{shop.group(HIDDEN)}",
         f"/queues/{HIDDEN}",
         f"/search?q={HIDDEN}",
     ):
-        answer = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
-        assert answer.status in (403, 404)
-        assert not shop.told(answer.body.decode(), page), page
+        response = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
+        assert response.status in (403, 404)
+        assert not shop.find_leaks(response.body.decode(), page), page
 
 
 COMMANDS = (
@@ -321,15 +327,15 @@ COMMANDS = (
 )  # fmt: skip
 
 
-def test_commands_tell_nothing_of_other_queues(shop: Shop) -> None:
-    """Nor does what they propose for a name that nobody has."""
+def test_commands_reveal_nothing_about_other_queues(shop: Shop) -> None:
+    """This includes the suggestions for misspelled names."""
     key = shop.admin.create_key("bound-commands", "operator", queues=["shop"]).key or ""
-    before = shop.all()
+    before = shop.snapshot()
     for command in COMMANDS:
-        done = tq_within(*command, brokers=shop.broker.address, TQ_API_KEY=key)
-        assert not shop.told(done.stdout + done.stderr, command), (command, done)
-        assert "may not" not in done.stderr or len(command) > 2, (command, done)
-    assert shop.all()[1:] == before[1:]
+        completed = tq_within(*command, brokers=shop.broker.address, TQ_API_KEY=key)
+        assert not shop.find_leaks(completed.stdout + completed.stderr, command), (command, completed)
+        assert "API key" not in completed.stderr or len(command) > 2, (command, completed)
+    assert shop.snapshot()[1:] == before[1:]
 
 
 @pytest.mark.parametrize(
@@ -340,13 +346,13 @@ def test_commands_tell_nothing_of_other_queues(shop: Shop) -> None:
         (("workers", "drain", "{session}"), None),
     ],
 )  # fmt: skip
-def test_who_may_only_operate_is_not_refused_what_was_done(
+def test_operate_permission_is_enough_for_operator_commands(
     shop: Shop, command: tuple[str, ...], field: int | None
 ) -> None:
     key = shop.admin.create_key("-".join(command)[:60], ["operate"]).key or ""
     shop.task(OTHER)
-    named = {"cron": shop.cron(OTHER), "session": shop.session(OTHER)}
-    before = shop.all()
-    done = tq_within(*[part.format(**named) for part in command], brokers=shop.broker.address, TQ_API_KEY=key)
-    assert done.returncode == 0, done
-    assert field is None or shop.all()[field] != before[field]
+    names = {"cron": shop.cron(OTHER), "session": shop.session(OTHER)}
+    before = shop.snapshot()
+    completed = tq_within(*[part.format(**names) for part in command], brokers=shop.broker.address, TQ_API_KEY=key)
+    assert completed.returncode == 0, completed
+    assert field is None or shop.snapshot()[field] != before[field]

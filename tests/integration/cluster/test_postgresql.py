@@ -15,16 +15,16 @@ from tests.support.postgresql import postgresql
 
 @pytest.fixture
 def connection() -> Iterator[Any]:
-    with postgresql() as server, psycopg.connect(server.url) as found:
-        yield found
+    with postgresql() as server, psycopg.connect(server.url) as connection:
+        yield connection
 
 
-def test_an_older_attempt_is_refused(connection: Any) -> None:
+def test_write_with_a_stale_fencing_token_is_rejected(connection: Any) -> None:
     page = blocks(ROOT / "docs" / "integrations.md")
     (source,) = [text for _language, text in page if text.startswith("# fenced.py\n")]
-    names: dict[str, Any] = {}
-    exec(source, names)
-    save = names["save"]
+    namespace: dict[str, Any] = {}
+    exec(source, namespace)
+    save = namespace["save"]
     connection.execute("CREATE TABLE documents (name TEXT PRIMARY KEY, text TEXT, fence BIGINT NOT NULL)")
     highest = (1 << 63) - 1
     assert save(connection, "a", "first", 1024, placeholder="%s")

@@ -21,16 +21,16 @@ def make_cluster(reader: Reader) -> None:
     settings = '[settings]\nhttp = { listen = "" }\nlimits = { disk_free_min_bytes = 0 }\n'
     reader.save("three.toml", description.replace("[settings]", settings))
     command = [sys.executable, "-m", "cluster.up", "--file", "three.toml"]
-    process = Process("cluster", command, reader.ground.folder, reader.environ)
-    reader.ground.processes.append(process)
+    process = Process("cluster", command, reader.sandbox.folder, reader.environ)
+    reader.sandbox.processes.append(process)
     reader.background["cluster"] = process
     process.start()
     eventually("a leader is elected", lambda: b"--brokers" in process.log.read_bytes(), process, 60)
 
 
 @pytest.mark.timeout(300)
-def test_the_readme_can_be_followed(ground: Sandbox) -> None:
-    reader = Reader(ground)
+def test_readme_examples_work(sandbox: Sandbox) -> None:
+    reader = Reader(sandbox)
     try:
         for language, text in blocks(PAGE):
             if (language, text) == ("sh", "make cluster\n"):
@@ -43,24 +43,24 @@ def test_the_readme_can_be_followed(ground: Sandbox) -> None:
         reader.close()  # The brokers run in their own sessions, and would outlive a killed `cluster.up`.
 
 
-def test_the_first_screen_shows_how_to_install_run_and_test() -> None:
+def test_first_screen_shows_how_to_install_run_and_test() -> None:
     first_screen = "\n".join(PAGE.read_text(encoding="utf-8").splitlines()[:40])
     for command in ("make demo", "make test", "tq dev", "pip install ."):
         assert command in first_screen
 
 
-def test_the_page_has_what_this_test_looks_for() -> None:
-    """So that a page without blocks does not pass."""
-    ran = [
+def test_readme_contains_the_tested_commands() -> None:
+    """This keeps a README without code blocks from passing."""
+    prefixes = [
         command.split()[:2] for language, text in blocks(PAGE) if language == "console" for command, _ in commands(text)
     ]
     assert {"tq dev", "python use.py", "tq worker", "tq cluster-status", "tq submit"} <= {
-        " ".join(words) for words in ran
+        " ".join(prefix) for prefix in prefixes
     }
 
 
-def test_its_commands_exist() -> None:
-    named = set(re.findall(r"`tq ([a-z][a-z-]*)", PAGE.read_text(encoding="utf-8")))
-    shown = subprocess.run([*TQ_COMMAND, "--help"], capture_output=True, text=True, check=True, timeout=60).stdout
-    assert named
-    assert named <= set(re.findall(r"^\W*([a-z-]+)  ", shown, re.MULTILINE))
+def test_commands_in_the_readme_exist() -> None:
+    mentioned = set(re.findall(r"`tq ([a-z][a-z-]*)", PAGE.read_text(encoding="utf-8")))
+    help_text = subprocess.run([*TQ_COMMAND, "--help"], capture_output=True, text=True, check=True, timeout=60).stdout
+    assert mentioned
+    assert mentioned <= set(re.findall(r"^\W*([a-z-]+)  ", help_text, re.MULTILINE))

@@ -1,4 +1,4 @@
-"""A node whose data directory is lost comes back under its name: `tq cluster rebuild`."""
+"""`tq cluster rebuild` restores a node that lost its data directory, under the same name."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ def config_of(node: Broker) -> Path:
 
 
 def rebuild(node: Broker) -> str:
-    done = tq("cluster", "rebuild", "--config", str(config_of(node)), "--yes")
-    assert done.returncode == 0, done.stderr
-    return done.stderr
+    completed = tq("cluster", "rebuild", "--config", str(config_of(node)), "--yes")
+    assert completed.returncode == 0, completed.stderr
+    return completed.stderr
 
 
 class Load:
-    """Submits until it is stopped; ``accepted`` is what was answered."""
+    """A thread that submits tasks until it is stopped. ``accepted`` contains the acknowledged IDs."""
 
     def __init__(self, addresses: list[str]) -> None:
         self.accepted: list[bytes] = []
@@ -40,7 +40,7 @@ class Load:
                 try:
                     self.accepted.append(client.submit("echo", b"x").id)
                 except TqError:
-                    continue  # not accepted, or nobody knows: then it is not counted
+                    continue  # A rejected submission, or one with an unknown outcome, is not counted.
 
     def stop(self) -> list[bytes]:
         self._stop.set()
@@ -48,8 +48,8 @@ class Load:
         return self.accepted
 
 
-def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground: Sandbox) -> None:
-    nodes = ground.brokers(3, SETTINGS)
+def test_node_is_rebuilt_under_load_and_rejoins_the_quorum(sandbox: Sandbox) -> None:
+    nodes = sandbox.brokers(3, SETTINGS)
     start_all(nodes)
     lost = next(node for node in nodes if not node.is_leader())
     others = [node for node in nodes if node is not lost]
@@ -57,21 +57,21 @@ def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground
     try:
         old = lost.data.with_name("old")
         lost.kill()
-        shutil.copytree(lost.data, old, ignore=shutil.ignore_patterns(UNIX_SOCKET_NAME))  # a socket
+        shutil.copytree(lost.data, old, ignore=shutil.ignore_patterns(UNIX_SOCKET_NAME))  # A socket cannot be copied.
         (lost.data / "raft" / "term-a").unlink()
-        said = rebuild(lost)
-        assert "lost-1" in said
+        output = rebuild(lost)
+        assert "lost-1" in output
         assert (lost.data / "lost-1" / "raft" / "term-b").exists()
         lost.start_ready()
         with Client([node.address for node in others]) as client:
-            eventually("it counts again", lambda: client.cluster_status()["may_lose"] == 1, lost)
+            eventually("the rebuilt node is a voter again", lambda: client.cluster_status()["may_lose"] == 1, lost)
     finally:
         accepted = load.stop()
-    gone = next(node for node in nodes if node.is_leader())
-    gone.kill()
-    left = [node for node in nodes if node is not gone]
-    with Client([node.address for node in left]) as client:
-        assert client.submit("echo", b"x").outcome == "created", "the rebuilt node makes a majority"
+    killed = next(node for node in nodes if node.is_leader())
+    killed.kill()
+    survivors = [node for node in nodes if node is not killed]
+    with Client([node.address for node in survivors]) as client:
+        assert client.submit("echo", b"x").outcome == "created", "the rebuilt node must be part of the quorum"
         client.list(limit=1, linearizable=True)
         assert len(accepted) > 10
         for id in accepted:
@@ -79,25 +79,27 @@ def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground
     lost.kill()
     shutil.rmtree(lost.data)
     old.rename(lost.data)
-    lost.start()  # the directory that was lost
-    eventually("it is told why", lambda: "rebuilt on another data directory" in lost.log.read_text(), lost)
+    lost.start()  # Start the node on the directory from before the rebuild.
+    eventually(
+        "the node logs why it was rejected", lambda: "rebuilt on another data directory" in lost.log.read_text(), lost
+    )
 
 
-def test_a_node_that_lost_its_log_alone_neither_votes_nor_starts_anew(ground: Sandbox) -> None:
-    """n1 and n2 have accepted what n3 has not seen. Of n2 all is lost but who it is: with n3 it would be a majority."""
-    nodes = n1, n2, n3 = ground.brokers(3, SETTINGS)
+def test_node_that_lost_only_its_log_does_not_start(sandbox: Sandbox) -> None:
+    """Only n1 and n2 have the tasks. n2 loses all but its identity, and must not form a quorum with n3."""
+    nodes = n1, n2, n3 = sandbox.brokers(3, SETTINGS)
     start_all(nodes)
     with Client([n1.address, n2.address]) as client:
         n3.kill()
         accepted = {task.id for task in client.submit_many([TaskSpec("echo")] * 20)}
         n1.kill()
         n2.kill()
-    for folder in ("raft", "store"):
-        shutil.rmtree(n2.data / folder)
+    for directory in ("raft", "store"):
+        shutil.rmtree(n2.data / directory)
     n3.start()
     n2.start()
     assert n2.wait(30) == 1
-    assert "corrupt data in" in n2.tail()
+    assert "missing or empty" in n2.tail()
     n1.start()
     eventually("two of three have a leader", lambda: n1.is_leader() or n3.is_leader(), n1)
     rebuild(n2)

@@ -1,4 +1,4 @@
-"""One node of a cluster gets an older copy of its data directory back, as people do with snapshots of volumes."""
+"""A node's data directory is rolled back to an older copy, as when a volume snapshot is restored."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from tq import Client, TaskSpec
 SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
 
 
-def test_it_cannot_help_to_lose_what_was_accepted(ground: Sandbox) -> None:
-    """Only n1 and n2 accepted the last tasks, and n2 has forgotten them."""
-    n1, n2, n3 = nodes = ground.brokers(3, SETTINGS)
+def test_rolled_back_node_cannot_form_a_quorum(sandbox: Sandbox) -> None:
+    """Only n1 and n2 stored the last tasks, and the rollback removes them from n2."""
+    n1, n2, n3 = nodes = sandbox.brokers(3, SETTINGS)
     start_all(nodes)
-    copy = ground.folder / "copy"
+    copy = sandbox.folder / "copy"
     n2.stop()
     shutil.copytree(n2.data, copy)
     n2.start_ready()
     with Client(n1.address) as client:
-        eventually("all hear each other", lambda: client.cluster_status()["may_lose"] == 1, n1)
+        eventually("all nodes are reachable", lambda: client.cluster_status()["may_lose"] == 1, n1)
     n3.kill()
     with Client([n1.address, n2.address]) as client:
         ids = [task.id for task in client.submit_many([TaskSpec("work") for _ in range(50)])]
@@ -31,7 +31,7 @@ def test_it_cannot_help_to_lose_what_was_accepted(ground: Sandbox) -> None:
     n2.start()
     n3.start()
     with Client(n3.address) as client:
-        eventually("n3 refuses it", lambda: "older copy" in reason(client, "n2"), n3)
+        eventually("n3 rejects n2", lambda: "older copy" in unreachable_reason(client, "n2"), n3)
     assert not n2.is_ready()
     assert not n3.is_ready()
 
@@ -39,10 +39,10 @@ def test_it_cannot_help_to_lose_what_was_accepted(ground: Sandbox) -> None:
     with Client([n1.address, n3.address]) as client:
         assert {client.get(id, linearizable=True).state for id in ids} == {"pending"}
         assert client.cluster_status()["may_lose"] == 0
-        assert "older copy" in reason(client, "n2")
+        assert "older copy" in unreachable_reason(client, "n2")
 
 
-def reason(client: Client, node: str) -> str:
-    """Why it cannot be reached."""
-    nodes = {found["id"]: found for found in client.cluster_status()["nodes"]}
+def unreachable_reason(client: Client, node: str) -> str:
+    """Return the reason that the status gives for an unreachable node."""
+    nodes = {row["id"]: row for row in client.cluster_status()["nodes"]}
     return str(nodes[node].get("reason"))

@@ -1,4 +1,4 @@
-"""A real broker that was once started alone meets the cluster that its configuration lists."""
+"""A broker that once ran as a single node connects to the cluster that its configuration lists."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ def start_alone_once(broker: Broker) -> None:
     file.write_text(listed)
 
 
-def waits(broker: Broker) -> bool:
+def is_waiting(broker: Broker) -> bool:
     return "waits_for" in broker.http("/health/ready")[1]
 
 
-def test_a_node_serves_nobody_while_a_peer_belongs_to_another_cluster() -> None:
-    with Sandbox() as ground:
-        first, tried, _ = ground.brokers(3, {"limits": {"disk_free_min_bytes": 0}})
+def test_node_rejects_clients_while_a_peer_belongs_to_another_cluster() -> None:
+    with Sandbox() as sandbox:
+        first, tried, _ = sandbox.brokers(3, {"limits": {"disk_free_min_bytes": 0}})
         start_alone_once(first)
         start_alone_once(tried)
-        first.start_ready()  # its peers are down, as when it is about to grow
+        first.start_ready()  # The peers are down, as they are just before a cluster grows.
         with Client(first.address) as client:
             id = client.submit("t").id
 
         tried.start()
-        eventually("both nodes wait", lambda: waits(first) and "cannot accept tasks" in tried.tail(), first)
+        eventually("both nodes wait", lambda: is_waiting(first) and "cannot accept tasks" in tried.tail(), first)
         for broker in (first, tried):
             assert not broker.is_ready()
             with Client(broker.address, timeout=0.5) as client, pytest.raises(BrokerUnavailable):

@@ -1,4 +1,4 @@
-"""The secret of the nodes is replaced while their cluster works: docs/configuration.md."""
+"""Rotating the cluster secret without downtime, as described in docs/configuration.md."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from tq import Client
 SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
 
 
-def test_the_nodes_get_another_secret_without_a_stop(ground: Sandbox) -> None:
-    nodes = ground.brokers(3, SETTINGS)
+def test_secret_is_rotated_by_rolling_restarts(sandbox: Sandbox) -> None:
+    nodes = sandbox.brokers(3, SETTINGS)
     start_all(nodes)
-    file = ground.folder / "secret"
+    file = sandbox.folder / "secret"
     old, new = file.read_text(), uuid.uuid4().hex + uuid.uuid4().hex
     with Client(",".join(node.address for node in nodes), timeout=60) as client:
         for secrets in ((old, new), (new, old), (new,)):

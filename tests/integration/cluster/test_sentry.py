@@ -1,4 +1,4 @@
-"""Failures of tasks, as a server of Sentry gets them."""
+"""Task failures as a Sentry server receives them."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tq import Client, Retry
 WAIT_S = 60.0
 
 
-def test_each_failure_is_reported_once_with_its_task(ground: Sandbox, queue: str) -> None:
-    """Wherever it runs; and not what the task gets over by itself."""
-    broker = ground.broker()  # whose leases last: on a slow machine others run a task twice
+def test_each_failure_is_reported_once_with_its_task(sandbox: Sandbox, queue: str) -> None:
+    """This holds in every executor. A failure is not reported if a retry succeeds."""
+    broker = sandbox.broker()  # With short leases, a slow machine could run a task twice.
     broker.start_ready()
     with sentry_server() as sentry, Client(broker.address) as client:
-        worker = ground.worker(
+        worker = sandbox.worker(
             broker,
             "tests.integration.cluster.sentry_tasks",
             "--queues",
@@ -26,38 +26,38 @@ def test_each_failure_is_reported_once_with_its_task(ground: Sandbox, queue: str
             environ={"SENTRY_DSN": sentry.dsn},
         )
         worker.start()
-        names = ["gets-over-it", "thread", "process", "trio", "asyncio"]
+        names = ["recovers", "thread", "process", "trio", "asyncio"]
         twice = Retry(max_attempts=2, backoff_base=0, jitter=0)
         ids = {
             name: client.submit(name, b"{}", queue=queue, content_type="application/json", retry=twice).id
             for name in names
         }
-        ends = {name: client.wait(id, WAIT_S).state for name, id in ids.items()}
-        assert ends == dict.fromkeys(names, "dead") | {"gets-over-it": "completed"}
+        states = {name: client.wait(id, WAIT_S).state for name, id in ids.items()}
+        assert states == dict.fromkeys(names, "dead") | {"recovers": "completed"}
         assert worker.stop() == 0
-        found = [sentry.events.get(timeout=WAIT_S) for _ in names[1:]]
+        events = [sentry.events.get(timeout=WAIT_S) for _ in names[1:]]
         assert sentry.events.empty()
 
-    for event in found:
+    for event in events:
         name = event["transaction"]
         tags = {"task_id": ids[name], "task_type": name, "task_queue": queue, "task_attempt": "2"}
         assert {tag: str(event["tags"][tag]) for tag in tags} == tags
         assert event["exception"]["values"][-1]["value"] == name
         logged = [crumb["message"] for crumb in event["breadcrumbs"]["values"] if crumb.get("category") == "shop"]
         assert logged == [f"before {name}"]
-    assert sorted(event["transaction"] for event in found) == sorted(names[1:])
+    assert sorted(event["transaction"] for event in events) == sorted(names[1:])
 
 
-def test_celerys_tasks_are_reported_by_sentrys_own_integration(ground: Sandbox, queue: str) -> None:
-    """With ``tq worker --celery``, as with Celery's worker."""
+def test_celery_tasks_are_reported_by_the_sentry_celery_integration(sandbox: Sandbox, queue: str) -> None:
+    """``tq worker --celery`` must behave like Celery's worker."""
     module = "tests.integration.cluster.sentry_celery"
-    broker = ground.broker()
+    broker = sandbox.broker()
     broker.start_ready()
     url = f"tq://{broker.address}"
     with sentry_server() as sentry, Celery("caller", broker=url, backend=url, set_as_current=False) as app:
-        words = ["--celery", "--concurrency", "1", "--queues", queue]
+        options = ["--celery", "--concurrency", "1", "--queues", queue]
         environ = {"SENTRY_DSN": sentry.dsn, "BROKER_URL": url}
-        worker = ground.worker(broker, module, *words, path=[ROOT], environ=environ)
+        worker = sandbox.worker(broker, module, *options, path=[ROOT], environ=environ)
         worker.start()
         sent = app.send_task(f"{module}.fail", queue=queue)
         with pytest.raises(ValueError, match="x"):

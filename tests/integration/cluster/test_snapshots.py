@@ -1,6 +1,6 @@
-"""Three real brokers that keep little log: who was away for long gets the state, and nothing is lost by it.
+"""Snapshot transfer between three real brokers that retain a short log.
 
-Sizes are chosen so that what is to be interrupted takes long enough to be met: 40 MiB of state travel in 40 parts.
+The state is 40 MiB, sent in 40 chunks, so that a test has time to interrupt the transfer.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tq.system import RealClock, RealDisk
 
 MIB = 1 << 20
 SETTINGS = {
-    "cluster": {"profile": "default"},  # on a busy machine the fast one changes leaders, which is not the matter here
+    "cluster": {"profile": "default"},  # On a busy machine, the fast profile causes unrelated leader changes.
     "leases": {"lease_ms": 1_500, "heartbeat_ms": 400, "session_ms": 1_500},
     "limits": {"disk_free_min_bytes": 0},
     "storage": {"log_keep_bytes": 1 * MIB},
@@ -28,37 +28,37 @@ SETTINGS = {
 
 
 @pytest.fixture
-def nodes(ground: Sandbox) -> list[Broker]:
-    nodes = ground.brokers(3, SETTINGS)
+def nodes(sandbox: Sandbox) -> list[Broker]:
+    nodes = sandbox.brokers(3, SETTINGS)
     start_all(nodes)
     return nodes
 
 
-def follower_of(nodes: list[Broker]) -> Broker:
-    leader_of(nodes)
+def find_follower(nodes: list[Broker]) -> Broker:
+    wait_for_leader(nodes)
     return next(node for node in nodes if not node.is_leader())
 
 
-def leader_of(nodes: list[Broker]) -> Broker:
-    found: list[Broker] = []
+def wait_for_leader(nodes: list[Broker]) -> Broker:
+    leaders: list[Broker] = []
 
-    def look() -> bool:
-        found[:] = [node for node in nodes if node.alive and node.is_leader()]
-        return len(found) == 1
+    def condition() -> bool:
+        leaders[:] = [node for node in nodes if node.alive and node.is_leader()]
+        return len(leaders) == 1
 
-    eventually("one node leads", look, next(node for node in nodes if node.alive))
-    return found[0]
+    eventually("one node is the leader", condition, next(node for node in nodes if node.alive))
+    return leaders[0]
 
 
-def client_of(nodes: list[Broker]) -> Client:
+def connect(nodes: list[Broker]) -> Client:
     return Client([node.address for node in nodes])
 
 
 def write(client: Client, mib: int) -> int:
-    """Tasks of a MiB each; the index behind them."""
+    """Submit tasks of one MiB each, and return the log index after the last one."""
     for _ in range(mib // 8):
         for item in client.submit_many([TaskSpec(type="echo", payload=os.urandom(MIB)) for _ in range(8)]):
-            assert item.outcome in ("created", "duplicate"), item  # it was sent again to a new leader
+            assert item.outcome in ("created", "duplicate"), item  # A duplicate was resent to a new leader.
     return client.last_index
 
 
@@ -72,29 +72,29 @@ def snapshot_files(node: Broker, suffix: str) -> list[os.DirEntry[str]]:
 
 
 def wait_applied(node: Broker, index: int) -> None:
-    """Until it is ready and has applied it."""
+    """Wait until ``node`` is ready and has applied ``index``."""
 
-    def look() -> bool:
+    def condition() -> bool:
         if not node.is_ready():
             return False
         with Client(node.address) as client:
             return bool(client.stats()["applier"]["applied_index"] >= index)
 
-    eventually(f"{node.name} has applied {index}", look, node)
+    eventually(f"{node.name} has applied {index}", condition, node)
 
 
-def statistics(node: Broker) -> dict[str, int]:
+def snapshot_stats(node: Broker) -> dict[str, int]:
     with Client(node.address) as client:
-        found: dict[str, int] = client.stats()["snapshots"]
-        return found
+        stats: dict[str, int] = client.stats()["snapshots"]
+        return stats
 
 
 class Load:
-    """Submits without pause, from a thread, whatever happens to the nodes. ``ids`` were accepted."""
+    """A thread that submits tasks continuously, through node failures. ``ids`` contains the acknowledged IDs."""
 
     def __init__(self, nodes: list[Broker]) -> None:
         self.ids: list[bytes] = []
-        self._client = client_of(nodes)
+        self._client = connect(nodes)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
@@ -116,28 +116,28 @@ class Load:
         self._client.close()
 
 
-def compare(nodes: list[Broker], load: Load | None = None) -> None:
-    """All nodes hold the same, and all that was accepted."""
-    with client_of(nodes) as client:
+def assert_converged(nodes: list[Broker], load: Load | None = None) -> None:
+    """Check that all nodes have identical state, which includes the accepted tasks."""
+    with connect(nodes) as client:
         for id in load.ids[:: 1 + len(load.ids) // 50] if load is not None else []:
             assert client.get(id).state == "pending"
-    for _ in range(5):  # who stops last may have decided something alone
-        with client_of(nodes) as client:
+    for _ in range(5):  # Retry, because the last node to stop may have applied an extra entry.
+        with connect(nodes) as client:
             index = client.submit("echo", b"the last").id and client.last_index
         for node in nodes:
             wait_applied(node, index)
         for node in nodes:
             node.terminate()
         assert [node.wait(40) for node in nodes] == [0, 0, 0]
-        ends = {state_of(node) for node in nodes}
-        if len({index for index, _ in ends}) == 1:
-            assert len(ends) == 1, "the states of the nodes differ"
+        states = {read_state(node) for node in nodes}
+        if len({index for index, _ in states}) == 1:
+            assert len(states) == 1, "the states of the nodes differ"
             return
         start_all(nodes)
     raise AssertionError("the nodes never stopped at one index")
 
 
-def state_of(node: Broker) -> tuple[int, bytes]:
+def read_state(node: Broker) -> tuple[int, bytes]:
     store = LmdbStore.open(RealDisk(str(node.data)), "store", RealClock())
     try:
         return store.checkpointed_index, state_digest(store.txn)
@@ -146,80 +146,84 @@ def state_of(node: Broker) -> tuple[int, bytes]:
 
 
 @pytest.fixture
-def behind(nodes: list[Broker]) -> Broker:
-    """A node that is down, and needs entries that the others have cut off."""
-    down = follower_of(nodes)
+def lagging(nodes: list[Broker]) -> Broker:
+    """A stopped node that needs log entries which the other nodes have compacted."""
+    down = find_follower(nodes)
     down.kill()
-    had = segments(down)[-1]
+    last_segment = segments(down)[-1]
     others = [node for node in nodes if node is not down]
-    with client_of(others) as client:
+    with connect(others) as client:
         write(client, 40)
     for node in others:
-        eventually("its log is cut", lambda node=node: segments(node)[0] > had, node)  # type: ignore[misc]
+        eventually("the log is compacted", lambda node=node: segments(node)[0] > last_segment, node)  # type: ignore[misc]
     return down
 
 
-def test_a_node_that_was_down_for_long_catches_up_under_load(nodes: list[Broker], behind: Broker) -> None:
+def test_lagging_node_catches_up_under_load(nodes: list[Broker], lagging: Broker) -> None:
     with Load(nodes) as load:
-        eventually("the load runs", lambda: len(load.ids) > 10, leader_of(nodes))
-        behind.start_ready()
-        with client_of(nodes) as client:
+        eventually("the load runs", lambda: len(load.ids) > 10, wait_for_leader(nodes))
+        lagging.start_ready()
+        with connect(nodes) as client:
             index = client.submit("echo", b"to be seen").id and client.last_index
-        with Client(behind.address) as client:
-            assert client.list(min_index=index, limit=1).tasks  # it waits, and is answered by the new state
-        eventually("it has installed one", lambda: statistics(behind)["installed"] == 1, behind)
+        with Client(lagging.address) as client:
+            assert client.list(min_index=index, limit=1).tasks  # The read waits until the snapshot is installed.
+        eventually("the snapshot is installed", lambda: snapshot_stats(lagging)["installed"] == 1, lagging)
         accepted = len(load.ids)
-        eventually("the load goes on", lambda: len(load.ids) > accepted + 10, behind)
-    assert snapshot_files(behind, ".whole") == snapshot_files(behind, ".part") == []
-    compare(nodes, load)
+        eventually("the load continues", lambda: len(load.ids) > accepted + 10, lagging)
+    assert snapshot_files(lagging, ".whole") == snapshot_files(lagging, ".part") == []
+    assert_converged(nodes, load)
     assert all("failed to create a snapshot" not in node.log.read_text() for node in nodes)
 
 
-def test_its_process_dies_while_it_is_sent(nodes: list[Broker], behind: Broker) -> None:
-    behind.start()
+def test_transfer_resumes_after_the_receiver_is_killed(nodes: list[Broker], lagging: Broker) -> None:
+    lagging.start()
     eventually(
-        "some of it is there",
-        lambda: any(part.stat().st_size > 4 * MIB for part in snapshot_files(behind, ".part")),
-        behind,
+        "part of the snapshot has arrived",
+        lambda: any(part.stat().st_size > 4 * MIB for part in snapshot_files(lagging, ".part")),
+        lagging,
     )
-    behind.kill()
-    assert snapshot_files(behind, ".whole") == []
-    assert snapshot_files(behind, ".part") != []
-    leader = leader_of(nodes)
-    behind.start_ready()
-    eventually("it has installed it", lambda: statistics(behind)["installed"] == 1, behind)
-    if leader_of(nodes) is leader:
-        assert leader.log.read_text().count("snapshot ready to send") == 1, "it went on with the same one"
-    compare(nodes)
+    lagging.kill()
+    assert snapshot_files(lagging, ".whole") == []
+    assert snapshot_files(lagging, ".part") != []
+    leader = wait_for_leader(nodes)
+    lagging.start_ready()
+    eventually("the snapshot is installed", lambda: snapshot_stats(lagging)["installed"] == 1, lagging)
+    if wait_for_leader(nodes) is leader:
+        assert leader.log.read_text().count("snapshot ready to send") == 1, (
+            "the transfer must resume with the same snapshot"
+        )
+    assert_converged(nodes)
 
 
-def test_the_leader_dies_while_it_sends(nodes: list[Broker], behind: Broker) -> None:
-    leader = leader_of(nodes)
-    behind.start()
+def test_new_leader_sends_a_snapshot_after_the_sender_is_killed(nodes: list[Broker], lagging: Broker) -> None:
+    leader = wait_for_leader(nodes)
+    lagging.start()
     eventually(
-        "some of it is there",
-        lambda: any(part.stat().st_size > 4 * MIB for part in snapshot_files(behind, ".part")),
-        behind,
+        "part of the snapshot has arrived",
+        lambda: any(part.stat().st_size > 4 * MIB for part in snapshot_files(lagging, ".part")),
+        lagging,
     )
     leader.kill()
     eventually(
-        "another leads and sends its own", lambda: behind.is_ready() and statistics(behind)["installed"] == 1, behind
+        "the new leader's snapshot is installed",
+        lambda: lagging.is_ready() and snapshot_stats(lagging)["installed"] == 1,
+        lagging,
     )
     leader.start_ready()
     assert snapshot_files(leader, ".copy") == []
-    compare(nodes)
+    assert_converged(nodes)
 
 
-def test_its_process_dies_again_and_again_while_it_installs(nodes: list[Broker], behind: Broker) -> None:
+def test_installation_survives_repeated_kills(nodes: list[Broker], lagging: Broker) -> None:
     for _ in range(3):
-        behind.start()
-        eventually("it is whole", lambda: snapshot_files(behind, ".whole") != [], behind)
-        behind.kill()
-        assert snapshot_files(behind, ".whole") != [], "it was too quick for this test"
-    behind.start_ready()
-    with client_of(nodes) as client:
+        lagging.start()
+        eventually("the whole snapshot has arrived", lambda: snapshot_files(lagging, ".whole") != [], lagging)
+        lagging.kill()
+        assert snapshot_files(lagging, ".whole") != [], "the installation finished before the kill"
+    lagging.start_ready()
+    with connect(nodes) as client:
         index = client.submit("echo", b"to be seen").id and client.last_index
-    with Client(behind.address) as client:
+    with Client(lagging.address) as client:
         assert client.list(min_index=index, limit=1).tasks
-    assert snapshot_files(behind, ".whole") == []
-    compare(nodes)
+    assert snapshot_files(lagging, ".whole") == []
+    assert_converged(nodes)

@@ -10,5 +10,5 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", ["tutorial", "tasks", "task-reference", "scheduling", "workflows"])
-def test_the_examples_work(ground: Sandbox, page: str) -> None:
-    follow(ground, ROOT / "docs" / f"{page}.md")
+def test_examples_work(sandbox: Sandbox, page: str) -> None:
+    follow(sandbox, ROOT / "docs" / f"{page}.md")

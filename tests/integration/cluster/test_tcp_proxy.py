@@ -1,3 +1,5 @@
+"""The TCP proxy that injects network faults between nodes."""
+
 from __future__ import annotations
 
 import contextlib
@@ -12,7 +14,7 @@ from cluster.tcp_proxy import TcpProxy
 
 
 class Echo:
-    """Answers each connection with what it sends, and counts them."""
+    """An echo server that counts its connections."""
 
     def __init__(self) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -41,26 +43,26 @@ def echo() -> Iterator[Echo]:
 
 
 @pytest.fixture
-def ways() -> Iterator[TcpProxy]:
-    with TcpProxy() as ways:
-        yield ways
+def proxy() -> Iterator[TcpProxy]:
+    with TcpProxy() as proxy:
+        yield proxy
 
 
-def dial(address: str) -> socket.socket:
+def connect(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     return socket.create_connection((host, int(port)), 10)
 
 
-def ask(connection: socket.socket, data: bytes = b"ping") -> bytes:
+def round_trip(connection: socket.socket, data: bytes = b"ping") -> bytes:
     connection.sendall(data)
-    return hear(connection, len(data))
+    return receive(connection, len(data))
 
 
-def hear(connection: socket.socket, count: int) -> bytes:
-    heard = b""
-    while len(heard) < count and (more := connection.recv(1 << 16)):
-        heard += more
-    return heard
+def receive(connection: socket.socket, count: int) -> bytes:
+    received = b""
+    while len(received) < count and (chunk := connection.recv(1 << 16)):
+        received += chunk
+    return received
 
 
 def is_silent(connection: socket.socket) -> bool:
@@ -74,76 +76,76 @@ def is_silent(connection: socket.socket) -> bool:
     return False
 
 
-def test_carries_bytes_of_any_number(ways: TcpProxy, echo: Echo) -> None:
-    with dial(ways.add("a", "b", echo.address)) as connection:
-        many = bytes(range(256)) * 8_000
-        threading.Thread(target=connection.sendall, args=(many,)).start()
-        assert hear(connection, len(many)) == many
+def test_large_stream_is_forwarded(proxy: TcpProxy, echo: Echo) -> None:
+    with connect(proxy.add("a", "b", echo.address)) as connection:
+        data = bytes(range(256)) * 8_000
+        threading.Thread(target=connection.sendall, args=(data,)).start()
+        assert receive(connection, len(data)) == data
 
 
-def test_the_end_of_either_side_ends_both(ways: TcpProxy, echo: Echo) -> None:
-    connection = dial(ways.add("a", "b", echo.address))
-    assert ask(connection) == b"ping"
+def test_closing_one_side_closes_both(proxy: TcpProxy, echo: Echo) -> None:
+    connection = connect(proxy.add("a", "b", echo.address))
+    assert round_trip(connection) == b"ping"
     connection.shutdown(socket.SHUT_WR)
     assert connection.recv(1) == b""
     connection.close()
 
 
-def test_a_cut_way_holds_back_what_is_there_and_what_comes_until_it_is_healed(ways: TcpProxy, echo: Echo) -> None:
-    address = ways.add("a", "b", echo.address)
-    with dial(address) as old:
-        assert ask(old) == b"ping"
-        ways.cut("a", "b")
+def test_cut_link_delays_data_and_connections_until_it_is_healed(proxy: TcpProxy, echo: Echo) -> None:
+    address = proxy.add("a", "b", echo.address)
+    with connect(address) as old:
+        assert round_trip(old) == b"ping"
+        proxy.cut("a", "b")
         old.sendall(b"late")
-        with dial(address) as new:
+        with connect(address) as new:
             new.sendall(b"new")
             assert is_silent(old)
             assert is_silent(new)
             assert echo.connections == 1
-            ways.heal("a", "b")
-            assert (hear(old, 4), hear(new, 3)) == (b"late", b"new")
+            proxy.heal("a", "b")
+            assert (receive(old, 4), receive(new, 3)) == (b"late", b"new")
 
 
-def test_a_broken_way_loses_its_connections_and_takes_new_ones(ways: TcpProxy, echo: Echo) -> None:
-    address = ways.add("a", "b", echo.address)
-    with dial(address) as old:
-        assert ask(old) == b"ping"
-        ways.reset_connections("a", "b")
+def test_reset_drops_connections_and_accepts_new_ones(proxy: TcpProxy, echo: Echo) -> None:
+    address = proxy.add("a", "b", echo.address)
+    with connect(address) as old:
+        assert round_trip(old) == b"ping"
+        proxy.reset_connections("a", "b")
         with contextlib.suppress(ConnectionResetError):
             assert old.recv(1) == b""
-    with dial(address) as new:
-        assert ask(new) == b"ping"
+    with connect(address) as new:
+        assert round_trip(new) == b"ping"
 
 
-def test_a_slow_way_is_late_and_loses_nothing(ways: TcpProxy, echo: Echo) -> None:
-    with dial(ways.add("a", "b", echo.address)) as connection:
-        ways.slow("a", "b", 0.05)
-        begun = time.monotonic()
-        assert ask(connection) == b"ping"
-        assert time.monotonic() - begun >= 0.1  # there and back
+def test_slow_link_delays_data_without_loss(proxy: TcpProxy, echo: Echo) -> None:
+    with connect(proxy.add("a", "b", echo.address)) as connection:
+        proxy.slow("a", "b", 0.05)
+        started_at = time.monotonic()
+        assert round_trip(connection) == b"ping"
+        assert time.monotonic() - started_at >= 0.1  # The delay applies in both directions.
 
 
-def test_a_node_is_isolated_one_way_or_both(ways: TcpProxy, echo: Echo) -> None:
+def test_node_is_isolated_in_one_or_both_directions(proxy: TcpProxy, echo: Echo) -> None:
     pairs = [("a", "b"), ("b", "a"), ("b", "c"), ("c", "b")]
     with contextlib.ExitStack() as stack:
-        connections = {pair: stack.enter_context(dial(ways.add(*pair, echo.address))) for pair in pairs}
+        connections = {pair: stack.enter_context(connect(proxy.add(*pair, echo.address))) for pair in pairs}
 
         def check(silent: int) -> None:
-            """The first so many are silent, the others answer, however late."""
+            """Check that the first ``silent`` connections are blocked, and that the others respond."""
             for connection in connections.values():
                 connection.sendall(b"x")
-            assert all(hear(connections[pair], 1) == b"x" for pair in pairs[silent:])
+            assert all(receive(connections[pair], 1) == b"x" for pair in pairs[silent:])
             assert all(is_silent(connections[pair]) for pair in pairs[:silent])
 
         check(0)
-        ways.isolate("a", into=False)
+        proxy.isolate("a", into=False)
         check(1)
-        ways.isolate("a")
+        proxy.isolate("a")
         check(2)
-        ways.rejoin("a")
-        assert [hear(connections[pair], 2 - number) for number, pair in enumerate(pairs[:2])] == [b"xx", b"x"]
+        proxy.rejoin("a")
+        assert [receive(connections[pair], 2 - number) for number, pair in enumerate(pairs[:2])] == [b"xx", b"x"]
 
 
-def test_nobody_there_ends_the_connection(ways: TcpProxy) -> None:
-    with dial(ways.add("a", "b", "127.0.0.1:1")) as connection:
+def test_unreachable_target_closes_the_connection(proxy: TcpProxy) -> None:
+    with connect(proxy.add("a", "b", "127.0.0.1:1")) as connection:
         assert connection.recv(1) == b""

@@ -24,21 +24,21 @@ WAIT_S = 60.0
 
 
 def records(file: Path, kind: str) -> list[dict[str, Any]]:
-    found = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
-    return [record for record in found if kind in record]
+    parsed = [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    return [record for record in parsed if kind in record]
 
 
 def events(file: Path) -> list[str]:
     return sorted(record["event"] for record in records(file, "event"))
 
 
-def test_a_restart_a_recycled_child_and_a_crash_lose_nothing(
-    ground: Sandbox, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
+def test_restart_a_recycled_child_and_a_crash_lose_nothing(
+    sandbox: Sandbox, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
 ) -> None:
     file = tmp_path / "telemetry"
     options = ["--queues", queue, "--max-tasks", "1", "--concurrency", "1"]
     environ = {"TELEMETRY_FILE": str(file)}
-    worker = ground.worker(
+    worker = sandbox.worker(
         shared_broker, "tests.integration.cluster.telemetry_tasks", *options, path=[ROOT], environ=environ
     )
     worker.start()
@@ -52,12 +52,12 @@ def test_a_restart_a_recycled_child_and_a_crash_lose_nothing(
 
 
 def test_celery_tasks_report_every_kind_of_failure(
-    ground: Sandbox, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
+    sandbox: Sandbox, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
 ) -> None:
     file, url = tmp_path / "telemetry", f"tq://{shared_broker.address}"
     options = ["--celery", "--queues", queue, "--concurrency", "1", "--name", "mail@%h"]
     environ = {"TELEMETRY_FILE": str(file), "BROKER_URL": url}
-    worker = ground.worker(
+    worker = sandbox.worker(
         shared_broker, "tests.integration.cluster.telemetry_celery", *options, path=[ROOT], environ=environ
     )
     worker.start()
@@ -67,18 +67,18 @@ def test_celery_tasks_report_every_kind_of_failure(
         app.conf.accept_content = ["pickle"]
         client.wait(app.send_task("fail", queue=queue, serializer="pickle").id, WAIT_S)
     assert worker.stop() == 0
-    hard_limit = "celery.worker.request"  # Celery logs it without an exception
+    hard_limit = "celery.worker.request"  # Celery logs a hard time limit without an exception.
     assert events(file) == ["ContentDisallowed", "ValueError", "WorkerLostError", "WorkerLostError", hard_limit]
     assert [span["span"] for span in records(file, "span")] == [f"mail@{socket.gethostname()}"]
 
 
-def test_the_celery_worker_responds_to_pings_while_it_can_run_tasks(
-    ground: Sandbox, shared_broker: Broker, queue: str, tmp_path: Path
+def test_celery_worker_responds_to_pings_while_it_can_run_tasks(
+    sandbox: Sandbox, shared_broker: Broker, queue: str, tmp_path: Path
 ) -> None:
     url, node = f"tq://{shared_broker.address}", f"celery@{socket.gethostname()}"
     options = ["--celery", "--queues", queue, "--concurrency", "1", "--name", "mail"]
     environ = {"TELEMETRY_FILE": str(tmp_path / "telemetry"), "BROKER_URL": url}
-    worker = ground.worker(
+    worker = sandbox.worker(
         shared_broker, "tests.integration.cluster.telemetry_celery", *options, path=[ROOT], environ=environ
     )
     worker.start()
@@ -108,11 +108,11 @@ def test_the_celery_worker_responds_to_pings_while_it_can_run_tasks(
 
 
 @pytest.mark.parametrize("kind", ["celery", "tq"])
-def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: Sandbox, tmp_path: Path) -> None:
+def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, sandbox: Sandbox, tmp_path: Path) -> None:
     if find_spec("opentelemetry.instrumentation") is None and not os.environ.get("CI"):
         pytest.skip("opentelemetry-instrumentation-celery is not installed: run `make install`")
     module, file = "tests.integration.cluster.telemetry_beat", tmp_path / "telemetry"
-    broker = ground.broker(SHORT_LEASES)
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     url, celery = f"tq://{broker.address}", [sys.executable, "-m", "celery", "-A", module]
     with (
@@ -121,16 +121,16 @@ def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: S
         Celery("caller", broker=url, backend=url, set_as_current=False) as app,
     ):
         environ = {"TELEMETRY_FILE": str(file), "BROKER_URL": url, "SENTRY_DSN": sentry.dsn}
-        beat = ground.process("beat", [*celery, "beat", "-S", "tq"], [ROOT], environ)
+        beat = sandbox.process("beat", [*celery, "beat", "-S", "tq"], [ROOT], environ)
         if kind == "celery":
-            worker = ground.process("worker", [*celery, "worker", "-P", "solo"], [ROOT], environ)
+            worker = sandbox.process("worker", [*celery, "worker", "-P", "solo"], [ROOT], environ)
         else:
-            worker = ground.worker(broker, module, "--celery", "--concurrency", "1", path=[ROOT], environ=environ)
+            worker = sandbox.worker(broker, module, "--celery", "--concurrency", "1", path=[ROOT], environ=environ)
         beat.start()
         worker.start()
         eventually("the schedules are stored", lambda: len(client.crons()) == 4, beat)
         beat.kill()  # beat may still be starting, and SIGTERM does not reliably stop it then
-        if kind == "tq":  # first, because the kill loses the spans that the process has buffered
+        if kind == "tq":  # Run this first, because the kill discards the spans that the process has buffered.
             app.AsyncResult(client.run_cron("killed")).get(WAIT_S)
         runs = [client.run_cron(name) for name in ("unmonitored", "succeeds", "succeeds", "fails")]
         results = [app.AsyncResult(id).get(WAIT_S, propagate=False) for id in runs]

@@ -1,4 +1,4 @@
-"""Three real brokers: any one of them may die, and nothing that was accepted is lost or done by half."""
+"""Three real brokers: any one can fail without losing an accepted task or applying a partial change."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ SETTINGS = {
     "leases": {"lease_ms": 1_500, "heartbeat_ms": 400, "session_ms": 1_500},
     "limits": {"disk_free_min_bytes": 0},
 }
-LATE_SECONDS = 2.0  # a call may come back so much behind its time-out, on a busy machine
+LATE_SECONDS = 2.0  # On a busy machine, a call may return this long after its timeout.
 
 
 @attrs.frozen
 class Cluster:
     nodes: list[Broker]
-    ways: TcpProxy
+    proxy: TcpProxy
 
     def restore(self) -> None:
-        """All nodes run and hear each other, and one leads them all."""
-        self.ways.heal_all()
+        """Heal all links, start or resume all nodes, and wait for a leader."""
+        self.proxy.heal_all()
         for node in self.nodes:
             if not node.alive:
                 node.start()
@@ -47,7 +47,7 @@ class Cluster:
             client.list(limit=1, linearizable=True)
 
     def leader(self) -> Broker:
-        return leader_of(self.nodes)
+        return wait_for_leader(self.nodes)
 
     def followers(self) -> list[Broker]:
         leader = self.leader()
@@ -55,19 +55,19 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def made(shared_ground: Sandbox) -> Iterator[Cluster]:
-    with TcpProxy() as ways:
-        cluster = Cluster(shared_ground.brokers(3, SETTINGS, ways.add), ways)
+def shared_cluster(shared_sandbox: Sandbox) -> Iterator[Cluster]:
+    with TcpProxy() as proxy:
+        cluster = Cluster(shared_sandbox.brokers(3, SETTINGS, proxy.add), proxy)
         for node in cluster.nodes:
             node.start()
         yield cluster
 
 
 @pytest.fixture
-def cluster(made: Cluster) -> Cluster:
-    """One for all tests; each gets it whole, and uses a queue of its own."""
-    made.restore()
-    return made
+def cluster(shared_cluster: Cluster) -> Cluster:
+    """The shared cluster, restored to health. Each test uses its own queue."""
+    shared_cluster.restore()
+    return shared_cluster
 
 
 @pytest.fixture
@@ -75,35 +75,35 @@ def nodes(cluster: Cluster) -> list[Broker]:
     return cluster.nodes
 
 
-def leader_of(nodes: list[Broker]) -> Broker:
-    """The one that leads, once one does."""
-    found: list[Broker] = []
+def wait_for_leader(nodes: list[Broker]) -> Broker:
+    """Wait until exactly one node is the leader, and return it."""
+    leaders: list[Broker] = []
 
-    def look() -> bool:
-        found[:] = [node for node in nodes if node.alive and node.is_leader()]
-        return len(found) == 1
+    def condition() -> bool:
+        leaders[:] = [node for node in nodes if node.alive and node.is_leader()]
+        return len(leaders) == 1
 
-    eventually("one node leads", look, next(node for node in nodes if node.alive))
-    return found[0]
+    eventually("one node is the leader", condition, next(node for node in nodes if node.alive))
+    return leaders[0]
 
 
 def addresses(nodes: list[Broker]) -> list[str]:
     return [node.address for node in nodes]
 
 
-def in_time(seconds: float, call: Callable[[], Any]) -> Any:
-    """What the call returns or the TqError it raises, if that came in its time."""
-    begun = time.monotonic()
+def call_within(seconds: float, call: Callable[[], Any]) -> Any:
+    """Return the call's result or its ``TqError``, and check that it took about ``seconds`` at most."""
+    started_at = time.monotonic()
     try:
         return call()
     except TqError as error:
         return error
     finally:
-        assert time.monotonic() - begun < seconds + LATE_SECONDS, "the call hung"
+        assert time.monotonic() - started_at < seconds + LATE_SECONDS, "the call hung"
 
 
 class Background:
-    """A call in a thread; ``result`` waits for it."""
+    """A call that runs in a thread. ``result`` waits for it."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self._call = call
@@ -120,7 +120,7 @@ class Background:
 
     def result(self, seconds: float = 30.0) -> Any:
         self._thread.join(seconds)
-        assert not self._thread.is_alive(), f"not within {seconds:g} s"
+        assert not self._thread.is_alive(), f"the call did not return within {seconds:g} s"
         if self._error is not None:
             raise self._error
         return self._value
@@ -129,7 +129,7 @@ class Background:
 # ---- any node ---------------------------------------------------------------------------------------
 
 
-def test_any_node_takes_work_and_shows_all_of_it(nodes: list[Broker], queue: str) -> None:
+def test_any_node_accepts_and_lists_tasks(nodes: list[Broker], queue: str) -> None:
     clients = [Client(node.address) for node in nodes]
     submitted = [client.submit("echo", b"%d" % number, queue=queue) for number, client in enumerate(clients * 3)]
     index = max(client.last_index for client in clients)
@@ -143,31 +143,31 @@ def test_any_node_takes_work_and_shows_all_of_it(nodes: list[Broker], queue: str
 # ---- a node dies -----------------------------------------------------------------------------------
 
 
-def test_the_leader_dies_and_what_was_accepted_is_done(ground: Sandbox, nodes: list[Broker], queue: str) -> None:
-    worker = ground.worker(",".join(addresses(nodes)), "tq.samples", "--queues", queue, "--concurrency", "20")
+def test_accepted_tasks_complete_after_the_leader_is_killed(sandbox: Sandbox, nodes: list[Broker], queue: str) -> None:
+    worker = sandbox.worker(",".join(addresses(nodes)), "tq.samples", "--queues", queue, "--concurrency", "20")
     worker.start()
     specs = [TaskSpec(type="echo", payload=b"%d" % number, queue=queue) for number in range(600)]
     with Client(addresses(nodes)) as client:
         before = client.submit_many(specs[:300])
-        leader = leader_of(nodes)
+        leader = wait_for_leader(nodes)
         leader.kill()
         after = client.submit_many(specs[300:])
         for number, item in enumerate([*before, *after]):
             assert item.outcome == "created", item
-            ended = client.wait(item.id, timeout=60)
-            assert (ended.state, ended.result) == ("completed", b"%d" % number)
+            info = client.wait(item.id, timeout=60)
+            assert (info.state, info.result) == ("completed", b"%d" % number)
         leader.start_ready()
         eventually("the old leader follows", lambda: leader.is_ready() and not leader.is_leader(), leader)
 
-        def is_whole() -> bool:
-            """Not at once: the others reach it again within a second."""
+        def is_healthy() -> bool:
+            """Return whether all nodes are reachable. Peers can take a second to reconnect."""
             status = client.cluster_status()
             return (status["may_lose"], sum(node["reachable"] for node in status["nodes"])) == (1, 3)
 
-        eventually("all nodes see each other again", is_whole, leader)
+        eventually("all nodes see each other again", is_healthy, leader)
 
 
-def test_a_client_that_knows_one_follower_goes_on_while_the_leader_changes(cluster: Cluster, queue: str) -> None:
+def test_client_with_one_follower_address_survives_a_failover(cluster: Cluster, queue: str) -> None:
     follower = cluster.followers()[0]
     with Client(follower.address) as client:
         items = [client.submit("echo", queue=queue)]
@@ -177,7 +177,7 @@ def test_a_client_that_knows_one_follower_goes_on_while_the_leader_changes(clust
         assert len(client.list(queue=queue, linearizable=True).tasks) == 6
 
 
-def test_a_node_that_was_down_catches_up(cluster: Cluster, queue: str) -> None:
+def test_node_that_was_down_catches_up(cluster: Cluster, queue: str) -> None:
     down = cluster.followers()[0]
     down.kill()
     with Client([node.address for node in cluster.nodes if node is not down]) as client:
@@ -188,74 +188,76 @@ def test_a_node_that_was_down_catches_up(cluster: Cluster, queue: str) -> None:
         assert client.get(items[-1].id, min_index=index).state == "pending"
 
 
-def test_without_a_majority_nothing_is_accepted_no_call_hangs_and_reads_go_on(cluster: Cluster, queue: str) -> None:
+def test_without_a_quorum_writes_fail_in_time_and_local_reads_work(cluster: Cluster, queue: str) -> None:
     with Client(addresses(cluster.nodes)) as client:
-        kept = client.submit("echo", queue=queue)
-        held = client.register_worker(["echo"], [queue])
+        task = client.submit("echo", queue=queue)
+        session = client.register_worker(["echo"], [queue])
         index = client.last_index
-    alone, *others = cluster.nodes
-    with Client(alone.address) as client:
-        client.get(kept.id, min_index=index)  # it has heard of the task
+    survivor, *others = cluster.nodes
+    with Client(survivor.address) as client:
+        client.get(task.id, min_index=index)  # Wait until this node has applied the submission.
         for node in others:
             node.kill()
         calls: dict[str, Callable[[], Any]] = {
             "submit": lambda: client.submit("echo", queue=queue, request_timeout=1),
-            "cancel": lambda: client.cancel(kept.id, timeout=1),
-            "purge": lambda: client.purge(kept.id, timeout=1),
-            "linearizable read": lambda: client.get(kept.id, linearizable=True, timeout=1),
+            "cancel": lambda: client.cancel(task.id, timeout=1),
+            "purge": lambda: client.purge(task.id, timeout=1),
+            "linearizable read": lambda: client.get(task.id, linearizable=True, timeout=1),
             "workers": lambda: client.workers(timeout=1),
             "register": lambda: client.register_worker(["echo"], [queue], timeout=1),
         }
         for name, call in calls.items():
-            assert isinstance(in_time(1, call), TqError), name
-        assert "no quorum" in str(in_time(1, calls["submit"])), "that is why, not that this node does not lead"
-        assert client.get(kept.id).state == "pending"
+            assert isinstance(call_within(1, call), TqError), name
+        assert "no quorum" in str(call_within(1, calls["submit"])), (
+            "the error must name the missing quorum as the cause"
+        )
+        assert client.get(task.id).state == "pending"
         status = client.cluster_status()
         assert [node["reachable"] for node in status["nodes"]] == [True, False, False]
         assert status["may_lose"] == 0
         others[0].start_ready()
         assert client.submit("echo", queue=queue, request_timeout=10).outcome == "created"
-        assert client.get(kept.id, linearizable=True).state == "pending"
-    assert held.id
+        assert client.get(task.id, linearizable=True).state == "pending"
+    assert session.id
 
 
-def test_five_nodes_bear_the_loss_of_two(ground: Sandbox) -> None:
-    nodes = ground.brokers(5, SETTINGS)
+def test_five_nodes_tolerate_two_failures(sandbox: Sandbox) -> None:
+    nodes = sandbox.brokers(5, SETTINGS)
     start_all(nodes)
     with Client(addresses(nodes)) as client:
         first = client.submit("echo")
-        leader = leader_of(nodes)
-        eventually("all see each other", lambda: client.cluster_status()["may_lose"] == 2, leader)
+        leader = wait_for_leader(nodes)
+        eventually("all nodes are reachable", lambda: client.cluster_status()["may_lose"] == 2, leader)
         leader.kill()
         next(node for node in nodes if node.alive).kill()
         second = client.submit("echo", request_timeout=10)
         seen = {task.id for task in client.list(linearizable=True).tasks}
         assert {first.id, second.id} <= seen
         alive = next(node for node in nodes if node.alive)
-        eventually("three see each other", lambda: client.cluster_status()["may_lose"] == 0, alive)
+        eventually("three nodes are reachable", lambda: client.cluster_status()["may_lose"] == 0, alive)
 
 
-def test_a_node_that_waits_for_the_others_says_so_at_once(ground: Sandbox) -> None:
-    nodes = ground.brokers(3, SETTINGS)
+def test_node_reports_the_peers_that_it_is_waiting_for(sandbox: Sandbox) -> None:
+    nodes = sandbox.brokers(3, SETTINGS)
     nodes[0].start()
-    eventually("it answers", lambda: tq("cluster-status", brokers=nodes[0].address).returncode == 0, nodes[0])
-    shown = tq("cluster-status", brokers=nodes[0].address)
-    assert "has not formed" in shown.stderr
-    assert re.search(r"n1 is waiting for n2 \(.*refused\), n3 \(.*refused\) to form the cluster", shown.stderr), (
-        shown.stderr
+    eventually("the node responds", lambda: tq("cluster-status", brokers=nodes[0].address).returncode == 0, nodes[0])
+    status = tq("cluster-status", brokers=nodes[0].address)
+    assert "has not formed" in status.stderr
+    assert re.search(r"n1 is waiting for n2 \(.*refused\), n3 \(.*refused\) to form the cluster", status.stderr), (
+        status.stderr
     )
-    assert "waiting" in shown.stdout
+    assert "waiting" in status.stdout
     assert tq("cluster", "wait-ready", "--within", "1s", brokers=nodes[0].address).returncode == 1
     with Client(nodes[0].address) as client, ThreadPoolExecutor(1) as pool:
         early = pool.submit(client.submit, "echo", b"early")
         for node in nodes[1:]:
             node.start()
-        assert early.result(30).outcome == "created", "it waited until there was a cluster"
+        assert early.result(30).outcome == "created", "the submission must wait until the cluster forms"
 
 
-def test_a_node_with_a_new_disk_is_refused(ground: Sandbox) -> None:
-    """It has forgotten its votes: under its old name it may not come back by itself."""
-    nodes = ground.brokers(3, SETTINGS)
+def test_node_with_an_empty_data_directory_is_rejected(sandbox: Sandbox) -> None:
+    """The node has lost its voting record, so it must not rejoin automatically under its old name."""
+    nodes = sandbox.brokers(3, SETTINGS)
     start_all(nodes)
     wiped = next(node for node in nodes if not node.is_leader())
     wiped.kill()
@@ -263,42 +265,45 @@ def test_a_node_with_a_new_disk_is_refused(ground: Sandbox) -> None:
     wiped.start()
     others = [node for node in nodes if node is not wiped]
     eventually(
-        "it is told why",
+        "the node logs why it was rejected",
         lambda: "cannot rejoin the cluster, because its data directory" in wiped.log.read_text(),
         wiped,
     )
     assert not wiped.is_ready()
-    told = tq("cluster-status", brokers=wiped.address).stderr
-    assert "has not formed" in told
-    assert "cannot rejoin the cluster, because its data directory" in told
+    status = tq("cluster-status", brokers=wiped.address).stderr
+    assert "has not formed" in status
+    assert "cannot rejoin the cluster, because its data directory" in status
     with Client([node.address for node in others]) as client:
         assert client.submit("echo", b"x").outcome == "created"
 
 
-def test_leadership_is_transferred_to_a_node_that_is_named_or_not(cluster: Cluster, queue: str) -> None:
+def test_leadership_is_transferred_with_or_without_a_target(cluster: Cluster, queue: str) -> None:
     with Client(addresses(cluster.nodes)) as client:
         client.submit("echo", b"before", queue=queue)
         for node in cluster.followers():
-            done = tq("cluster", "transfer", node.name, brokers=",".join(addresses(cluster.nodes)))
-            assert (done.returncode, done.stderr.strip()) == (0, f"{node.name} is now the leader")
+            completed = tq("cluster", "transfer", node.name, brokers=",".join(addresses(cluster.nodes)))
+            assert (completed.returncode, completed.stderr.strip()) == (0, f"{node.name} is now the leader")
             assert cluster.leader() is node
             client.submit("echo", b"after", queue=queue)
         before = cluster.leader()
         assert client.transfer_leadership() != before.name
         assert cluster.leader() is not before
-        refused = tq("cluster", "transfer", "n9", brokers=before.address)
-        assert refused.returncode == 2
-        assert "one of the other voters" in refused.stderr
+        rejected = tq("cluster", "transfer", "n9", brokers=before.address)
+        assert rejected.returncode == 2
+        assert "one of the other voters" in rejected.stderr
         assert client.queues()
 
 
-# ---- a node stands still, or is cut off --------------------------------------------------------------
+# ---- a node is paused or partitioned -----------------------------------------------------------------
 
 
-@pytest.mark.parametrize("is_cut", [False, True], ids=["whole", "cut"])
-def test_a_leader_that_stood_still_shows_nothing_old_as_new(cluster: Cluster, queue: str, is_cut: bool) -> None:
-    """Linearizable reads wait in its sockets while others lead and decide. What these have sent waits beside them, or
-    does not reach it: then it believes that it leads when it looks at the reads."""
+@pytest.mark.parametrize("is_cut", [False, True], ids=["connected", "partitioned"])
+def test_resumed_leader_serves_no_stale_linearizable_read(cluster: Cluster, queue: str, is_cut: bool) -> None:
+    """Linearizable reads wait in the paused leader's sockets while a new leader commits a change.
+
+    The new leader's messages either wait there too, or are blocked by a partition. In the second case, the old leader
+    still considers itself the leader when it processes the reads.
+    """
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
     with ExitStack() as stack:
@@ -307,59 +312,63 @@ def test_a_leader_that_stood_still_shows_nothing_old_as_new(cluster: Cluster, qu
         task = client.submit("echo", queue=queue)
         raw = bytes.fromhex(task.id.replace("-", ""))
         if is_cut:
-            cluster.ways.isolate(leader.name)
+            cluster.proxy.isolate(leader.name)
         leader.pause()
-        eventually("another one leads", lambda: any(node.is_leader() for node in others), others[0])
+        eventually("another node is the leader", lambda: any(node.is_leader() for node in others), others[0])
         assert client.cancel(task.id, timeout=10) == "cancelled"
         for wire in wires:
             wire.send(m.GetTask(1, raw, 0, 0, True))
         leader.resume()
         for wire in wires:
-            (answer,) = wire.receive(1)
-            if isinstance(answer, m.GetReply):
-                assert answer.task["state"] == "cancelled"
+            (reply,) = wire.receive(1)
+            if isinstance(reply, m.GetReply):
+                assert reply.task["state"] == "cancelled"
             else:
-                assert isinstance(answer, m.ErrorReply)
-        cluster.ways.rejoin(leader.name)
-        eventually("it follows", lambda: leader.is_ready() and not leader.is_leader(), leader)
+                assert isinstance(reply, m.ErrorReply)
+        cluster.proxy.rejoin(leader.name)
+        eventually("the old leader is a follower", lambda: leader.is_ready() and not leader.is_leader(), leader)
     with Client(leader.address) as client:
         assert client.get(task.id, linearizable=True, timeout=10).state == "cancelled"
 
 
-def test_a_leader_that_is_cut_off_accepts_nothing_and_follows_when_it_is_back(cluster: Cluster, queue: str) -> None:
+def test_partitioned_leader_accepts_nothing_and_rejoins_as_a_follower(cluster: Cluster, queue: str) -> None:
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
     with Client(leader.address) as minority, Client(addresses(others)) as majority:
         before = minority.submit("echo", queue=queue)
-        cluster.ways.isolate(leader.name)
-        refused = in_time(3, lambda: minority.submit("echo", queue=queue, request_timeout=3))
-        assert isinstance(refused, TqError)
-        assert isinstance(in_time(1, lambda: minority.get(before.id, linearizable=True, timeout=1)), TqError)
+        cluster.proxy.isolate(leader.name)
+        rejected = call_within(3, lambda: minority.submit("echo", queue=queue, request_timeout=3))
+        assert isinstance(rejected, TqError)
+        assert isinstance(call_within(1, lambda: minority.get(before.id, linearizable=True, timeout=1)), TqError)
         accepted = majority.submit("echo", queue=queue, request_timeout=10)
         assert not leader.is_leader()
-        cluster.ways.rejoin(leader.name)
-        # What was refused may have been done meanwhile, and nobody may forget what was accepted.
+        cluster.proxy.rejoin(leader.name)
+        # The failed submission may have been committed after all. The accepted tasks must exist.
         seen = {task.id for task in minority.list(queue=queue, linearizable=True, timeout=20).tasks}
         assert {before.id, accepted.id} <= seen
-        eventually("all show the same", lambda: len({shown(node, queue) for node in cluster.nodes}) == 1, leader)
+        eventually(
+            "all nodes list the same tasks",
+            lambda: len({list_task_ids(node, queue) for node in cluster.nodes}) == 1,
+            leader,
+        )
 
 
-def shown(node: Broker, queue: str) -> tuple[str, ...]:
+def list_task_ids(node: Broker, queue: str) -> tuple[str, ...]:
     with Client(node.address) as client:
         return tuple(sorted(task.id for task in client.list(queue=queue, limit=100).tasks))
 
 
-def test_a_client_of_a_node_that_is_cut_off_goes_to_another(cluster: Cluster, queue: str) -> None:
+def test_client_leaves_a_partitioned_node(cluster: Cluster, queue: str) -> None:
     follower = cluster.followers()[0]
     others = [node for node in cluster.nodes if node is not follower]
     with Client(addresses([follower, *others])) as client:
         client.submit("echo", queue=queue)
-        cluster.ways.isolate(follower.name)
+        cluster.proxy.isolate(follower.name)
         assert client.submit("echo", queue=queue, request_timeout=15).outcome == "created"
 
 
-def test_a_client_of_a_leader_that_stands_still_goes_to_another(cluster: Cluster, queue: str) -> None:
-    """Nothing ends its connection: it must find out by itself, and soon."""
+def test_client_leaves_a_paused_leader(cluster: Cluster, queue: str) -> None:
+    """The connection stays open, so the client must detect the failure itself."""
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
     with Client(addresses([leader, *others])) as client:
@@ -368,108 +377,108 @@ def test_a_client_of_a_leader_that_stands_still_goes_to_another(cluster: Cluster
         assert client.submit("echo", queue=queue, request_timeout=8).outcome == "created"
 
 
-def test_a_worker_of_a_leader_that_stands_still_goes_to_another(ground: Sandbox, cluster: Cluster, queue: str) -> None:
+def test_worker_leaves_a_paused_leader(sandbox: Sandbox, cluster: Cluster, queue: str) -> None:
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
-    known = ",".join(addresses([leader, *others]))
-    ground.worker(known, "tq.samples", "--queues", queue).start()
+    brokers = ",".join(addresses([leader, *others]))
+    sandbox.worker(brokers, "tq.samples", "--queues", queue).start()
     with Client(addresses(others)) as client:
         assert client.wait(client.submit("echo", queue=queue).id, 30).state == "completed"
         leader.pause()
-        begun = time.monotonic()
+        started_at = time.monotonic()
         assert client.wait(client.submit("echo", queue=queue).id, 30).state == "completed"
-        assert time.monotonic() - begun < 12
+        assert time.monotonic() - started_at < 12
 
 
-@pytest.mark.parametrize("direction", ["deaf", "mute"])
-def test_a_leader_that_is_deaf_or_mute_is_replaced(cluster: Cluster, queue: str, direction: str) -> None:
+@pytest.mark.parametrize("direction", ["inbound", "outbound"])
+def test_leader_with_a_one_way_partition_is_replaced(cluster: Cluster, queue: str, direction: str) -> None:
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
-    cluster.ways.isolate(leader.name, out=direction == "mute", into=direction == "deaf")
+    cluster.proxy.isolate(leader.name, out=direction == "outbound", into=direction == "inbound")
     with Client(addresses(others)) as client:
         assert client.submit("echo", queue=queue, request_timeout=15).outcome == "created"
 
 
-def test_no_call_hangs_past_its_time_out_when_all_nodes_stand_still(cluster: Cluster, queue: str) -> None:
+def test_calls_time_out_when_all_nodes_are_paused(cluster: Cluster, queue: str) -> None:
     follower = cluster.followers()[0]
-    with Client(addresses(cluster.nodes)) as any_, Client(follower.address) as one:
-        task = any_.submit("echo", queue=queue)
-        one.get(task.id, linearizable=True)  # the node that it is connected to may be a moment behind
+    with Client(addresses(cluster.nodes)) as cluster_client, Client(follower.address) as follower_client:
+        task = cluster_client.submit("echo", queue=queue)
+        follower_client.get(task.id, linearizable=True)  # The follower may lag briefly.
         for node in cluster.nodes:
             node.pause()
-        for client in (any_, one):
+        for client in (cluster_client, follower_client):
             for name, call in {
                 "submit": lambda: client.submit("echo", queue=queue, request_timeout=0.5),  # noqa: B023
                 "get": lambda: client.get(task.id, timeout=0.5),  # noqa: B023
                 "wait": lambda: client.wait(task.id, timeout=0.5),  # noqa: B023
                 "status": lambda: client.cluster_status(timeout=0.5),  # noqa: B023
             }.items():
-                assert isinstance(in_time(0.5, call), TqError), name
+                assert isinstance(call_within(0.5, call), TqError), name
         for node in cluster.nodes:
             node.resume()
-        assert any_.submit("echo", queue=queue, request_timeout=15).outcome == "created"
-        assert one.submit("echo", queue=queue, request_timeout=15).outcome == "created"
+        assert cluster_client.submit("echo", queue=queue, request_timeout=15).outcome == "created"
+        assert follower_client.submit("echo", queue=queue, request_timeout=15).outcome == "created"
 
 
-def test_what_waits_for_a_paused_leader_by_way_of_a_follower_goes_on_with_the_next(
-    cluster: Cluster, queue: str
-) -> None:
-    """The follower's connection to it is not closed: it must not wait for that."""
+def test_claim_forwarded_to_a_paused_leader_moves_to_the_new_leader(cluster: Cluster, queue: str) -> None:
+    """The follower's connection to the paused leader stays open, so the follower must not wait for it to close."""
     leader, follower = cluster.leader(), cluster.followers()[0]
     with Client(follower.address) as client:
         session = client.register_worker(["echo"], [queue])
         parked = Background(lambda: session.claim(wait=20))
-        eventually("the claim is parked", lambda: client.stats()["requests"] > 0 and parked_at(leader) == 1, leader)
+        eventually(
+            "the claim is parked", lambda: client.stats()["requests"] > 0 and count_parked_claims(leader) == 1, leader
+        )
         leader.pause()
-        begun = time.monotonic()
+        started_at = time.monotonic()
         task = client.submit("echo", queue=queue, request_timeout=15)
         (grant,) = parked.result()
-        assert time.monotonic() - begun < 8
+        assert time.monotonic() - started_at < 8
         assert grant.id == task.id
 
 
-def parked_at(node: Broker) -> int:
+def count_parked_claims(node: Broker) -> int:
     with Client(node.address) as client:
         parked: int = client.stats()["claims_parked"]
         return parked
 
 
-# ---- what goes on over a change of leader ------------------------------------------------------------
+# ---- operations that survive a failover --------------------------------------------------------------
 
 
-def test_a_worker_at_a_follower_keeps_its_leases(cluster: Cluster, queue: str) -> None:
+def test_worker_at_a_follower_keeps_its_leases_across_a_failover(cluster: Cluster, queue: str) -> None:
     follower = cluster.followers()[0]
     with Client(follower.address) as client:
         task = client.submit("echo", queue=queue)
         session = client.register_worker(["echo"], [queue])
         (grant,) = session.claim(wait=5)
         cluster.leader().kill()
-        leader = leader_of([node for node in cluster.nodes if node.alive])
-        end = time.monotonic() + 2 * session.lease
+        leader = wait_for_leader([node for node in cluster.nodes if node.alive])
+        deadline = time.monotonic() + 2 * session.lease
 
         def beats_past_two_leases() -> bool:
             assert session.heartbeat(timeout=5).lost == ()
-            return time.monotonic() > end
+            return time.monotonic() > deadline
 
-        eventually("two leases are over", beats_past_two_leases, leader)
+        eventually("two lease periods pass", beats_past_two_leases, leader)
         assert session.complete(grant, b"done") == "applied"
-        ended = client.get(task.id)
-        assert (ended.state, ended.crashes, ended.fence) == ("completed", 0, grant.fence)
+        info = client.get(task.id)
+        assert (info.state, info.crashes, info.fence) == ("completed", 0, grant.fence)
 
 
-def test_waits_events_parked_claims_and_cancels_go_on(cluster: Cluster, queue: str) -> None:
+def test_waits_events_claims_and_cancellations_survive_a_failover(cluster: Cluster, queue: str) -> None:
     follower = cluster.followers()[0]
-    with Client(follower.address) as client, Client(follower.address) as looker:
+    with Client(follower.address) as client, Client(follower.address) as observer:
         task = client.submit("echo", queue=queue)
         running = client.submit("sleep", queue=queue)
-        waited = Background(lambda: looker.wait(task.id, 60))
-        with looker.events(timeout=10) as events:
+        waited = Background(lambda: observer.wait(task.id, 60))
+        with observer.events(timeout=10) as events:
             holder = client.register_worker(["sleep"], [queue])
             (held,) = holder.claim(wait=5)
             assert client.cancel(running.id, grace=60) == "cancelling"
             claimer = client.register_worker(["other"], [queue])
             parked = Background(lambda: claimer.claim(wait=25))
-            eventually("the claim is parked", lambda: parked_at(cluster.leader()) == 1, follower)
+            eventually("the claim is parked", lambda: count_parked_claims(cluster.leader()) == 1, follower)
 
             cluster.leader().kill()
 
@@ -479,8 +488,8 @@ def test_waits_events_parked_claims_and_cancels_go_on(cluster: Cluster, queue: s
             assert [cancel.id for cancel in holder.heartbeat(timeout=10).cancel] == [running.id]
             assert holder.cancelled(held) == "applied"
             worker = client.register_worker(["echo"], [queue])
-            (mine,) = worker.claim(wait=5)
-            assert worker.complete(mine, b"done") == "applied"
+            (echo_grant,) = worker.claim(wait=5)
+            assert worker.complete(echo_grant, b"done") == "applied"
             assert waited.result().state == "completed"
             seen = []
             for event in events:

@@ -1,5 +1,4 @@
-"""Three real brokers over TLS, for each other and for clients; one that has another signer's
-certificate; new files while it runs."""
+"""Three real brokers with TLS for peers and clients: an untrusted certificate, and reloading certificates."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}
 
 
 def issue(signer: Signer, folder: Path, name: str) -> dict[str, str]:
-    """The [tls] section of a node, always with the same names of files."""
+    """Issue a certificate and return the node's ``[tls]`` section. Reissuing overwrites the same files."""
     files = {"ca_file": str(folder / f"{name}-ca"), "cert_file": str(folder / f"{name}-cert"), "key_file": str(folder / f"{name}-key")}  # fmt: skip
     for source, file in zip((signer.ca_file, *signer.pair("127.0.0.1")), files.values(), strict=True):
         shutil.copy(source, file)
@@ -29,18 +28,20 @@ def may_lose(node: Broker, signer: Signer) -> int:
         return int(wire.receive(1)[0].status["may_lose"])
 
 
-def test_nodes_and_clients_talk_over_tls_and_nodes_take_no_stranger(ground: Sandbox) -> None:
-    ours, strange = Signer(ground.folder, "ours"), Signer(ground.folder, "strange")
-    nodes = ground.brokers(3, SETTINGS)
-    for node, signer in zip(nodes, (ours, ours, strange), strict=True):
-        config = ground.folder / f"{node.name}.toml"
-        lines = "".join(f'{key} = "{value}"\n' for key, value in issue(signer, ground.folder, node.name).items())
+def test_untrusted_node_is_rejected_until_its_certificate_is_replaced(sandbox: Sandbox) -> None:
+    trusted, untrusted = Signer(sandbox.folder, "ours"), Signer(sandbox.folder, "strange")
+    nodes = sandbox.brokers(3, SETTINGS)
+    for node, signer in zip(nodes, (trusted, trusted, untrusted), strict=True):
+        config = sandbox.folder / f"{node.name}.toml"
+        lines = "".join(f'{key} = "{value}"\n' for key, value in issue(signer, sandbox.folder, node.name).items())
         config.write_text(config.read_text() + f"[tls]\n{lines}")
         node.start()
-    eventually("the third is a stranger", lambda: "certificate" in nodes[0].log.read_text().lower(), nodes[0])
+    eventually(
+        "the third node's certificate is rejected", lambda: "certificate" in nodes[0].log.read_text().lower(), nodes[0]
+    )
     assert not any(node.is_ready() for node in nodes)
-    issue(ours, ground.folder, "n3")
+    issue(trusted, sandbox.folder, "n3")
     os.kill(nodes[2].pid, signal.SIGHUP)
     for node in nodes:
         node.wait_ready()
-    eventually("all see each other", lambda: may_lose(nodes[2], ours) == 1, nodes[2])
+    eventually("all nodes are reachable", lambda: may_lose(nodes[2], trusted) == 1, nodes[2])

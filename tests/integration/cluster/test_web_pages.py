@@ -23,46 +23,46 @@ from tq.client.operations.streams import Part, encode_part
 from tq.model import step_record
 from tq.protocol import messages as m
 
-ALONE = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
-"""A browser that asks for nothing by itself."""
+BROWSER_FLAGS = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
+"""Flags that stop the browser from making its own network requests."""
 HOSTILE = '<img src=x onerror="document.title=1"><script>document.title=2</script>'
 SCREENS = ["/", "/queues", "/tasks", "/failures", "/crons", "/workers", "/cluster", "/keys", "/audit"]
 
 
 @pytest.fixture(scope="module")
-def web(shared_ground: Sandbox, shared_broker: Broker) -> WebServer:
-    shared_ground.worker(shared_broker, "tq.samples").start()
-    return start_web_server(shared_ground, shared_broker)
+def web(shared_sandbox: Sandbox, shared_broker: Broker) -> WebServer:
+    shared_sandbox.worker(shared_broker, "tq.samples").start()
+    return start_web_server(shared_sandbox, shared_broker)
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
     chromium = program("chromium", "chromium-browser", "google-chrome")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=chromium, args=ALONE)
+        browser = playwright.chromium.launch(executable_path=chromium, args=BROWSER_FLAGS)
         yield browser
         browser.close()
 
 
 @pytest.fixture(scope="module")
 def tab(browser: Any, web: WebServer) -> tuple[Page, list[str]]:
-    """And what went wrong in it. To open one takes longer than most tests."""
-    page, wrong = browser.new_page(base_url=f"http://{web.address}"), []
-    page.on("request", lambda request: request.url.startswith(f"http://{web.address}/") or wrong.append(request.url))
-    page.on("pageerror", lambda error: wrong.append(str(error)))
-    page.on("console", lambda message: message.type == "error" and wrong.append(message.text))
-    return page, wrong
+    """A shared browser tab and the errors that it has seen. Opening a tab takes longer than most tests."""
+    page, errors = browser.new_page(base_url=f"http://{web.address}"), []
+    page.on("request", lambda request: request.url.startswith(f"http://{web.address}/") or errors.append(request.url))
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on("console", lambda message: message.type == "error" and errors.append(message.text))
+    return page, errors
 
 
 @pytest.fixture
 def page(tab: tuple[Page, list[str]]) -> Iterator[Page]:
-    """Fails if anything is asked of another host, or goes wrong in a script."""
-    page, wrong = tab
-    wrong.clear()
+    """The shared tab. The test fails if a page makes a request to another host, or if a script reports an error."""
+    page, errors = tab
+    errors.clear()
     page.set_viewport_size({"width": 1280, "height": 720})
     yield page
     page.goto("about:blank")  # Stop the automatic refresh.
-    assert wrong == []
+    assert errors == []
 
 
 @pytest.mark.parametrize("path", SCREENS)
@@ -79,10 +79,10 @@ OUTSIDE: Any = """width => [...document.querySelectorAll("main :is(button, a, td
     .filter(part => part.getBoundingClientRect().right > width + 1).map(part => part.textContent)"""
 
 
-def test_long_names_keep_controls_in_the_viewport(browser: Any, ground: Sandbox) -> None:
-    broker = ground.broker()
+def test_long_names_keep_controls_in_the_viewport(browser: Any, sandbox: Sandbox) -> None:
+    broker = sandbox.broker()
     broker.start_ready()
-    web = start_web_server(ground, broker)
+    web = start_web_server(sandbox, broker)
     name = f"{7:0128}"
     page = browser.new_page(base_url=f"http://{web.address}")
     with Client(web.brokers) as client:
@@ -130,10 +130,10 @@ def test_pages_work_without_javascript(browser: Any, web: WebServer, queue: str)
 def test_user_data_is_escaped(page: Page, web: WebServer, queue: str) -> None:
     """Names, payloads, errors and reasons are escaped on every page that shows them."""
     hostile = HOSTILE[:100]
-    named = quote(hostile, safe="")
+    encoded = quote(hostile, safe="")
     id = web.submit(HOSTILE, hostile, payload=HOSTILE, tags=[HOSTILE], headers={HOSTILE: HOSTILE})
-    web.request("POST", f"/queues/~/pause?name={named}", {"reason": HOSTILE})
-    web.request("PUT", f"/crons/~?name={named}", {"expression": "@yearly", "task": {"type": HOSTILE}})
+    web.request("POST", f"/queues/~/pause?name={encoded}", {"reason": HOSTILE})
+    web.request("PUT", f"/crons/~?name={encoded}", {"expression": "@yearly", "task": {"type": HOSTILE}})
     key = web.request("POST", "/keys", {"name": hostile}).json["id"]
     failed = web.submit(HOSTILE, queue)
     session = web.request("POST", "/sessions", {"types": [HOSTILE], "queues": [queue], "name": HOSTILE}).json["id"]
@@ -141,20 +141,20 @@ def test_user_data_is_escaped(page: Page, web: WebServer, queue: str) -> None:
     outcome = {"id": failed, "fence": grant["fence"], "outcome": "failed", "error": HOSTILE, "permanent": True}
     assert web.request("POST", f"/sessions/{session}/results", {"results": [outcome]}).json["items"] == ["applied"]
 
-    def look(path: str) -> str:
+    def open_page(path: str) -> str:
         page.goto(path)
         assert page.locator("main img, main script").count() == 0, path
         assert page.title() not in ("1", "2"), path
         return page.inner_text("main")
 
     for path in ["/workers", *SCREENS]:  # Data from other tests may push this test's data off these pages.
-        look(path)
+        open_page(path)
     of_type = f"type={quote(HOSTILE)}"
-    for path in [f"/tasks/{id}", f"/tasks/{failed}", f"/queues/~?name={named}", f"/tasks?{of_type}", f"/bulk/retry_tasks?{of_type}", "/crons", "/keys"]:  # fmt: skip
-        assert "<img src=x" in look(path), path
-    eventually("failures are counted anew", lambda: "<img src=x" in look("/failures"), web.process)
-    nothing = web.request("GET", f"//search?q={quote(HOSTILE)}x")
-    assert (nothing.status, b"<img" in nothing.body) == (404, False)
+    for path in [f"/tasks/{id}", f"/tasks/{failed}", f"/queues/~?name={encoded}", f"/tasks?{of_type}", f"/bulk/retry_tasks?{of_type}", "/crons", "/keys"]:  # fmt: skip
+        assert "<img src=x" in open_page(path), path
+    eventually("the failure list is refreshed", lambda: "<img src=x" in open_page("/failures"), web.process)
+    not_found = web.request("GET", f"//search?q={quote(HOSTILE)}x")
+    assert (not_found.status, b"<img" in not_found.body) == (404, False)
     assert web.request("GET", f"/tasks/{id}").json["payload"] == HOSTILE
     assert web.request("DELETE", f"/keys/{key}").status == 200
 
@@ -174,14 +174,14 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
         step_record.encode_result(b"e" * 16, "think", 7, "application/json", f'"{long}"'.encode()),
         step_record.encode_tasks(b"f" * 16, "delivered", [UUID(child).bytes], 0, is_open=True),
     ]
-    items = [[UUID(id).bytes, int(grant["fence"]), at, row, None, False] for at, row in enumerate(rows)]
+    items = [[UUID(id).bytes, int(grant["fence"]), index, row, None, False] for index, row in enumerate(rows)]
     with Wire(web.brokers) as wire:
         wire.send(m.Remember(1, UUID(session).bytes, items))
         assert wire.receive(1)[0].items == [0] * len(rows)
     page.set_viewport_size({"width": width, "height": 800})
     page.goto(f"/tasks/{id}")
-    shown = page.locator(".steps tbody tr")
-    assert [text.split()[0] for text in shown.all_inner_texts()] == [
+    step_rows = page.locator(".steps tbody tr")
+    assert [text.split()[0] for text in step_rows.all_inner_texts()] == [
         "charge",
         long,
         "allowed",
@@ -189,8 +189,8 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
         "think",
         "delivered",
     ]
-    for at, word in enumerate(["receipt", "shop.Away", "pending", "resumes in 2 days", "x" * 70, "timed out"]):
-        assert word in " ".join(shown.nth(at).inner_text().replace("\xa0", " ").split())
+    for index, fragment in enumerate(["receipt", "shop.Away", "pending", "resumes in 2 days", "x" * 70, "timed out"]):
+        assert fragment in " ".join(step_rows.nth(index).inner_text().replace("\xa0", " ").split())
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     assert page.locator("main img").count() == 0
     page.get_by_role("link", name="allowed").click()
@@ -204,7 +204,7 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.get_by_role("button", name="Run again from here").nth(3).click()
     assert "new task" in page.inner_text("main .said")
-    assert [text.split()[0] for text in shown.all_inner_texts()] == ["charge", long, "allowed"]
+    assert [text.split()[0] for text in step_rows.all_inner_texts()] == ["charge", long, "allowed"]
     page.get_by_role("link", name=id).click()
     assert page.url.endswith(f"/tasks/{id}")
 
@@ -213,8 +213,8 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
 def test_promise_is_completed_on_its_page(page: Page, web: WebServer, queue: str, width: int) -> None:
     page.set_viewport_size({"width": width, "height": 800})
 
-    def ask(question: str, schema: Any) -> str:
-        """Returns its id, when its page is shown."""
+    def create_promise(question: str, schema: Any) -> str:
+        """Create a promise, open its page, and return its ID."""
         about = {"payload": {"question": question}, "headers": {"tq-answer": json.dumps(schema)}, "promise": True}
         id = web.submit("allowed", queue, **about)
         page.goto(f"/tasks?queue={queue}&state=waiting")
@@ -223,12 +223,14 @@ def test_promise_is_completed_on_its_page(page: Page, web: WebServer, queue: str
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         return id
 
-    id = ask("May I?", {"type": "boolean"})
+    id = create_promise("May I?", {"type": "boolean"})
     page.get_by_role("button", name="No", exact=True).click()
     assert page.inner_text(".said") == "Promise completed."
     assert web.request("GET", f"/tasks/{id}/result").json is False
     text, number = {"type": "string"}, {"type": "integer"}
-    id = ask(HOSTILE, {"type": "object", "properties": {"by": text, "parts": number}, "required": ["by", "parts"]})
+    id = create_promise(
+        HOSTILE, {"type": "object", "properties": {"by": text, "parts": number}, "required": ["by", "parts"]}
+    )
     page.get_by_label("by").fill("ana")
     page.get_by_label("parts").fill("2")
     page.get_by_role("button", name="Complete promise").click()
@@ -242,19 +244,19 @@ def test_partial_results_are_streamed_on_request(page: Page, web: WebServer, sha
     with page.expect_response("**/stream"):
         page.get_by_text("Stream partial results").click()
     with Client(shared_broker.address) as client:
-        words = [
+        parts = [
             encode_part(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})
         ]
-        client.tell([(queue, id, word) for word in words[:2]])
+        client.tell([(queue, id, part) for part in parts[:2]])
         expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
         session = client.register_worker(["t"], queues=[queue])
         session.fail(*session.claim(wait=30), "once")
         page.locator("[data-live=history]").wait_for()  # The page's main element has been replaced.
-        client.tell([(queue, id, words[2])])
+        client.tell([(queue, id, parts[2])])
         expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
 
 
-def test_a_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -> None:
+def test_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -> None:
     web.submit("t", queue)
     page.goto(f"/queues/{queue}")
     page.get_by_label("Reason").fill("provider is down")
@@ -293,7 +295,7 @@ def test_bulk_operation_has_a_progress_page(page: Page, web: WebServer, queue: s
     assert queue in page.inner_text("main tbody tr:first-child")
 
 
-def test_a_task_runs_again_with_other_arguments(page: Page, web: WebServer) -> None:
+def test_task_runs_again_with_other_arguments(page: Page, web: WebServer) -> None:
     id = web.submit("echo", "default", payload={"n": 1})
     assert web.request("GET", f"/tasks/{id}?wait=20").json["state"] == "completed"
     page.goto(f"/tasks/{id}")
@@ -340,25 +342,25 @@ def test_rerun_submits_the_same_bytes_once(page: Page, web: WebServer, payload: 
     )
     assert second.headers["location"] == f"/tasks/{again}"
     raw = web.request("GET", f"/tasks/{again}").json
-    found = raw.get("payload_base64")
+    encoded = raw.get("payload_base64")
     assert (raw["content_type"], raw["timeout"], raw["headers"]) == (content_type, 7, {"a": "Ü"})
     with Client(web.brokers) as client:
-        assert client.get(again).payload == payload, found
+        assert client.get(again).payload == payload, encoded
 
 
 def test_double_click_still_shows_the_new_key(web: WebServer, queue: str) -> None:
     (key,) = re.findall(r'name="key" value="(tq_\w+)"', web.request("GET", "//keys").body.decode())
     for _ in range(2):
-        made = web.request("POST", "//keys", body=f"name={queue}&role=viewer&key={key}".encode())
-        assert f'<code class="secret">{key}</code>' in made.body.decode()
-    assert [one["name"] for one in web.request("GET", "/keys").json["items"]].count(queue) == 1
+        response = web.request("POST", "//keys", body=f"name={queue}&role=viewer&key={key}".encode())
+        assert f'<code class="secret">{key}</code>' in response.body.decode()
+    assert [row["name"] for row in web.request("GET", "/keys").json["items"]].count(queue) == 1
 
 
-def test_a_task_is_found_by_an_argument(page: Page, web: WebServer, queue: str) -> None:
+def test_task_is_found_by_an_argument(page: Page, web: WebServer, queue: str) -> None:
     id = web.submit("shop.bill", queue, payload={"customer": "Ana Ñuñez", "lines": 3})
-    nothing = web.request("GET", f"//search?q={quote('ana Ñ')}")
-    assert nothing.status == 404
-    (link,) = re.findall(rb'href="(/tasks\?payload=.*?)"', nothing.body)
+    not_found = web.request("GET", f"//search?q={quote('ana Ñ')}")
+    assert not_found.status == 404
+    (link,) = re.findall(rb'href="(/tasks\?payload=.*?)"', not_found.body)
     page.goto(link.decode())
     assert page.locator("tbody tr").count() == 1
     assert "customer='Ana Ñuñez', lines=3" in page.inner_text("tbody")
@@ -379,15 +381,15 @@ def test_celery_task_shows_its_arguments_and_runs_again(page: Page, web: WebServ
     assert not page.url.endswith(id)
 
 
-def test_a_key_that_is_pasted_into_the_search_is_not_shown(web: WebServer, queue: str) -> None:
+def test_key_that_is_pasted_into_the_search_is_not_shown(web: WebServer, queue: str) -> None:
     key = web.request("POST", "/keys", {"name": queue, "role": "viewer"}).json["key"]
     for path in (f"//search?q={key}", f"//tasks?type={key}", f"//queues/{key}", f"//{key}"):
-        answer = web.request("GET", path, Accept="text/html")
-        assert (answer.status >= 400, key in answer.body.decode()) == (True, False), path
+        response = web.request("GET", path, Accept="text/html")
+        assert (response.status >= 400, key in response.body.decode()) == (True, False), path
     assert b"tq keys revoke" in web.request("GET", f"//search?q={key}").body
 
 
-def test_the_example_in_javascript_works_in_its_console(page: Page, web: WebServer) -> None:
+def test_javascript_example_works_in_the_browser_console(page: Page, web: WebServer) -> None:
     (example,) = re.findall(r"^```js\n(.*?)^```$", (ROOT / "docs" / "http.md").read_text(), re.MULTILINE | re.DOTALL)
     page.goto("/")
     text = example.replace("127.0.0.1:8080", web.address).replace("console.log", "return ")
@@ -419,12 +421,12 @@ def test_focused_row_keeps_the_focus_on_refresh(page: Page, web: WebServer, queu
     assert page.evaluate("document.activeElement.textContent") == queue
 
 
-def test_new_user_diagnoses_and_fixes_problems(browser: Any, ground: Sandbox) -> None:
+def test_new_user_diagnoses_and_fixes_problems(browser: Any, sandbox: Sandbox) -> None:
     """Using only clicks, find out why a task is blocked, retry dead tasks, and find the leader of three nodes."""
-    nodes = ground.brokers(3)
+    nodes = sandbox.brokers(3)
     start_all(nodes)
-    ground.worker(nodes[0], "tq.samples").start()
-    web = start_web_server(ground, nodes[0])
+    sandbox.worker(nodes[0], "tq.samples").start()
+    web = start_web_server(sandbox, nodes[0])
     failed = [web.submit("fail", "default", payload_base64="ZmF0YWw6IG5v") for _ in range(3)]
     web.submit("label", "print")
     for id in failed:
@@ -455,15 +457,15 @@ def test_new_user_diagnoses_and_fixes_problems(browser: Any, ground: Sandbox) ->
     context.close()
 
 
-def test_sign_in_with_an_api_key(browser: Any, ground: Sandbox) -> None:
-    admin = ground.folder / "admin.key"
+def test_sign_in_with_an_api_key(browser: Any, sandbox: Sandbox) -> None:
+    admin = sandbox.folder / "admin.key"
     assert tq("keys", "new", str(admin)).returncode == 0
-    broker = ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
+    broker = sandbox.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
     broker.start()
     key = admin.read_text().strip()
-    web = start_web_server(ground, broker)
+    web = start_web_server(sandbox, broker)
     bearer = {"Authorization": f"Bearer {key}"}
-    eventually("it leads", lambda: web.request("GET", "/queues", **bearer).status == 200, broker)
+    eventually("the broker is the leader", lambda: web.request("GET", "/queues", **bearer).status == 200, broker)
     viewer = web.request("POST", "/keys", {"name": "ro", "role": "viewer"}, **bearer).json["key"]
     context = browser.new_context(base_url=f"http://{web.address}")
     page = context.new_page()
@@ -474,7 +476,7 @@ def test_sign_in_with_an_api_key(browser: Any, ground: Sandbox) -> None:
     page.get_by_label("Key").fill(viewer)
     page.get_by_role("button", name="Sign in").click()
     page.wait_for_url("**/queues/mail")
-    assert page.get_by_role("button", name="Pause").count() == 0, "what the key may not do is not offered"
+    assert page.get_by_role("button", name="Pause").count() == 0, "forbidden actions must be hidden"
     assert page.get_by_role("link", name="Keys").count() == 0
     (cookie,) = [cookie for cookie in context.cookies() if cookie["name"].startswith("tq_")]
     assert cookie["httpOnly"]

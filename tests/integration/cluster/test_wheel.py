@@ -1,4 +1,4 @@
-"""What is installed from a wheel works without a clone."""
+"""The wheel's contents, and its use without a checkout."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ ROOT = Path(__file__).parents[3]
 IMPORT_ALL = """
 import pkgutil, tq
 assert "site-packages" in tq.__file__, tq.__file__
-apart = ("tq.contrib.", "tq.testing.plugin")  # for who has the libraries
+optional = ("tq.contrib.", "tq.testing.plugin")  # These need optional dependencies.
 for module in pkgutil.walk_packages(tq.__path__, "tq."):
-    if not module.name.startswith(apart):
+    if not module.name.startswith(optional):
         __import__(module.name)
 """
 
 
 def run(*command: str | Path, cwd: Path) -> str:
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+    completed = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120, check=False)
+    assert completed.returncode == 0, f"{command}\n{completed.stdout}\n{completed.stderr}"
+    return completed.stdout
 
 
 @pytest.fixture(scope="module")
@@ -46,13 +46,13 @@ def commit_of(wheel: Path) -> str:
     return zipfile.ZipFile(wheel).read("tq/revision.txt").decode().strip()
 
 
-def test_it_has_the_product_and_its_licence_alone(wheel: Path) -> None:
+def test_wheel_contains_only_the_package_and_its_license(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
     assert any(name.endswith("licenses/LICENSE") for name in names)
     assert {name.split("/")[0].split("-")[0] for name in names} == {"tq"}
 
 
-def test_it_says_its_commit_also_by_way_of_a_source_archive(wheel: Path, tmp_path: Path) -> None:
+def test_wheel_records_its_commit_even_when_built_from_an_sdist(wheel: Path, tmp_path: Path) -> None:
     assert commit_of(wheel) == (revision() or "$Format:%H$")
     with tarfile.open(build("sdist", ROOT, tmp_path / "sdist")) as archive:
         unpack_all(archive, tmp_path / "sources")
@@ -60,8 +60,8 @@ def test_it_says_its_commit_also_by_way_of_a_source_archive(wheel: Path, tmp_pat
     assert commit_of(build("wheel", sources, tmp_path / "again")) == commit_of(wheel)
 
 
-def test_it_works_where_nothing_else_is(wheel: Path, tmp_path: Path) -> None:
-    """The libraries are those of this environment, so that nothing is fetched."""
+def test_installed_wheel_works_without_the_sources(wheel: Path, tmp_path: Path) -> None:
+    """The new environment reuses this environment's dependencies, so that nothing is downloaded."""
     run(sys.executable, "-m", "venv", "--without-pip", "env", cwd=tmp_path)
     python = tmp_path / "env" / "bin" / "python"
     packages = next((tmp_path / "env").glob("lib/python*/site-packages"))

@@ -1,4 +1,4 @@
-"""Workers that begin anew, and what they make before they begin: with real processes and a real broker."""
+"""Worker recycling, reloading, resources and queue order, with real processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.client.sync_client import Client
 ROOT = Path(__file__).parents[3]
 WAIT_S = 60.0
 
-HEAD = """
+MODULE_PRELUDE = """
 import os, signal, time
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -31,10 +31,10 @@ def log(text):
 
 
 @attrs.define
-class Field:
-    """A broker that runs, a queue for this test alone, and a module of a user's that the test writes."""
+class WorkerRig:
+    """A running broker, a queue for one test, and a directory for the user module that the test writes."""
 
-    ground: Sandbox
+    sandbox: Sandbox
     broker: Broker
     client: Client
     queue: str
@@ -42,14 +42,14 @@ class Field:
     started: list[Process] = attrs.field(factory=list)
 
     def write(self, text: str, name: str = "mine.py") -> None:
-        (self.folder / name).write_text(HEAD + textwrap.dedent(text))
+        (self.folder / name).write_text(MODULE_PRELUDE + textwrap.dedent(text))
 
     def worker(self, *arguments: str, name: str = "worker", module: str = "mine") -> Process:
         environ = {"PYTHONDONTWRITEBYTECODE": "1"}
         name = f"{self.queue}-{name}"
-        given = ["--name", name, "--queues", self.queue, *arguments]
+        options = ["--name", name, "--queues", self.queue, *arguments]
         path = [self.folder, ROOT]
-        worker = self.ground.worker(self.broker, module, *given, name=name, path=path, environ=environ)
+        worker = self.sandbox.worker(self.broker, module, *options, name=name, path=path, environ=environ)
         worker.start()
         self.started.append(worker)
         return worker
@@ -71,73 +71,73 @@ class Field:
 
 
 @pytest.fixture
-def field(shared_ground: Sandbox, shared_broker: Broker, client: Client, queue: str) -> Iterator[Field]:
-    folder = shared_ground.folder / queue
+def rig(shared_sandbox: Sandbox, shared_broker: Broker, client: Client, queue: str) -> Iterator[WorkerRig]:
+    folder = shared_sandbox.folder / queue
     folder.mkdir()
-    field = Field(shared_ground, shared_broker, client, queue, folder)
-    yield field
-    for worker in field.started:
+    rig = WorkerRig(shared_sandbox, shared_broker, client, queue, folder)
+    yield rig
+    for worker in rig.started:
         worker.kill_group()
 
 
 # ---- recycling -------------------------------------------------------------------------------------------
 
 
-def test_a_worker_begins_anew_after_so_many_tasks_in_the_same_process_and_loses_none(field: Field) -> None:
-    field.write("""
+def test_max_tasks_restarts_the_worker_in_place_without_losing_tasks(rig: WorkerRig) -> None:
+    rig.write("""
         HANDLERS = Handlers()
-        LIFE = os.urandom(4).hex()
-        def handler(payload, ctx): return f"{os.getpid()} {LIFE}".encode()
+        GENERATION = os.urandom(4).hex()
+        def handler(payload, ctx): return f"{os.getpid()} {GENERATION}".encode()
         async def coroutine(payload, ctx): return handler(payload, ctx)
         HANDLERS.register("thread", handler)
         HANDLERS.register("async", coroutine)
         HANDLERS.register("asyncio", coroutine, executor="asyncio")
     """)
-    worker = field.worker("--max-tasks", "20")
-    ids = [id for name in ("thread", "async", "asyncio") for id in field.submit(name, 20)]
-    said = [result.decode().split() for result in field.results(ids)]
-    assert {int(pid) for pid, _life in said} == {worker.pid}
-    lives = [life for _pid, life in said]
-    assert len(set(lives)) >= 3
-    assert max(map(lives.count, lives)) <= 20 + 4, "those that ran when the limit was reached end, too"
-    assert worker.stop() in (0, -signal.SIGTERM), "one that begins just then knows no signal yet, and holds nothing"
-    assert [worker for worker in field.client.workers() if worker.name.startswith(field.queue)] == []
+    worker = rig.worker("--max-tasks", "20")
+    ids = [id for name in ("thread", "async", "asyncio") for id in rig.submit(name, 20)]
+    rows = [result.decode().split() for result in rig.results(ids)]
+    assert {int(pid) for pid, _generation in rows} == {worker.pid}
+    generations = [generation for _pid, generation in rows]
+    assert len(set(generations)) >= 3
+    assert max(map(generations.count, generations)) <= 20 + 4, "only running tasks may exceed the limit"
+    assert worker.stop() in (0, -signal.SIGTERM), "a restarting worker has no signal handler yet"
+    assert [worker for worker in rig.client.workers() if worker.name.startswith(rig.queue)] == []
 
 
-def test_a_worker_that_takes_too_much_memory_begins_anew(field: Field) -> None:
-    field.write("""
+def test_max_memory_restarts_the_worker(rig: WorkerRig) -> None:
+    rig.write("""
         HANDLERS = Handlers()
-        LIFE = os.urandom(4).hex()
-        KEPT = []
+        GENERATION = os.urandom(4).hex()
+        LEAKED = []
         @HANDLERS.handler("leak")
         def leak(payload, ctx):
-            KEPT.append(b"x" * 40_000_000)
-            time.sleep(0.25)  # a user's work; its memory is looked at meanwhile
-            return LIFE.encode()
+            LEAKED.append(b"x" * 40_000_000)
+            time.sleep(0.25)  # The worker samples its memory use during this sleep.
+            return GENERATION.encode()
     """)
-    worker = field.worker("--max-memory-mb", "150", "--concurrency", "1")
-    assert len(set(field.results(field.submit("leak", 8)))) >= 2
+    worker = rig.worker("--max-memory-mb", "150", "--concurrency", "1")
+    assert len(set(rig.results(rig.submit("leak", 8)))) >= 2
     assert "--max-memory-mb reached" in worker.tail()
 
 
-def test_child_processes_end_singly(field: Field) -> None:
-    field.write("""
+def test_child_processes_are_recycled_individually(rig: WorkerRig) -> None:
+    rig.write("""
         HANDLERS = Handlers()
         @HANDLERS.handler("child", executor="process")
         def child(payload, ctx): return f"{os.getpid()} {os.getppid()}".encode()
     """)
-    worker = field.worker("--max-tasks", "5", "--concurrency", "2")
-    said = [result.decode().split() for result in field.results(field.submit("child", 20))]
-    assert {int(parent) for _pid, parent in said} == {worker.pid}
-    pids = [pid for pid, _parent in said]
+    worker = rig.worker("--max-tasks", "5", "--concurrency", "2")
+    rows = [result.decode().split() for result in rig.results(rig.submit("child", 20))]
+    assert {int(parent) for _pid, parent in rows} == {worker.pid}
+    pids = [pid for pid, _parent in rows]
     assert len(set(pids)) >= 4
     assert max(map(pids.count, pids)) <= 5
     assert worker.tail().count("session opened") == 1
     assert worker.stop() == 0
 
 
-def test_a_signal_while_it_begins_anew_ends_it(field: Field) -> None:
-    field.write("""
+def test_signal_during_recycling_stops_the_worker(rig: WorkerRig) -> None:
+    rig.write("""
         HANDLERS = Handlers()
         @HANDLERS.handler("quick")
         def quick(payload, ctx): return b""
@@ -145,18 +145,18 @@ def test_a_signal_while_it_begins_anew_ends_it(field: Field) -> None:
         def slow(payload, ctx):
             log("begun")
             while not (HERE / "release").exists():
-                time.sleep(0.01)  # a user's handler that polls
+                time.sleep(0.01)  # The handler polls.
             return b""
     """)
-    worker = field.worker("--max-tasks", "1")
-    (slow,) = field.submit("slow", 1)
-    eventually("it runs", lambda: field.log() == ["begun"], worker)
-    field.results(field.submit("quick", 1))
-    eventually("it drains", lambda: "draining" in worker.tail(), worker)
+    worker = rig.worker("--max-tasks", "1")
+    (slow,) = rig.submit("slow", 1)
+    eventually("the task is running", lambda: rig.log() == ["begun"], worker)
+    rig.results(rig.submit("quick", 1))
+    eventually("the worker is draining", lambda: "draining" in worker.tail(), worker)
     worker.terminate()
-    (field.folder / "release").touch()
+    (rig.folder / "release").touch()
     assert worker.wait(WAIT_S) == 0
-    field.results([slow])
+    rig.results([slow])
 
 
 # ---- reload ----------------------------------------------------------------------------------------------
@@ -169,34 +169,36 @@ VERSION = """
 """
 
 
-def test_a_change_of_the_code_is_taken_up_and_one_that_cannot_be_loaded_waited_out(field: Field) -> None:
-    field.write(VERSION)
-    field.write("TEXT = b'one'", "part.py")
-    worker = field.worker("--reload")
+def test_reload_applies_changes_and_survives_import_errors(rig: WorkerRig) -> None:
+    rig.write(VERSION)
+    rig.write("TEXT = b'one'", "part.py")
+    worker = rig.worker("--reload")
     pid = worker.pid
 
-    def now(text: bytes) -> None:
-        eventually(f"it says {text!r}", lambda: field.results(field.submit("t", 1)) == [text], worker, WAIT_S)
+    def wait_for_version(text: bytes) -> None:
+        eventually(f"the task returns {text!r}", lambda: rig.results(rig.submit("t", 1)) == [text], worker, WAIT_S)
 
-    now(b"one")
-    field.write("TEXT = b'the second'", "part.py")
-    now(b"the second")
-    field.write("TEXT = b'third", "part.py")
-    eventually("it says what is wrong", lambda: "SyntaxError" in worker.tail(), worker, WAIT_S)
+    wait_for_version(b"one")
+    rig.write("TEXT = b'the second'", "part.py")
+    wait_for_version(b"the second")
+    rig.write("TEXT = b'third", "part.py")
+    eventually("the worker logs the syntax error", lambda: "SyntaxError" in worker.tail(), worker, WAIT_S)
     assert "part.py" in worker.tail()
-    field.write("TEXT = b'and on'", "part.py")
-    now(b"and on")
-    field.write(VERSION.replace("from part", "from new_part"))
-    eventually("it waits", lambda: "No module named 'new_part'" in worker.tail(), worker, WAIT_S)
-    field.write("TEXT = b'found'", "new_part.py")
-    now(b"found")
+    rig.write("TEXT = b'and on'", "part.py")
+    wait_for_version(b"and on")
+    rig.write(VERSION.replace("from part", "from new_part"))
+    eventually(
+        "the worker logs the import error", lambda: "No module named 'new_part'" in worker.tail(), worker, WAIT_S
+    )
+    rig.write("TEXT = b'found'", "new_part.py")
+    wait_for_version(b"found")
     assert worker.pid == pid
     assert worker.stop() == 0
 
 
 # ---- resources and middleware ----------------------------------------------------------------------------
 
-FULL = """
+RESOURCES_MODULE = """
     def make(name):
         def factory():
             log(f"make {name}")
@@ -242,19 +244,19 @@ FULL = """
 """
 
 
-def test_resources_and_middleware_serve_each_kind_of_handler(field: Field) -> None:
-    field.write(FULL)
-    worker = field.worker()
-    eventually("it has its resources", lambda: "session opened" in worker.tail(), worker, WAIT_S)
-    assert sorted(field.log()) == ["make child", "make db", "make loop", "make pool"]
+def test_resources_and_middleware_serve_each_kind_of_handler(rig: WorkerRig) -> None:
+    rig.write(RESOURCES_MODULE)
+    worker = rig.worker()
+    eventually("the resources are created", lambda: "session opened" in worker.tail(), worker, WAIT_S)
+    assert sorted(rig.log()) == ["make child", "make db", "make loop", "make pool"]
     for name, result in (("thread", b"db"), ("async", b"db pool"), ("asyncio", b"loop"), ("process", b"child")):
-        assert field.results(field.submit(name, 2)) == [result] * 2
-        said = [line for line in field.log() if name in line.split()]
-        assert sorted(said) == [f"after {name} {result.decode()}"] * 2 + [f"before {name}"] * 2
+        assert rig.results(rig.submit(name, 2)) == [result] * 2
+        lines = [line for line in rig.log() if name in line.split()]
+        assert sorted(lines) == [f"after {name} {result.decode()}"] * 2 + [f"before {name}"] * 2
     assert worker.stop() == 0
-    closed = [line for line in field.log() if line.startswith("close")]
+    closed = [line for line in rig.log() if line.startswith("close")]
     children = closed.count("close child")
-    assert children == field.log().count("make child")
+    assert children == rig.log().count("make child")
     assert [line for line in closed if line != "close child"] == ["close loop", "close pool", "close db"]
 
 
@@ -271,8 +273,8 @@ FAILURES = {
 }
 
 
-def test_a_resource_that_cannot_be_made_stops_the_worker_before_it_claims(field: Field) -> None:
-    (id,) = field.submit("t", 1)
+def test_resource_failure_stops_the_worker_before_it_claims(rig: WorkerRig) -> None:
+    (id,) = rig.submit("t", 1)
     workers = {}
     for name, (factory, _text) in FAILURES.items():
         executor = "process" if name == "crashing" else name
@@ -283,41 +285,41 @@ def test_a_resource_that_cannot_be_made_stops_the_worker_before_it_claims(field:
             {kind} handler(payload, ctx, db=resource()): return b"ran"
             HANDLERS.register("t", handler, executor="{executor}")
         """
-        field.write(text, f"fails_{name}.py")
-        workers[name] = field.worker(name=name, module=f"fails_{name}")
+        rig.write(text, f"fails_{name}.py")
+        workers[name] = rig.worker(name=name, module=f"fails_{name}")
     for name, (_factory, text) in FAILURES.items():
         assert workers[name].wait(WAIT_S) == 1
         assert text in workers[name].tail()
         assert "Traceback" not in workers[name].tail()
-    info = field.client.get(id)
+    info = rig.client.get(id)
     assert (info.state, info.attempt, info.history) == ("pending", 0, ())
 
 
 # ---- queues ----------------------------------------------------------------------------------------------
 
 
-def test_of_several_queues_priority_comes_first_and_then_their_order(field: Field) -> None:
-    field.write("""
+def test_tasks_are_claimed_by_priority_and_then_by_queue_order(rig: WorkerRig) -> None:
+    rig.write("""
         HANDLERS = Handlers()
         @HANDLERS.handler("t")
         def t(payload, ctx):
             log(payload.decode())
             return b""
     """)
-    client, ids = field.client, []
+    client, ids = rig.client, []
     for queue, priority in (("c", 150), ("b", 150), ("a", 150), ("c", 210), ("a", 20), ("other", 250)):
         payload = f"{queue}{priority}".encode()
         ids.append(client.submit("t", payload, queue=queue, priority=priority).id)
-    worker = field.worker("--queues", "a, b,c,a", "--concurrency", "1")
-    field.results(ids[:-1])
-    assert field.log() == ["c210", "a150", "b150", "c150", "a20"]
-    assert client.get(ids[-1]).state == "pending", "nobody named its queue"
-    # While it waits: a queue that is paused holds up none of the others, and goes on when it may.
+    worker = rig.worker("--queues", "a, b,c,a", "--concurrency", "1")
+    rig.results(ids[:-1])
+    assert rig.log() == ["c210", "a150", "b150", "c150", "a20"]
+    assert client.get(ids[-1]).state == "pending", "the worker must not serve an unlisted queue"
+    # A paused queue does not block an idle worker's other queues, and is served again once it is resumed.
     client.pause("a", reason="deploy")
     paused = client.submit("t", b"paused", queue="a", priority=255).id
-    field.results([client.submit("t", b"woken", queue=queue).id for queue in ("b", "c")])
+    rig.results([client.submit("t", b"woken", queue=queue).id for queue in ("b", "c")])
     assert client.get(paused).state == "pending"
     client.resume("a")
-    field.results([paused])
-    assert field.log()[-1] == "paused"
+    rig.results([paused])
+    assert rig.log()[-1] == "paused"
     assert worker.stop() == 0

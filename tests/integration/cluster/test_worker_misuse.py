@@ -1,4 +1,4 @@
-"""Handlers that do to their process what they should not: it costs their own task at most, in every executor."""
+"""Handlers that misuse their process. In every executor, only their own task may be affected."""
 
 from __future__ import annotations
 
@@ -24,57 +24,57 @@ def log(text):
     with open(os.environ["TQ_TEST_LOG"], "a") as file:
         file.write(text + "\\n")
 
-def fork(way):
+def fork(mode):
     if os.fork():
         os.wait()
-        return way
+        return mode
     os.close(2)
     current().progress(99)
-    if way == "raises":
+    if mode == "raises":
         raise ValueError("in the copy")
     return "of the copy"
 
 @app.task
-def fork_thread(way: str) -> str:
-    return fork(way)
+def fork_thread(mode: str) -> str:
+    return fork(mode)
 
 @app.task(executor="process")
-def fork_process(way: str) -> str:
-    return fork(way)
+def fork_process(mode: str) -> str:
+    return fork(mode)
 
 @app.task
-async def fork_trio(way: str) -> str:
-    said = fork(way)
+async def fork_trio(mode: str) -> str:
+    result = fork(mode)
     await trio.sleep(0)
-    log(said)
-    return said
+    log(result)
+    return result
 
 @app.task(runtime="asyncio")
-async def fork_asyncio(way: str) -> str:
-    said = fork(way)
+async def fork_asyncio(mode: str) -> str:
+    result = fork(mode)
     await asyncio.sleep(0)
-    log(said)
-    return said
+    log(result)
+    return result
 
 @app.task
-async def beside_trio() -> None:
+async def concurrent_trio() -> None:
     pid = os.getpid()
     for _ in range(200):
         await trio.sleep(0.001)
         if os.getpid() != pid:
-            log("another task went on in the copy")
+            log("another task continued in the forked process")
 
 @app.task(runtime="asyncio")
-async def beside_asyncio() -> None:
+async def concurrent_asyncio() -> None:
     pid = os.getpid()
     for _ in range(200):
         await asyncio.sleep(0.001)
         if os.getpid() != pid:
-            log("another task went on in the copy")
+            log("another task continued in the forked process")
 
 @app.task
 async def spoils() -> str:
-    # on the main thread, where it can do most
+    # This runs on the main thread, where it can also replace signal handlers.
     os.chdir("/")
     os.umask(0o777)
     os.environ.clear()
@@ -109,7 +109,7 @@ def where() -> str:
 @app.task(queue="held")
 async def sleeps() -> None:
     log("sleeps")
-    time.sleep(1000)  # a mistake: a coroutine that blocks its loop
+    time.sleep(1000)  # The coroutine deliberately blocks its event loop.
 
 @app.task(queue="held", runtime="asyncio")
 async def spins() -> None:
@@ -120,7 +120,7 @@ async def spins() -> None:
 @app.task(queue="held")
 def ends_meanwhile() -> str:
     while not os.path.exists(os.environ["TQ_TEST_LOG"] + "-go"):
-        time.sleep(0.01)  # a handler that polls
+        time.sleep(0.01)  # The handler polls.
     return "done"
 
 @app.task(runtime="asyncio")
@@ -134,38 +134,43 @@ async def leaves_an_exit() -> str:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def project(shared_ground: Sandbox, shared_broker: Broker) -> None:
-    """A flat one, with modules that are named like Python's own. The broker runs by then: it would find them."""
-    (shared_ground.folder / "tasks.py").write_text(TASKS)
+def project(shared_sandbox: Sandbox, shared_broker: Broker) -> None:
+    """Write a flat project whose modules shadow the standard library.
+
+    The broker must start first, because it would otherwise import those modules.
+    """
+    (shared_sandbox.folder / "tasks.py").write_text(TASKS)
     for name in ("queue", "types", "signal", "selectors", "random", "difflib", "tempfile", "calendar"):
-        (shared_ground.folder / f"{name}.py").write_text("RULES = {}\n")
+        (shared_sandbox.folder / f"{name}.py").write_text("RULES = {}\n")
 
 
 @pytest.fixture(scope="module")
-def worker(shared_ground: Sandbox, shared_broker: Broker) -> Iterator[Process]:
-    environ: Mapping[str, str] = {"TQ_TEST_LOG": str(shared_ground.folder / "log"), "PYTHONSAFEPATH": "1"}
-    worker = shared_ground.worker(shared_broker, "tasks", "--concurrency", "8", "--queues", "default", environ=environ)
+def worker(shared_sandbox: Sandbox, shared_broker: Broker) -> Iterator[Process]:
+    environ: Mapping[str, str] = {"TQ_TEST_LOG": str(shared_sandbox.folder / "log"), "PYTHONSAFEPATH": "1"}
+    worker = shared_sandbox.worker(shared_broker, "tasks", "--concurrency", "8", "--queues", "default", environ=environ)
     worker.start()
     yield worker
     assert worker.stop() == 0
 
 
 @pytest.mark.parametrize("executor", ["thread", "process", "trio", "asyncio"])
-def test_a_copy_made_by_fork_says_nothing_for_the_worker(
-    shared_ground: Sandbox, worker: Process, client: Client, executor: str
+def test_forked_copy_of_a_handler_reports_nothing(
+    shared_sandbox: Sandbox, worker: Process, client: Client, executor: str
 ) -> None:
-    others = [client.submit(f"tasks.beside_{loop}").id for loop in ("trio", "asyncio")]
-    for way in ("returns", "raises"):
-        id = client.submit(f"tasks.fork_{executor}", b'{"way":"%s"}' % way.encode(), content_type="application/json").id
+    others = [client.submit(f"tasks.concurrent_{loop}").id for loop in ("trio", "asyncio")]
+    for ending in ("returns", "raises"):
+        id = client.submit(
+            f"tasks.fork_{executor}", b'{"mode":"%s"}' % ending.encode(), content_type="application/json"
+        ).id
         info = client.wait(id, WAIT_S)
-        assert (info.state, info.result, info.attempt, info.crashes) == ("completed", b'"%s"' % way.encode(), 1, 0)
+        assert (info.state, info.result, info.attempt, info.crashes) == ("completed", b'"%s"' % ending.encode(), 1, 0)
     assert {client.wait(id, WAIT_S).state for id in others} == {"completed"}
-    log = shared_ground.folder / "log"
+    log = shared_sandbox.folder / "log"
     assert not log.exists() or set(log.read_text().splitlines()) <= {"returns", "raises"}
     assert worker.alive
 
 
-def test_who_would_end_the_process_fails_alone(worker: Process, client: Client) -> None:
+def test_os_exit_fails_only_its_task(worker: Process, client: Client) -> None:
     for executor in ("thread", "trio", "asyncio"):
         info = client.wait(client.submit(f"tasks.ends_{executor}", retry=Retry(max_attempts=1)).id, WAIT_S)
         assert info.error is not None
@@ -174,45 +179,47 @@ def test_who_would_end_the_process_fails_alone(worker: Process, client: Client) 
     assert worker.alive
 
 
-def test_an_exit_that_a_task_of_asyncio_leaves_behind_does_not_end_the_worker(worker: Process, client: Client) -> None:
+def test_sys_exit_in_a_background_asyncio_task_does_not_end_the_worker(worker: Process, client: Client) -> None:
     for _ in range(2):
         assert client.wait(client.submit("tasks.leaves_an_exit").id, WAIT_S).result == b'"left"'
     assert worker.alive
 
 
-@pytest.mark.parametrize("way", ["sleeps", "spins"])
-def test_a_handler_that_holds_its_loop_is_named_and_does_not_outlast_the_drain(
-    shared_ground: Sandbox, shared_broker: Broker, client: Client, way: str
+@pytest.mark.parametrize("mode", ["sleeps", "spins"])
+def test_blocking_handler_is_logged_and_does_not_delay_the_drain(
+    shared_sandbox: Sandbox, shared_broker: Broker, client: Client, mode: str
 ) -> None:
-    log = shared_ground.folder / f"log-{way}"
+    log = shared_sandbox.folder / f"log-{mode}"
     environ = {"TQ_TEST_LOG": str(log), "PYTHONSAFEPATH": "1"}
-    worker = shared_ground.worker(
-        shared_broker, "tasks", "--queues", "held", "--drain", "1", name=way, environ=environ
+    worker = shared_sandbox.worker(
+        shared_broker, "tasks", "--queues", "held", "--drain", "1", name=mode, environ=environ
     )  # fmt: skip
     worker.start()
     other = client.submit("tasks.ends_meanwhile", queue="held").id
-    eventually("the other runs", lambda: client.get(other).state == "running", worker)
-    id = client.submit(f"tasks.{way}", queue="held").id
-    eventually("it is named", lambda: f"in {way}: " in worker.tail(), worker)
+    eventually("the other task is running", lambda: client.get(other).state == "running", worker)
+    id = client.submit(f"tasks.{mode}", queue="held").id
+    eventually("the worker logs the blocking handler", lambda: f"in {mode}: " in worker.tail(), worker)
     assert id in worker.tail()
     Path(f"{log}-go").touch()
     worker.terminate()
     assert worker.wait(10) == 0
-    assert client.get(other).result == b'"done"', "it had ended in time"
+    assert client.get(other).result == b'"done"', "the task that finished during the drain must be reported"
     info = client.get(id)
     assert (info.state, info.attempt, info.crashes) == ("pending", 0, 0)
     client.cancel(id)
 
 
-def test_what_a_handler_does_to_the_worker_keeps_it_from_nothing(
-    shared_ground: Sandbox, shared_broker: Broker, client: Client
+def test_worker_survives_changes_to_process_state(
+    shared_sandbox: Sandbox, shared_broker: Broker, client: Client
 ) -> None:
-    environ = {"TQ_TEST_LOG": str(shared_ground.folder / "log-spoils"), "PYTHONSAFEPATH": "1"}
-    worker = shared_ground.worker(shared_broker, "tasks", "--queues", "spoilt", name="spoilt", environ=environ)
+    environ = {"TQ_TEST_LOG": str(shared_sandbox.folder / "log-spoils"), "PYTHONSAFEPATH": "1"}
+    worker = shared_sandbox.worker(shared_broker, "tasks", "--queues", "spoilt", name="spoilt", environ=environ)
     worker.start()
     assert client.wait(client.submit("tasks.spoils", queue="spoilt").id, WAIT_S).result == b'"spoiled"'
     for _ in range(2):
         info = client.wait(client.submit("tasks.where", queue="spoilt").id, WAIT_S)
-        assert info.result == b'"%s"' % bytes(shared_ground.folder.resolve())
-    eventually("signals are taken back", lambda: "restored shutdown signal handlers" in worker.tail(), worker)
+        assert info.result == b'"%s"' % bytes(shared_sandbox.folder.resolve())
+    eventually(
+        "the worker restores its signal handlers", lambda: "restored shutdown signal handlers" in worker.tail(), worker
+    )
     assert worker.stop() == 0

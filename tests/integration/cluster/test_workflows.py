@@ -1,5 +1,7 @@
-"""Workflows, schedules and limits on three real nodes whose leader is killed again and again: the end is the one that
-docs/guarantees.md promises. ``TQ_LONG=1``: with 10,000 tasks, and ten changes of leader for a schedule."""
+"""Workflows, schedules and limits on three real nodes whose leader is killed repeatedly.
+
+The outcomes must match docs/guarantees.md. ``TQ_LONG=1`` uses 10,000 tasks, and ten failovers for the schedule.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +17,16 @@ from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox, e
 from tq import After, Client, GroupSpec, TaskSpec
 
 TASKS = 10_000 if os.environ.get("TQ_LONG") else 600
-PART = 100  # tasks of one request
-GROUP = 10
-NEAR = 60  # tasks depend on these last ones
+BATCH_SIZE = 100
+GROUP_SIZE = 10
+PARENT_WINDOW = 60  # A task's parents are chosen from this many recent tasks and groups.
 LIMIT = 3
-LEADERS = 10 if os.environ.get("TQ_LONG") else 3  # that die while a schedule goes on
+FAILOVERS = 10 if os.environ.get("TQ_LONG") else 3  # The number of leaders to kill while a schedule is running.
 
 
 @attrs.frozen
 class Cluster:
-    ground: Sandbox
+    sandbox: Sandbox
     nodes: list[Broker]
 
     @property
@@ -32,23 +34,23 @@ class Cluster:
         return ",".join(node.address for node in self.nodes)
 
     def kill_leader(self) -> Broker:
-        """With -9. Returns it, dead."""
-        found: list[Broker] = []
+        """Kill the leader with SIGKILL, and return it."""
+        leaders: list[Broker] = []
 
-        def look() -> bool:
-            found[:] = [node for node in self.nodes if node.alive and node.is_leader()]
-            return len(found) == 1
+        def condition() -> bool:
+            leaders[:] = [node for node in self.nodes if node.alive and node.is_leader()]
+            return len(leaders) == 1
 
-        eventually("one node leads", look, next(node for node in self.nodes if node.alive))
-        found[0].kill()
-        return found[0]
+        eventually("one node is the leader", condition, next(node for node in self.nodes if node.alive))
+        leaders[0].kill()
+        return leaders[0]
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_ground: Sandbox) -> Cluster:
-    nodes = shared_ground.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
+def cluster(shared_sandbox: Sandbox) -> Cluster:
+    nodes = shared_sandbox.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
     start_all(nodes)
-    return Cluster(shared_ground, nodes)
+    return Cluster(shared_sandbox, nodes)
 
 
 @pytest.fixture
@@ -57,14 +59,14 @@ def client(cluster: Cluster) -> Iterator[Client]:
         yield client
 
 
-# ---- what must come of a graph -----------------------------------------------------------------------
+# ---- dependency graphs -------------------------------------------------------------------------------
 
-End = tuple[str, str | None]
-DONE: End = ("completed", None)
+FinalState = tuple[str, str | None]
+DONE: FinalState = ("completed", None)
 
 
-def unmet(on: str, parent: End) -> str | None:
-    """Why a task cannot run that depends so on what ended so; None: it can."""
+def skip_reason(on: str, parent: FinalState) -> str | None:
+    """Return why a task is skipped if it depends on ``parent`` with the condition ``on``, or None if it can run."""
     if on == "done":
         return None
     if parent == ("skipped", "unneeded"):
@@ -74,88 +76,88 @@ def unmet(on: str, parent: End) -> str | None:
     return "unneeded" if parent == DONE else None
 
 
-def end_of_group(members: list[End]) -> End:
+def group_final_state(members: list[FinalState]) -> FinalState:
     return DONE if all(end in (DONE, ("skipped", "unneeded")) for end in members) else ("dead", "members")
 
 
 @attrs.define
 class Graph:
-    """Tasks of which every second one fails if it runs. They depend on earlier ones, and on groups of earlier ones."""
+    """A random graph in which tasks depend on earlier tasks and groups. Every second task fails if it runs."""
 
     queue: str
     random: Random
-    ends: dict[str, End] = attrs.field(factory=dict)  # as they must be, of tasks and groups
+    expected: dict[str, FinalState] = attrs.field(factory=dict)  # The expected final states of the tasks and groups.
 
-    def part(self) -> tuple[list[TaskSpec], list[GroupSpec]]:
-        """Some more tasks; half of them are in groups."""
+    def next_batch(self) -> tuple[list[TaskSpec], list[GroupSpec]]:
+        """Generate the next batch of tasks. Half of them belong to groups."""
         tasks, groups = [], []
-        for number in range(PART):
+        for number in range(BATCH_SIZE):
             tasks.append(self.task(is_good=number % 2 == 0))
-            if number % (2 * GROUP) == GROUP - 1:
-                members = [str(task.id) for task in tasks[-GROUP:]]
+            if number % (2 * GROUP_SIZE) == GROUP_SIZE - 1:
+                members = [str(task.id) for task in tasks[-GROUP_SIZE:]]
                 groups.append(GroupSpec(str(uuid4()), members, name="some"))
-                self.ends[str(groups[-1].id)] = end_of_group([self.ends[member] for member in members])
+                self.expected[str(groups[-1].id)] = group_final_state([self.expected[member] for member in members])
         return tasks, groups
 
     def task(self, *, is_good: bool) -> TaskSpec:
-        near = list(self.ends)[-NEAR:]
-        parents = self.random.sample(near, min(len(near), self.random.choice([0, 1, 1, 2, 3])))
+        candidates = list(self.expected)[-PARENT_WINDOW:]
+        parents = self.random.sample(candidates, min(len(candidates), self.random.choice([0, 1, 1, 2, 3])))
         edges = [After(parent, self.random.choice(["success", "failure", "done"])) for parent in parents]
-        whys = {unmet(edge.on, self.ends[str(edge.task)]) for edge in edges} - {None}
-        if len(whys) > 1:  # the reason would be that of the parent that ends first
-            edges, whys = [], set()
+        reasons = {skip_reason(edge.on, self.expected[str(edge.task)]) for edge in edges} - {None}
+        if len(reasons) > 1:  # The skip reason would depend on which parent finishes first.
+            edges, reasons = [], set()
         id = str(uuid4())
-        self.ends[id] = ("skipped", whys.pop()) if whys else DONE if is_good else ("dead", "permanent")
+        self.expected[id] = ("skipped", reasons.pop()) if reasons else DONE if is_good else ("dead", "permanent")
         if is_good:
             return TaskSpec("echo", queue=self.queue, id=id, depends_on=edges)
         return TaskSpec("fail", b"fatal: on purpose", queue=self.queue, id=id, depends_on=edges)
 
 
 @pytest.mark.timeout(1_200)
-def test_a_graph_ends_as_it_must_though_two_leaders_die(cluster: Cluster, client: Client, queue: str) -> None:
+def test_graph_reaches_the_expected_states_across_two_failovers(cluster: Cluster, client: Client, queue: str) -> None:
     graph = Graph(queue, Random(1))
-    parts = [graph.part() for _ in range(TASKS // PART)]
-    half = len(parts) // 2
+    batches = [graph.next_batch() for _ in range(TASKS // BATCH_SIZE)]
+    half = len(batches) // 2
 
     def completed() -> int:
         return sum(info.completed for info in client.queues() if info.name == queue)
 
-    worker = cluster.ground.worker(cluster.addresses, "tq.samples", "--queues", queue, "--concurrency", "50")
+    worker = cluster.sandbox.worker(cluster.addresses, "tq.samples", "--queues", queue, "--concurrency", "50")
     worker.start()
     dead = None
     for first in (0, half):
-        client.pause(queue)  # so that the leader dies in the middle of the work, however fast that is
+        client.pause(queue)  # Pausing ensures that work remains when the leader is killed, even on a fast machine.
         before = completed()
-        for tasks, groups in parts[first : first + half]:
+        for tasks, groups in batches[first : first + half]:
             client.submit_groups(tasks, groups)
             if dead is not None and not dead.alive:
                 dead.start()
         client.resume(queue)
-        eventually("some are completed", lambda: completed() > before, cluster.nodes[0])  # noqa: B023
+        eventually("some tasks are completed", lambda: completed() > before, cluster.nodes[0])  # noqa: B023
         dead = cluster.kill_leader()
     assert dead is not None
     dead.start_ready()
 
-    for id in graph.ends:
+    for id in graph.expected:
         client.wait(id, timeout=300)
-    found = {task.id: task for task in client.list_all(queue=queue)}
-    ends = {id: (task.state, task.reason) for id, task in found.items()}
-    for id in graph.ends.keys() - found.keys():
+    infos = {task.id: task for task in client.list_all(queue=queue)}
+    actual = {id: (task.state, task.reason) for id, task in infos.items()}
+    for id in graph.expected.keys() - infos.keys():
         info = client.group(id)
-        ends[id] = (info.state, info.reason)
-    assert ends == graph.ends
-    assert {"unmet", "unneeded", "permanent", "members", None} == {reason for _, reason in ends.values()}
+        actual[id] = (info.state, info.reason)
+    assert actual == graph.expected
+    assert {"unmet", "unneeded", "permanent", "members", None} == {reason for _, reason in actual.values()}
     worker.stop()
 
 
 # ---- schedules ---------------------------------------------------------------------------------------
 
 
-def test_a_schedule_has_one_task_a_tick_over_changes_of_leader(cluster: Cluster, client: Client, queue: str) -> None:
+def test_schedule_submits_one_task_per_tick_across_failovers(cluster: Cluster, client: Client, queue: str) -> None:
     client.set_cron(queue, "@every 1s", "echo", queue=queue, overlap="allow")
-    for _ in range(LEADERS):
+    for _ in range(FAILOVERS):
         runs = client.get_cron(queue).runs
-        eventually("it goes on", lambda: client.get_cron(queue).runs > runs + 1, cluster.nodes[0])  # noqa: B023
+        eventually("the schedule runs again", lambda: client.get_cron(queue).runs > runs + 1, cluster.nodes[0])  # noqa: B023
         cluster.kill_leader().start()
     client.remove_cron(queue)
     tasks = client.list_all(queue=queue, oldest_first=True)
@@ -167,9 +169,9 @@ def test_a_schedule_has_one_task_a_tick_over_changes_of_leader(cluster: Cluster,
 # ---- limits ------------------------------------------------------------------------------------------
 
 
-def test_no_slot_of_a_limit_is_lost_with_workers_and_leaders(cluster: Cluster, client: Client, queue: str) -> None:
+def test_concurrency_limit_survives_worker_and_leader_kills(cluster: Cluster, client: Client, queue: str) -> None:
     workers = [
-        cluster.ground.worker(cluster.addresses, "tq.samples", "--queues", queue, "--concurrency", "8", name=name)
+        cluster.sandbox.worker(cluster.addresses, "tq.samples", "--queues", queue, "--concurrency", "8", name=name)
         for name in (f"{queue}-1", f"{queue}-2")
     ]
     for worker in workers:
@@ -187,7 +189,7 @@ def test_no_slot_of_a_limit_is_lost_with_workers_and_leaders(cluster: Cluster, c
 
     for worker in workers:
         fill()
-        worker.pause()  # so that it dies holding what it has
+        worker.pause()  # The worker must still hold its leases when it is killed.
         dead = cluster.kill_leader()
         worker.kill()
         dead.start_ready()
@@ -201,10 +203,10 @@ def test_no_slot_of_a_limit_is_lost_with_workers_and_leaders(cluster: Cluster, c
             assert attempt.started_at is not None
             assert attempt.ended_at is not None
             changes += [(attempt.started_at, 1), (attempt.ended_at, -1)]
-    running = most = 0
-    for _, change in sorted(changes):  # at one moment, ends come first
+    running = peak = 0
+    for _, change in sorted(changes):  # At equal times, ends sort before starts.
         running += change
-        most = max(most, running)
-    assert most == LIMIT
+        peak = max(peak, running)
+    assert peak == LIMIT
     for worker in workers:
         worker.stop()

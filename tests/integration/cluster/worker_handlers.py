@@ -1,4 +1,4 @@
-"""Handlers for tests of real workers. What they do shows in files of the folder that ``TQ_TEST_FOLDER`` names."""
+"""Handlers for tests of real workers. They record their activity in files in the directory ``TQ_TEST_FOLDER``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HANDLERS = Handlers()
 
 
 def mark(event: str, ctx: Context) -> None:
-    """One line a call: what, which attempt, by which process."""
+    """Append the attempt, crash count, fencing token and PID to the file for this event and task."""
     with (Path(os.environ["TQ_TEST_FOLDER"]) / f"{event}-{ctx.id}").open("a") as file:
         file.write(f"{ctx.attempt} {ctx.crashes} {ctx.fence} {os.getpid()}\n")
 
@@ -46,11 +46,11 @@ def marked(payload: bytes, ctx: Context) -> bytes:
 
 @HANDLERS.handler("hold")
 def hold(payload: bytes, ctx: Context) -> bytes:
-    """Hold on until its queue is released, or until told to stop."""
+    """Run until the test releases the queue, or until the attempt is stopped."""
     mark("begun", ctx)
     try:
         while not is_released(ctx):
-            time.sleep(0.01)  # a user's handler that polls; the sleep is where it can be interrupted
+            time.sleep(0.01)  # The worker can interrupt the handler during this sleep.
     except Stopped:
         mark("lost" if ctx.lost else "stopped", ctx)
         raise
@@ -83,48 +83,48 @@ async def hold_asyncio(payload: bytes, ctx: Context) -> None:
 
 @HANDLERS.handler("block-asyncio", executor="asyncio")
 async def block_asyncio(payload: bytes, ctx: Context) -> bytes:
-    """Hold the asyncio loop until its queue is released."""
+    """Block the asyncio event loop until the test releases the queue."""
     mark("begun", ctx)
     while not is_released(ctx):
-        time.sleep(0.01)  # a user's mistake: a coroutine that blocks its loop
+        time.sleep(0.01)  # The coroutine deliberately blocks its event loop.
     return b"released"
 
 
 @HANDLERS.handler("hold-process", executor="process")
 def hold_process(payload: bytes, ctx: Context) -> None:
-    """No exception ends it."""
+    """Record each request to stop, and keep running."""
     mark("begun", ctx)
     while True:
         try:
-            time.sleep(1)  # a user's handler that is busy, without using a core here
+            time.sleep(1)  # This simulates work without using a CPU.
         except Stopped:
             mark("stopped", ctx)
 
 
-@HANDLERS.handler("deaf")
-def deaf(payload: bytes, ctx: Context) -> None:
-    """A thread that does not heed anybody."""
+@HANDLERS.handler("unstoppable")
+def unstoppable(payload: bytes, ctx: Context) -> None:
+    """Ignore every request to stop."""
     mark("begun", ctx)
     while True:
         try:
-            time.sleep(1)  # a user's handler that is busy, without using a core here
+            time.sleep(1)  # This simulates work without using a CPU.
         except Stopped:
             continue
 
 
 @HANDLERS.handler("block")
 async def block(payload: bytes, ctx: Context) -> bytes:
-    """What an async handler must not do: hold the event loop."""
+    """Block the Trio event loop for the number of seconds in the payload."""
     mark("begun", ctx)
-    end = time.monotonic() + float(payload)
-    while time.monotonic() < end:
+    deadline = time.monotonic() + float(payload)
+    while time.monotonic() < deadline:
         pass
     return b"done"
 
 
 @HANDLERS.handler("segfault", executor="process")
 def segfault(payload: bytes, ctx: Context) -> bytes:
-    """Dies as often as the payload says."""
+    """Crash as many times as the payload specifies, and then succeed."""
     mark("begun", ctx)
     if ctx.crashes < int(payload):
         os.kill(os.getpid(), signal.SIGSEGV)

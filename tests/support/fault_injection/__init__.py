@@ -1,1 +1,1 @@
-"""Real brokers on machines that are out of order: see ``machine.py``."""
+"""Clock and disk fault injection for real brokers. See ``machine.py``."""

@@ -1,8 +1,7 @@
-/* Stands before libc in one broker and plays a machine that is out of order: a wall clock that is wrong, a disk that is
-   full or slow. What is wrong is read from a shared file at each call, so it can be changed while the broker runs; see
-   faulty.py, which writes it.
+/* An LD_PRELOAD library that gives one broker a wrong wall clock, or a full or slow disk.
 
-   Only files below TQ_FAULTY_FOLDER have the bad disk: logs and sockets go on. */
+   Each call reads the faults from a shared file, so machine.py can change them while the broker is running.
+   Disk faults affect only files under TQ_FAULTY_FOLDER, so that log output and sockets keep working. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -21,26 +20,26 @@
 #include <unistd.h>
 
 static volatile struct {
-    int64_t wall_offset_ms; /* the wall clock less the true one */
-    int64_t sync_ms;        /* what a sync takes longer */
-    int64_t full;           /* 1: nothing that needs room can be written */
-    int64_t low;            /* 1: no room is free for who asks; what is written goes on */
+    int64_t wall_offset_ms; /* Added to the wall clock. */
+    int64_t sync_ms;        /* Added to the duration of each sync. */
+    int64_t full;           /* If 1, writes fail with ENOSPC. */
+    int64_t low;            /* If 1, statvfs reports no free space, but writes succeed. */
 } *faults;
 
 static const char *folder;
 static size_t folder_size;
 
-__attribute__((constructor)) static void begin(void) {
+__attribute__((constructor)) static void map_faults(void) {
     const char *path = getenv("TQ_FAULTY_CONTROL");
     folder = getenv("TQ_FAULTY_FOLDER");
     if (!path || !folder) return;
     folder_size = strlen(folder);
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0) abort();
-    void *found = mmap(NULL, sizeof *faults, PROT_READ, MAP_SHARED, fd, 0);
-    if (found == MAP_FAILED) abort();
+    void *mapping = mmap(NULL, sizeof *faults, PROT_READ, MAP_SHARED, fd, 0);
+    if (mapping == MAP_FAILED) abort();
     close(fd);
-    faults = found;
+    faults = mapping;
 }
 
 #define REAL(name) \
@@ -49,20 +48,20 @@ __attribute__((constructor)) static void begin(void) {
 
 /* ---- the clock ---------------------------------------------------------------------------------- */
 
-int clock_gettime(clockid_t clock, struct timespec *at) {
+int clock_gettime(clockid_t clock, struct timespec *now) {
     REAL(clock_gettime);
-    int failed = real(clock, at);
+    int failed = real(clock, now);
     if (!failed && clock == CLOCK_REALTIME && faults) {
-        int64_t ns = (int64_t)at->tv_sec * 1000000000 + at->tv_nsec + faults->wall_offset_ms * 1000000;
-        at->tv_sec = ns / 1000000000;
-        at->tv_nsec = ns % 1000000000;
+        int64_t ns = (int64_t)now->tv_sec * 1000000000 + now->tv_nsec + faults->wall_offset_ms * 1000000;
+        now->tv_sec = ns / 1000000000;
+        now->tv_nsec = ns % 1000000000;
     }
     return failed;
 }
 
 /* ---- the disk ----------------------------------------------------------------------------------- */
 
-static int is_bad(int fd) {
+static int is_on_faulty_disk(int fd) {
     char link[64], path[4096];
     if (!faults) return 0;
     int error = errno;
@@ -73,7 +72,7 @@ static int is_bad(int fd) {
 }
 
 static int is_full(int fd) {
-    if (!faults || !faults->full || !is_bad(fd)) return 0;
+    if (!faults || !faults->full || !is_on_faulty_disk(fd)) return 0;
     errno = ENOSPC;
     return 1;
 }
@@ -88,67 +87,67 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
     return is_full(fd) ? -1 : real(fd, parts, count);
 }
 
-ssize_t pwrite(int fd, const void *data, size_t size, off_t at) {
+ssize_t pwrite(int fd, const void *data, size_t size, off_t offset) {
     REAL(pwrite);
-    return is_full(fd) ? -1 : real(fd, data, size, at);
+    return is_full(fd) ? -1 : real(fd, data, size, offset);
 }
 
-ssize_t pwrite64(int fd, const void *data, size_t size, off64_t at) {
+ssize_t pwrite64(int fd, const void *data, size_t size, off64_t offset) {
     REAL(pwrite64);
-    return is_full(fd) ? -1 : real(fd, data, size, at);
+    return is_full(fd) ? -1 : real(fd, data, size, offset);
 }
 
-ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t at) {
+ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t offset) {
     REAL(pwritev);
-    return is_full(fd) ? -1 : real(fd, parts, count, at);
+    return is_full(fd) ? -1 : real(fd, parts, count, offset);
 }
 
-ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t at) {
+ssize_t pwritev64(int fd, const struct iovec *parts, int count, off64_t offset) {
     REAL(pwritev64);
-    return is_full(fd) ? -1 : real(fd, parts, count, at);
+    return is_full(fd) ? -1 : real(fd, parts, count, offset);
 }
 
-int posix_fallocate(int fd, off_t at, off_t size) {
+int posix_fallocate(int fd, off_t offset, off_t size) {
     REAL(posix_fallocate);
-    return is_full(fd) ? ENOSPC : real(fd, at, size);
+    return is_full(fd) ? ENOSPC : real(fd, offset, size);
 }
 
-int posix_fallocate64(int fd, off64_t at, off64_t size) {
+int posix_fallocate64(int fd, off64_t offset, off64_t size) {
     REAL(posix_fallocate64);
-    return is_full(fd) ? ENOSPC : real(fd, at, size);
+    return is_full(fd) ? ENOSPC : real(fd, offset, size);
 }
 
 static void wait_ms(int64_t ms) {
-    struct timespec left = {ms / 1000, ms % 1000 * 1000000};
-    while (nanosleep(&left, &left) && errno == EINTR) continue;
+    struct timespec remaining = {ms / 1000, ms % 1000 * 1000000};
+    while (nanosleep(&remaining, &remaining) && errno == EINTR) continue;
 }
 
 int fdatasync(int fd) {
     REAL(fdatasync);
-    if (faults && faults->sync_ms && is_bad(fd)) wait_ms(faults->sync_ms);
+    if (faults && faults->sync_ms && is_on_faulty_disk(fd)) wait_ms(faults->sync_ms);
     return real(fd);
 }
 
 int fsync(int fd) {
     REAL(fsync);
-    if (faults && faults->sync_ms && is_bad(fd)) wait_ms(faults->sync_ms);
+    if (faults && faults->sync_ms && is_on_faulty_disk(fd)) wait_ms(faults->sync_ms);
     return real(fd);
 }
 
-static int has_no_room(const char *path) {
+static int reports_no_space(const char *path) {
     return faults && (faults->full || faults->low) && !strncmp(path, folder, folder_size);
 }
 
-int statvfs(const char *path, struct statvfs *found) {
+int statvfs(const char *path, struct statvfs *stats) {
     REAL(statvfs);
-    int failed = real(path, found);
-    if (!failed && has_no_room(path)) found->f_bfree = found->f_bavail = 0;
+    int failed = real(path, stats);
+    if (!failed && reports_no_space(path)) stats->f_bfree = stats->f_bavail = 0;
     return failed;
 }
 
-int statvfs64(const char *path, struct statvfs64 *found) {
+int statvfs64(const char *path, struct statvfs64 *stats) {
     REAL(statvfs64);
-    int failed = real(path, found);
-    if (!failed && has_no_room(path)) found->f_bfree = found->f_bavail = 0;
+    int failed = real(path, stats);
+    if (!failed && reports_no_space(path)) stats->f_bfree = stats->f_bavail = 0;
     return failed;
 }

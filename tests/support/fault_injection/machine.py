@@ -1,9 +1,10 @@
-"""Broken clocks and disks for real brokers, by a library that stands before libc
-(faulty.c); for Linux with a C compiler.
+"""Clock and disk faults for real brokers, injected by a preloaded library (``faulty.c``).
 
-machines = Machines(folder)
-machine = machines.under(broker)      # before it starts
-machine.wall_offset_ms = 90_000       # at any time, also while it runs
+This requires Linux and a C compiler. Example:
+
+    machines = Machines(folder)
+    machine = machines.under(broker)      # before the broker starts
+    machine.wall_offset_ms = 90_000       # at any time, even while the broker is running
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ _FAULTS = struct.Struct("=qqqq")  # as in faulty.c: wall_offset_ms, sync_ms, ful
 
 
 class Machine:
-    """What is wrong with the machine of one broker. All of it may be changed at any time."""
+    """The faults of one broker's machine. Each fault can be changed at any time."""
 
     def __init__(self, control: Path) -> None:
         control.write_bytes(_FAULTS.pack(0, 0, 0, 0))
         with control.open("r+b") as file:
             self._memory = mmap.mmap(file.fileno(), _FAULTS.size)
 
-    def _get(self, at: int) -> int:
-        return int(_FAULTS.unpack(self._memory[: _FAULTS.size])[at])
+    def _get(self, index: int) -> int:
+        return int(_FAULTS.unpack(self._memory[: _FAULTS.size])[index])
 
-    def _set(self, at: int, value: int) -> None:
-        self._memory[at * 8 : at * 8 + 8] = struct.pack("=q", value)
+    def _set(self, index: int, value: int) -> None:
+        self._memory[index * 8 : index * 8 + 8] = struct.pack("=q", value)
 
     @property
     def wall_offset_ms(self) -> int:
-        """The wall clock less the true one."""
+        """The offset that is added to the wall clock."""
         return self._get(0)
 
     @wall_offset_ms.setter
@@ -48,7 +49,7 @@ class Machine:
 
     @property
     def sync_ms(self) -> int:
-        """How much longer a sync of the data folder takes."""
+        """The delay that is added to each sync in the data directory."""
         return self._get(1)
 
     @sync_ms.setter
@@ -57,7 +58,7 @@ class Machine:
 
     @property
     def is_full(self) -> bool:
-        """Whether nothing that needs room can be written to the data folder, and none is free."""
+        """Whether writes to the data directory fail with ENOSPC, and no free space is reported."""
         return bool(self._get(2))
 
     @is_full.setter
@@ -66,7 +67,7 @@ class Machine:
 
     @property
     def is_low(self) -> bool:
-        """Whether no room is free for who asks; what is written is written all the same."""
+        """Whether no free space is reported, although writes still succeed."""
         return bool(self._get(3))
 
     @is_low.setter
@@ -79,18 +80,18 @@ class Machine:
 
 
 class Machines:
-    """folder: for the library and what is wrong with each machine."""
+    """A factory of faulty machines. It keeps the compiled library and the control files in ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._library = folder / "faulty.so"
         argv = [compiler(), "-shared", "-fPIC", "-O1", "-D_LARGEFILE64_SOURCE", "-o", str(self._library), str(SOURCE)]
-        built = subprocess.run([*argv, "-ldl"], capture_output=True, text=True, check=False)
-        assert built.returncode == 0, built.stderr
+        compilation = subprocess.run([*argv, "-ldl"], capture_output=True, text=True, check=False)
+        assert compilation.returncode == 0, compilation.stderr
 
     def under(self, broker: Broker) -> Machine:
-        """Have ``broker`` run on such a machine from its next start on."""
-        assert not broker.alive, f"{broker.name} runs already"
+        """Make ``broker`` run on a faulty machine from its next start, and return that machine."""
+        assert not broker.alive, f"{broker.name} is already running"
         control = self._folder / f"{broker.name}.faults"
         machine = Machine(control)
         broker.environ.update(

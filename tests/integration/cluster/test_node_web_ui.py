@@ -1,4 +1,4 @@
-"""The page in the broker's place: it listens, the first visitor starts what answers, and that ends with it."""
+"""The broker's built-in web UI. Its process starts on the first request and exits with the broker."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from tests.integration.cluster.http import WebServer
 from tests.integration.cluster.processes import Broker, Sandbox, eventually
 
 
-def with_page(ground: Sandbox, **http: str) -> tuple[Broker, WebServer]:
-    web = WebServer(ground, "")
-    broker = ground.broker({"http": {"listen": web.address, **http}})
+def make_broker_with_web_ui(sandbox: Sandbox, **http: str) -> tuple[Broker, WebServer]:
+    web = WebServer(sandbox, "")
+    broker = sandbox.broker({"http": {"listen": web.address, **http}})
     web.process = broker
     return broker, web
 
@@ -22,10 +22,10 @@ def children(broker: Broker) -> list[psutil.Process]:
     return psutil.Process(broker.pid).children()
 
 
-def test_who_comes_first_starts_it(ground: Sandbox) -> None:
-    broker, web = with_page(ground, hosts="tq.example, other")
+def test_first_request_starts_the_web_process(sandbox: Sandbox) -> None:
+    broker, web = make_broker_with_web_ui(sandbox, hosts="tq.example, other")
     broker.start_ready()
-    assert children(broker) == [], "a page that nobody looks at costs nothing"
+    assert children(broker) == [], "the web process must not start before a request"
     assert web.request("GET", "//").status == 200
     (child,) = children(broker)
     assert web.request("GET", "/queues", Host="tq.example").status == 200
@@ -34,14 +34,14 @@ def test_who_comes_first_starts_it(ground: Sandbox) -> None:
     assert node["page"] == f"http://{web.address}"
     child.kill()
     child.wait(10)
-    eventually("another one answers", lambda: web.is_serving("/queues"), broker, 40)
+    eventually("a new web process responds", lambda: web.is_serving("/queues"), broker, 40)
     (child,) = children(broker)
     assert broker.stop() == 0
     assert not child.is_running()
 
 
-def test_it_ends_with_a_broker_that_was_killed(ground: Sandbox) -> None:
-    broker, web = with_page(ground)
+def test_web_process_exits_when_the_broker_is_killed(sandbox: Sandbox) -> None:
+    broker, web = make_broker_with_web_ui(sandbox)
     broker.start_ready()
     assert web.request("GET", "/queues").status == 200
     (child,) = children(broker)
@@ -52,12 +52,12 @@ def test_it_ends_with_a_broker_that_was_killed(ground: Sandbox) -> None:
     assert web.request("GET", "/queues").status == 200
 
 
-def test_a_taken_port_is_no_reason_to_stay_away(ground: Sandbox) -> None:
-    broker, web = with_page(ground)
+def test_port_in_use_is_reported_and_the_listener_can_be_disabled(sandbox: Sandbox) -> None:
+    broker, web = make_broker_with_web_ui(sandbox)
     broker.start_ready()
-    other = ground.broker({"http": {"listen": web.address}}, "other")
+    other = sandbox.broker({"http": {"listen": web.address}}, "other")
     other.start()
     assert other.wait(20) == 1
     assert "http.listen" in other.tail()
-    none = ground.broker({"http": {"listen": ""}}, "none")
-    none.start_ready()
+    disabled = sandbox.broker({"http": {"listen": ""}}, "none")
+    disabled.start_ready()

@@ -1,4 +1,4 @@
-"""An app of Celery's in a Django project, which writes down the signals of its worker. It is its settings, too."""
+"""A Celery app that logs its worker's signals. The module is also the settings module of a Django project."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ url = os.environ["BROKER_URL"]
 app = Celery("life", broker=url, backend=url)
 app.conf.broker_connection_retry_on_startup = True
 log = get_task_logger(__name__)
-made: list[int] = []
-"""By worker_init, in the main process: what it makes is there in the others."""
+main_pids: list[int] = []
+"""The PID that ``worker_init`` records in the main process. Forked pool processes inherit it."""
 
 
-def noted(name):
-    def receive(**said):
+def make_receiver(name):
+    def receive(**arguments):
         if name == "worker_init":
-            made.append(os.getpid())
-        place = "main" if os.getpid() in made or not made else "child"
-        os.write(2, f"signal {name} {place}\n".encode())  # Celery makes log lines of what is printed
+            main_pids.append(os.getpid())
+        process_role = "main" if os.getpid() in main_pids or not main_pids else "child"
+        os.write(2, f"signal {name} {process_role}\n".encode())  # Celery would turn printed text into log records.
 
     return receive
 
 
 for name in vars(signals)["__all__"]:
     if name.startswith(("celeryd", "worker", "after_setup")) and name != "worker_before_create_process":
-        getattr(signals, name).connect(noted(name), weak=False)
+        getattr(signals, name).connect(make_receiver(name), weak=False)
 
 
 @app.task
-def look():
-    """Whether the connection to the database is left open by the task before, and whether this is a fork."""
+def inspect_process():
+    """Return whether the previous task left the database connection open, and the number of inherited PIDs."""
     from django.db import connection
 
-    log.info("looking")
+    log.info("inspecting")
     was_open = connection.connection is not None
     connection.ensure_connection()
-    return [was_open, len(made)]
+    return [was_open, len(main_pids)]

@@ -1,7 +1,9 @@
-"""Relays that die by SIGKILL at a chosen step: ``python -m tests.integration.cluster.mortal_relay DATABASE BROKERS``.
-For each number on standard input one begins, and what it ended with is printed.
+"""Outbox relays that kill themselves with SIGKILL at a chosen step.
 
-A step is a question to its database, or one to the brokers and its answer. It ends by itself if it has less to do."""
+Run ``python -m tests.integration.cluster.crashing_relay DATABASE BROKERS``. Each number on standard input starts a
+relay that is killed at that step, and the relay's exit code is printed. Each database query, broker request and broker
+response is a step. A relay that needs fewer steps exits normally.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +18,24 @@ from tq.contrib.outbox import Relay
 from tq.contrib.outbox.tables import Database, open_database
 
 
-class Life:
+class KillCountdown:
     def __init__(self, steps: int) -> None:
-        self._left = steps
+        self._remaining = steps
 
     def step(self) -> None:
-        self._left -= 1
-        if self._left == 0:
+        self._remaining -= 1
+        if self._remaining == 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-class MortalDatabase(Database):
-    def __init__(self, database: Database, life: Life) -> None:
+class CrashingDatabase(Database):
+    def __init__(self, database: Database, countdown: KillCountdown) -> None:
         self.errors = database.errors
         self._database = database
-        self._life = life
+        self._countdown = countdown
 
     def run(self, sql: str, *values: Any) -> list[Any]:
-        self._life.step()
+        self._countdown.step()
         return self._database.run(sql, *values)
 
     def transaction(self) -> AbstractContextManager[None]:
@@ -43,26 +45,26 @@ class MortalDatabase(Database):
         self._database.close()
 
 
-class MortalRequests(ClientMiddleware):
-    def __init__(self, life: Life) -> None:
-        self._life = life
+class CrashingRequests(ClientMiddleware):
+    def __init__(self, countdown: KillCountdown) -> None:
+        self._countdown = countdown
 
     def around(self, verb: str, steps: Any) -> Any:
-        self._life.step()
+        self._countdown.step()
         result = yield from steps
-        self._life.step()
+        self._countdown.step()
         return result
 
 
 def relay(url: str, brokers: str, steps: int) -> None:
-    life = Life(steps)
-    with Client(brokers, middleware=[MortalRequests(life)]) as client:
-        Relay(MortalDatabase(open_database(url), life), client).send()
+    countdown = KillCountdown(steps)
+    with Client(brokers, middleware=[CrashingRequests(countdown)]) as client:
+        Relay(CrashingDatabase(open_database(url), countdown), client).send()
 
 
 def main(url: str, brokers: str) -> None:
     for line in sys.stdin:
-        pid = os.fork()  # it has all that it needs to import
+        pid = os.fork()  # Forking avoids repeating the imports.
         if pid == 0:
             relay(url, brokers, int(line))
             return

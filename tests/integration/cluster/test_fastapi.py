@@ -1,4 +1,4 @@
-"""A FastAPI server and a real worker, on a real broker."""
+"""A FastAPI server with a real worker and broker."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def add(x: int, y: int = 1) -> int:
 """
 
 
-def server(app: App) -> FastAPI:
+def make_server(app: App) -> FastAPI:
     api = FastAPI(lifespan=lifespan(app))
     add_error_handlers(api)
 
     @app.task(name="add")
     def add(x: int, y: int = 1) -> int:
-        raise AssertionError("it runs at the worker")
+        raise AssertionError("this task must run in the worker")
 
     @api.post("/sums", status_code=202)
     async def submit(x: int) -> dict[str, str]:
@@ -39,22 +39,22 @@ def server(app: App) -> FastAPI:
     async def result(id: str) -> int:
         return await add.handle(id).aresult(timeout=30)
 
-    @api.post("/blocking")  # in a thread of the server's pool, by the blocking client
+    @api.post("/blocking")  # FastAPI runs this in its thread pool, so it uses the blocking client.
     def blocking(x: int) -> int:
         return add.submit(x).result(timeout=30)
 
     return api
 
 
-def test_a_server_submits_waits_and_answers_errors(ground: Sandbox, shared_broker: Broker) -> None:
-    (ground.folder / "sums.py").write_text(TASKS)
-    ground.worker(shared_broker, "sums", path=[Path(ground.folder)]).start()
+def test_server_submits_waits_and_maps_errors_to_responses(sandbox: Sandbox, shared_broker: Broker) -> None:
+    (sandbox.folder / "sums.py").write_text(TASKS)
+    sandbox.worker(shared_broker, "sums", path=[Path(sandbox.folder)]).start()
     app = App(shared_broker.address)
-    with TestClient(server(app)) as client:
+    with TestClient(make_server(app)) as client:
         task = client.post("/sums", params={"x": 4}).json()["task"]
         assert client.get(f"/sums/{task}").json() == 5
         assert client.post("/blocking", params={"x": 5}).json() == 6
-        answer = client.get("/sums/0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
-        assert (answer.status_code, answer.json()["code"]) == (404, NotFound.code)
+        response = client.get("/sums/0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
+        assert (response.status_code, response.json()["code"]) == (404, NotFound.code)
         assert client.get("/sums/nonsense").status_code == 422
     app.close()

@@ -1,4 +1,4 @@
-"""Handlers that say how far they are, and keep something for the next attempt; one of each kind."""
+"""One handler for each executor, which reports progress and stores a checkpoint for the next attempt."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def in_process(payload: bytes, ctx: Context) -> bytes:
     return in_thread(payload, ctx)
 
 
-async def begin(payload: bytes, ctx: Context) -> None:
+async def report_and_checkpoint(payload: bytes, ctx: Context) -> None:
     ctx.progress(1, 3, "first")
     await ctx.acheckpoint(payload)
     ctx.progress(2, 3)
@@ -37,7 +37,7 @@ async def begin(payload: bytes, ctx: Context) -> None:
 @HANDLERS.handler("steps-trio")
 async def on_trio(payload: bytes, ctx: Context) -> bytes:
     if ctx.checkpoint_data is None:
-        await begin(payload, ctx)
+        await report_and_checkpoint(payload, ctx)
         await trio.sleep_forever()
     return ctx.checkpoint_data or b""
 
@@ -45,6 +45,6 @@ async def on_trio(payload: bytes, ctx: Context) -> bytes:
 @HANDLERS.handler("steps-asyncio", executor="asyncio")
 async def on_asyncio(payload: bytes, ctx: Context) -> bytes:
     if ctx.checkpoint_data is None:
-        await begin(payload, ctx)
+        await report_and_checkpoint(payload, ctx)
         await asyncio.Event().wait()
     return ctx.checkpoint_data or b""

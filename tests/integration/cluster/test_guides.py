@@ -1,4 +1,4 @@
-"""The pages for users are followed to the letter: each command is run, each example works. See ``pages.py``."""
+"""Run the commands and examples in the operations and integration guides. See ``pages.py``."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from tests.integration.cluster.processes import ROOT, Sandbox
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", ["monitoring", "logging", "celery", "outbox"])
-def test_the_page_can_be_followed(ground: Sandbox, page: str) -> None:
-    follow(ground, ROOT / "docs" / f"{page}.md")
+def test_examples_work(sandbox: Sandbox, page: str) -> None:
+    follow(sandbox, ROOT / "docs" / f"{page}.md")
 
 
-def test_no_two_pages_submit_under_one_id() -> None:
-    """Who reads on with the same broker would meet a conflict."""
+def test_pages_use_distinct_task_ids() -> None:
+    """A reader who follows several pages with one broker would otherwise get a conflict."""
     pages = [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]
     ids = [id for page in pages for id in set(re.findall(r"--id ([0-9a-f-]{36})", page.read_text(encoding="utf-8")))]
     assert ids
     assert len(ids) == len(set(ids))
 
 
-def test_other_output_than_the_page_s_is_seen() -> None:
+def test_matches_detects_unexpected_output() -> None:
     assert matches(["a", "b", "c"], ["...", "c"])
     assert matches(["c"], ["...", "c"])
     assert matches(["2031-01-02 dead (1)"], ["2026-... dead..."])
