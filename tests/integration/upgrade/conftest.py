@@ -5,11 +5,11 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.integration.cluster.conftest import ground
+from tests.integration.cluster.conftest import sandbox
 from tests.integration.upgrade import released
 from tests.simulation.cluster.conftest import quiet
 
-__all__ = ["ground", "old", "quiet"]
+__all__ = ["old", "quiet", "sandbox"]
 
 
 @attrs.frozen

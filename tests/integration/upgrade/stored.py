@@ -36,9 +36,9 @@ store.close()
 
 
 def archive_release(release: released.Release) -> Path:
-    with Sandbox("tq-stored-") as ground, tempfile.TemporaryDirectory() as folder:
+    with Sandbox("tq-stored-") as sandbox, tempfile.TemporaryDirectory() as folder:
         code = released.unpack(Path(folder), release.commit)
-        broker = ground.broker({"limits": {"disk_free_min_bytes": 0}, "http": {}}, name="n1")
+        broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}, "http": {}}, name="n1")
         broker.environ["PYTHONPATH"] = str(code)
         if release.has_workflows:
             broker.environ["TQ_HTTP__LISTEN"] = ""
@@ -48,7 +48,7 @@ def archive_release(release: released.Release) -> Path:
             if release.has_workflows:
                 workflow_workload.populate(client, "flows")
                 if release.has_steps:
-                    suspend_orders(ground, broker.address, code)
+                    suspend_orders(sandbox, broker.address, code)
                 _archive_backup(release, broker, code)
         assert broker.stop() == 0, broker.tail()
         state = subprocess.run(

@@ -17,9 +17,9 @@ WAIT_S = 60.0
 ORDERS = ("approved", "cancelled")
 
 
-def suspend_orders(ground: Sandbox, brokers: str, code: Path | None) -> None:
+def suspend_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
     """Run the orders until they are suspended. ``code`` is a release's directory, or None for the current code."""
-    worker = _start_worker(ground, brokers, code)
+    worker = _start_worker(sandbox, brokers, code)
     for order in ORDERS:
         _run(f"sell.options(tags=[{order!r}]).submit({order!r})", brokers, code)
     with Client(brokers) as client:
@@ -30,12 +30,12 @@ def suspend_orders(ground: Sandbox, brokers: str, code: Path | None) -> None:
 
         eventually("the orders are suspended", are_suspended, worker, WAIT_S)
     assert worker.stop() == 0, worker.tail()
-    assert _take_effects(ground) == dict.fromkeys(ORDERS, BEFORE_APPROVAL)
+    assert _take_effects(sandbox) == dict.fromkeys(ORDERS, BEFORE_APPROVAL)
 
 
-def finish_orders(ground: Sandbox, brokers: str, code: Path | None) -> None:
+def finish_orders(sandbox: Sandbox, brokers: str, code: Path | None) -> None:
     """Approve one order and cancel the other. Check that no stored step runs again."""
-    worker = _start_worker(ground, brokers, code)
+    worker = _start_worker(sandbox, brokers, code)
     with Client(brokers) as client:
         approved, cancelled = (client.list(tag=order).tasks[0].id for order in ORDERS)
         _run("approved.complete('approved', True)", brokers, code)
@@ -48,12 +48,12 @@ def finish_orders(ground: Sandbox, brokers: str, code: Path | None) -> None:
             WAIT_S,
         )
     assert worker.stop() == 0, worker.tail()
-    assert _take_effects(ground) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
+    assert _take_effects(sandbox) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
 
 
-def _start_worker(ground: Sandbox, brokers: str, code: Path | None) -> Process:
-    shutil.copy(HERE / "durable_orders.py", ground.folder)  # keeps this checkout's path out of archived tracebacks
-    worker = ground.worker(brokers, "durable_orders", path=[*filter(None, [code]), ground.folder])
+def _start_worker(sandbox: Sandbox, brokers: str, code: Path | None) -> Process:
+    shutil.copy(HERE / "durable_orders.py", sandbox.folder)  # keeps this checkout's path out of archived tracebacks
+    worker = sandbox.worker(brokers, "durable_orders", path=[*filter(None, [code]), sandbox.folder])
     worker.start()
     return worker
 
@@ -64,9 +64,9 @@ def _run(statement: str, brokers: str, code: Path | None) -> None:
     subprocess.run([sys.executable, "-P", "-c", program], env=environ, check=True, timeout=WAIT_S)
 
 
-def _take_effects(ground: Sandbox) -> dict[str, list[str]]:
+def _take_effects(sandbox: Sandbox) -> dict[str, list[str]]:
     """Return the recorded effects by order, and empty the ledger."""
-    ledger = ground.folder / LEDGER
+    ledger = sandbox.folder / LEDGER
     effects: dict[str, list[str]] = {}
     for order, effect in map(str.split, ledger.read_text().splitlines()):
         effects.setdefault(order, []).append(effect)

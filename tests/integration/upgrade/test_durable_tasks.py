@@ -18,11 +18,11 @@ RELEASES = [release for release in released.RELEASES if release.has_steps]
         pytest.param(("new", "new"), ("new", "old"), id="old worker resumes"),
     ],
 )
-def test_suspended_tasks_resume(ground, old, before, after):
+def test_suspended_tasks_resume(sandbox, old, before, after):
     """``before`` and ``after`` are the versions of the broker and of the worker."""
-    broker = ground.broker(SETTINGS)
+    broker = sandbox.broker(SETTINGS)
     for phase, (broker_version, worker_version) in ((suspend_orders, before), (finish_orders, after)):
         use_version(broker, old if broker_version == "old" else None)
         broker.start_ready()
-        phase(ground, broker.address, old.code if worker_version == "old" else None)
+        phase(sandbox, broker.address, old.code if worker_version == "old" else None)
         broker.kill()

@@ -71,13 +71,13 @@ def python(code: Path, folder: Path, *arguments: str) -> subprocess.CompletedPro
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 def test_each_version_delivers_the_rows_of_the_other(
-    request: pytest.FixtureRequest, ground: Sandbox, released: Path, kind: str
+    request: pytest.FixtureRequest, sandbox: Sandbox, released: Path, kind: str
 ) -> None:
-    url = f"sqlite:///{ground.folder}/shop.db" if kind == "sqlite" else request.getfixturevalue("server").url
-    broker = ground.broker()
+    url = f"sqlite:///{sandbox.folder}/shop.db" if kind == "sqlite" else request.getfixturevalue("server").url
+    broker = sandbox.broker()
 
     def run(code: Path, *steps: str) -> list[str]:
-        return python(code, ground.folder, "-c", PROGRAM, url, broker.address, *steps).stdout.split()
+        return python(code, sandbox.folder, "-c", PROGRAM, url, broker.address, *steps).stdout.split()
 
     ids = run(released, "create", "write")
     broker.start_ready()

@@ -28,16 +28,16 @@ class Deployment:
         accepted: The IDs of the accepted tasks.
     """
 
-    def __init__(self, ground: Sandbox, old: Old) -> None:
-        self.folder = ground.folder
-        self.nodes = ground.brokers(3, SETTINGS)
+    def __init__(self, sandbox: Sandbox, old: Old) -> None:
+        self.folder = sandbox.folder
+        self.nodes = sandbox.brokers(3, SETTINGS)
         self.brokers = ",".join(node.address for node in self.nodes)
         for node in self.nodes:
             use_version(node, old)
         start_all(self.nodes)
         for node in self.nodes:
             self._keep_pid(node)
-        self.worker = ground.worker(self.brokers, "tq.samples")
+        self.worker = sandbox.worker(self.brokers, "tq.samples")
         self.worker.start()
         self.broken: set[str] = set()
         self.accepted: list[str] = []
@@ -84,22 +84,22 @@ class Deployment:
         assert {(task.state, task.attempt) for task in tasks} == {("completed", 1)}
 
 
-def test_roll_loses_no_task_and_cluster_can_grow(ground: Sandbox, old: Old) -> None:
-    deployment = Deployment(ground, old)
+def test_roll_loses_no_task_and_cluster_can_grow(sandbox: Sandbox, old: Old) -> None:
+    deployment = Deployment(sandbox, old)
     with Client(deployment.brokers, timeout=WAIT_S) as client:
         leader = client.cluster_status()["cluster"]["leader"]
         code, output = deployment.roll(client, deployment.command)
         assert code == 0, output
         assert re.findall(r"^(n\d) restarted .* up to date after", output, re.MULTILINE)[-1] == leader
         assert [node.starts for node in deployment.nodes] == [2, 2, 2]
-        new = nodes_of(ground, ["n4"], deployment.nodes)
+        new = nodes_of(sandbox, ["n4"], deployment.nodes)
         assert "n4 is a non-voting follower, on standby" in add(new, deployment.nodes[0])
         deployment.accepted.append(client.submit("echo", b"of four").id)
         deployment.verify_tasks(client)
 
 
-def test_roll_stops_at_first_node_that_fails_to_start(ground: Sandbox, old: Old) -> None:
-    deployment = Deployment(ground, old)
+def test_roll_stops_at_first_node_that_fails_to_start(sandbox: Sandbox, old: Old) -> None:
+    deployment = Deployment(sandbox, old)
     with Client(deployment.brokers, timeout=WAIT_S) as client:
         client.transfer_leadership("n3")
         deployment.broken = {"n1"}

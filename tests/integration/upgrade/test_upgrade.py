@@ -52,12 +52,12 @@ def run(program: str, brokers: str, code: Path | None) -> str:
     return process.stdout
 
 
-def run_apps(ground: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
+def run_apps(sandbox: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
     """Submit and run the tasks of ``apps``. ``client`` and ``worker`` are release directories, or None for the current
     code.
     """
     for app in apps:
-        process = ground.worker(brokers, app, path=[*filter(None, [worker]), HERE])
+        process = sandbox.worker(brokers, app, path=[*filter(None, [worker]), HERE])
         process.start()
         run(f"import {app}; {app}.use()", brokers, client)
         assert process.stop() == 0, process.tail()
@@ -98,12 +98,12 @@ def read_tasks(client: Client) -> dict[str, TaskInfo]:
     return by_id
 
 
-def test_current_broker_resumes_from_released_data(ground: Sandbox, old: Old) -> None:
-    broker, workloads = ground.broker(SETTINGS), Workloads(old)
+def test_current_broker_resumes_from_released_data(sandbox: Sandbox, old: Old) -> None:
+    broker, workloads = sandbox.broker(SETTINGS), Workloads(old)
     use_version(broker, old)
     broker.start_ready()
     with Client(broker.address) as client:  # This also tests the current client and worker against the old broker.
-        run_apps(ground, broker.address, None, None, apps_of(old))
+        run_apps(sandbox, broker.address, None, None, apps_of(old))
         ids = workloads.populate(client, "before")
         session = client.register_worker(["work"], ["held"], name="holds")
         client.submit("work", b"x", queue="held")
@@ -134,8 +134,8 @@ def test_current_broker_resumes_from_released_data(ground: Sandbox, old: Old) ->
         workloads.populate(client, "after")
 
 
-def test_released_client_and_worker_use_current_broker(ground: Sandbox, old: Old) -> None:
-    broker = ground.broker(SETTINGS)
+def test_released_client_and_worker_use_current_broker(sandbox: Sandbox, old: Old) -> None:
+    broker = sandbox.broker(SETTINGS)
     use_version(broker, None)
     broker.start_ready()
     assert run("import tq; print(tq.__file__)", broker.address, old.code).startswith(str(old.code))
@@ -146,19 +146,19 @@ def test_released_client_and_worker_use_current_broker(ground: Sandbox, old: Old
             ids = json.loads(run((HERE / "workflow_workload.py").read_text(), broker.address, old.code))
             workflow_workload.verify(client, "flows", ids)
             workflow_workload.finish(client, "flows", ids)
-    run_apps(ground, broker.address, old.code, old.code, apps_of(old))
+    run_apps(sandbox, broker.address, old.code, old.code, apps_of(old))
 
 
-def test_rolling_upgrade_keeps_replicas_identical(ground: Sandbox, old: Old) -> None:
+def test_rolling_upgrade_keeps_replicas_identical(sandbox: Sandbox, old: Old) -> None:
     """Upgrade under load, with leaders of both versions and one temporary downgrade."""
-    nodes, workloads = ground.brokers(3, SETTINGS), Workloads(old)
+    nodes, workloads = sandbox.brokers(3, SETTINGS), Workloads(old)
     brokers = ",".join(node.address for node in nodes)
     n1, n2, n3 = nodes
     for node in nodes:
         use_version(node, old)
     start_all(nodes)
     with Client(brokers, timeout=WAIT_S) as client:
-        worker = ground.worker(brokers, "work", path=[old.code, HERE])
+        worker = sandbox.worker(brokers, "work", path=[old.code, HERE])
         worker.start()
 
         def make_leader(node: Broker) -> None:
@@ -186,14 +186,14 @@ def test_rolling_upgrade_keeps_replicas_identical(ground: Sandbox, old: Old) -> 
         eventually("all nodes are caught up and idle", lambda: _is_caught_up(client), n1)
     for node in nodes:
         node.kill()
-    assert len({_digest(ground.folder, node) for node in nodes}) == 1
+    assert len({_digest(sandbox.folder, node) for node in nodes}) == 1
 
 
 @pytest.mark.parametrize("is_leader_old", [False, True])
-def test_snapshot_installs_across_versions(ground: Sandbox, old: Old, is_leader_old: bool) -> None:
+def test_snapshot_installs_across_versions(sandbox: Sandbox, old: Old, is_leader_old: bool) -> None:
     """The follower is down until the leader has compacted the entries that it needs."""
     leader_version, follower_version = (old, None) if is_leader_old else (None, old)
-    nodes = ground.brokers(3, {**SETTINGS, "storage": {"log_keep_bytes": MIB}})
+    nodes = sandbox.brokers(3, {**SETTINGS, "storage": {"log_keep_bytes": MIB}})
     lagging = nodes[2]
     for node in nodes:
         use_version(node, follower_version if node is lagging else leader_version)
@@ -210,7 +210,7 @@ def test_snapshot_installs_across_versions(ground: Sandbox, old: Old, is_leader_
             assert follower.stats()["snapshots"]["installed"] == 1
     for node in nodes:
         node.kill()
-    assert len({_digest(ground.folder, node) for node in nodes}) == 1
+    assert len({_digest(sandbox.folder, node) for node in nodes}) == 1
 
 
 BROKER_WITH_EAGER_GC = """
@@ -227,8 +227,8 @@ sys.exit(main())
 
 
 @pytest.mark.parametrize("old", [released.FIRST], ids=["be9228d"], indirect=True)
-def test_new_log_format_waits_until_all_nodes_are_upgraded(ground: Sandbox, old: Old) -> None:
-    nodes = ground.brokers(3, SETTINGS)
+def test_new_log_format_waits_until_all_nodes_are_upgraded(sandbox: Sandbox, old: Old) -> None:
+    nodes = sandbox.brokers(3, SETTINGS)
     n1, n2, old_node = nodes
     for node in (n1, n2):
         node.argv[1:3] = ["-P", "-c", BROKER_WITH_EAGER_GC]
