@@ -305,10 +305,11 @@ class AsyncSession(SessionBase, OperationHost[SessionOperations]):
         ```
     """
 
-    def __init__(self, operations: SessionOperations, chain: MiddlewareChain | None, driver: AsyncDriver) -> None:
-        self._operations = operations
+    # The parameter names are part of the released interface.
+    def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: AsyncDriver) -> None:
+        self._operations = verbs
         self._chain = chain
-        self._run = driver.run
+        self._run = shell.run
 
     claim = client_method(SessionOperations.claim)
     heartbeat = client_method(SessionOperations.heartbeat)
@@ -372,10 +373,11 @@ class AsyncEvents(EventsBase):
     ``close``.
     """
 
+    # The parameter names are part of the released interface.
     def __init__(
         self,
-        driver: AsyncDriver,
-        operations: Operations,
+        shell: AsyncDriver,
+        verbs: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
@@ -383,8 +385,8 @@ class AsyncEvents(EventsBase):
     ) -> None:
         self._rows: deque[ListOf[Any] | TqError] = deque()
         super().__init__(id, after, self._enqueue, self._rows.__len__, only)
-        self._driver = driver
-        self._operations = operations
+        self._driver = shell
+        self._operations = verbs
         self._timeout = None if timeout is None else max(0, to_ms("timeout", timeout) / 1000)
         self._is_open = False
         self._row_arrived = anyio.Event()

@@ -309,10 +309,11 @@ class Session(SessionBase, OperationHost[SessionOperations]):
         ```
     """
 
-    def __init__(self, operations: SessionOperations, chain: MiddlewareChain | None, driver: SyncDriver) -> None:
-        self._operations = operations
+    # The parameter names are part of the released interface.
+    def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: SyncDriver) -> None:
+        self._operations = verbs
         self._chain = chain
-        self._run = driver.run
+        self._run = shell.run
 
     claim = client_method(SessionOperations.claim)
     heartbeat = client_method(SessionOperations.heartbeat)
@@ -353,22 +354,23 @@ class Events(EventsBase):
     The subscription resumes automatically after a lost connection. Use it in a ``with`` block, or call ``close``.
     """
 
+    # The parameter names are part of the released interface.
     def __init__(
         self,
-        driver: SyncDriver,
-        operations: Operations,
+        shell: SyncDriver,
+        verbs: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
         only: EventFilters,
     ) -> None:
         self._rows: stdlib_queue.SimpleQueue[list[Any] | TqError] = stdlib_queue.SimpleQueue()
-        self._driver = driver
-        self._would_block_loop = operations.would_block_loop
+        self._driver = shell
+        self._would_block_loop = verbs.would_block_loop
         self._timeout = None if timeout is None else min(max(0, to_ms("timeout", timeout) / 1000), TIMEOUT_MAX)
         super().__init__(id, after, self._rows.put, self._rows.qsize, only)
         try:
-            driver.run(operations.listen(self._subscription))
+            shell.run(verbs.listen(self._subscription))
         except BaseException:
             self.close()
             raise

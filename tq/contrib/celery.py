@@ -741,3 +741,6 @@ def _compute_countdown(eta: datetime.datetime) -> float:
     if eta.tzinfo is None:
         raise Unsupported(f"eta={eta!r} has no time zone. Pass a timezone-aware datetime, or use countdown=")
     return max(0.0, (eta - datetime.datetime.now(eta.tzinfo)).total_seconds())
+
+
+Shaped = CeleryEmulation  # Releases up to 0.3.0 exposed this name.

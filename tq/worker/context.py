@@ -11,7 +11,7 @@ import math
 import threading
 import uuid
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -20,16 +20,22 @@ from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
 from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import replace_surrogates
-from tq.worker.attempts import checkpoints
+from tq.worker.attempts import checkpoints, state
 from tq.worker.attempts.inputs import Inputs, Parent
+from tq.worker.attempts.old_names import Channel, Teller
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
-from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState, Channel
+from tq.worker.attempts.state import LAZY_INIT_LOCK, AttemptState
 from tq.worker.durable.branches import CURRENT_STEP
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import cluster_too_old
 from tq.worker.handlers import GivesUp
 from tq.worker.process_state import forks
+
+__all__ = [
+    "CURRENT", "Aside", "Channel", "Context", "Teller", "current", "is_last", "is_last_attempt", "is_worker",
+    "running_as_worker", "waiting", "waiting_for_tasks", "working",
+]  # fmt: skip
 
 
 class Context(AttemptState):
@@ -74,7 +80,7 @@ class Context(AttemptState):
         deadline: float | None,
         headers: dict[str, str],
         checkpoint_data: bytes | None = None,
-        channel: Channel | None = None,
+        channel: state.Channel | None = None,
         content_type: str = "",
         inputs: Inputs | None = None,
         order_key: str | None = None,
@@ -366,3 +372,18 @@ def current() -> Context:
             "function calls, awaits or passes to `to_thread`. If you start a `threading.Thread`, pass the context to it."
         )
     return context
+
+
+# The names below were exposed by releases up to 0.3.0. See also ``tq.worker.attempts.old_names``.
+Aside = state.SideState
+is_last = is_last_attempt
+
+
+def waiting(endless_for: bytes | None = None) -> AbstractContextManager[None]:
+    """Call ``waiting_for_tasks`` by its old name."""
+    return waiting_for_tasks(endless_for)
+
+
+def working(is_meant: Callable[[], bool] = lambda: True) -> AbstractContextManager[None]:
+    """Call ``running_as_worker`` by its old name."""
+    return running_as_worker(is_meant)

@@ -296,3 +296,9 @@ def _format_choices(names: Iterable[str]) -> str:
     """Format names as ``"a", "b" or "c"``."""
     *first, last = (f'"{name}"' for name in names)
     return f"{', '.join(first)} or {last}" if first else last
+
+
+# Releases up to 0.3.0 exposed these names.
+Loaded = LoadedApp
+adding = resource_decorator
+returns_coroutine = is_async_callable

@@ -135,7 +135,8 @@ class JsonCodec:
         except ConversionError as error:
             raise _to_invalid_request(RESULT, error.problem) from error
 
-    def check(self, hint: Any, label: str, *, may_be_unknown: bool = False) -> None:
+    # The parameter names are part of the released interface.
+    def check(self, hint: Any, what: str, *, may_be_unknown: bool = False) -> None:
         """Raise ``InvalidRequest`` if no value of this type can be serialized.
 
         With ``may_be_unknown``, the hint may refer to names that are not defined yet.
@@ -144,9 +145,9 @@ class JsonCodec:
             build_converter(hint)
         except UnresolvedTypeError as error:
             if not may_be_unknown:
-                raise _to_invalid_request(label, error.problem) from error
+                raise _to_invalid_request(what, error.problem) from error
         except ConversionError as error:
-            raise _to_invalid_request(label, error.problem) from error
+            raise _to_invalid_request(what, error.problem) from error
 
     def _encode_call(self, arguments: Mapping[str, Any], hints: Hints) -> tuple[str, bytes]:
         """Serialize a call's arguments as one JSON object, or as raw bytes if the only parameter is ``bytes``."""

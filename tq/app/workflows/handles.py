@@ -50,11 +50,11 @@ class WorkflowHandle(TaskHandle[R]):
         submitted: Submitted,
         decode: ResultDecoder,
         steps: list[TaskHandle[Any]],
-        error_handlers: list[TaskHandle[Any]],
+        rescues: list[TaskHandle[Any]],
     ) -> None:
         super().__init__(app, submitted, decode)
         self.steps = steps
-        self._error_handlers = error_handlers
+        self._error_handlers = rescues  # The parameter keeps its released name.
 
     def __reduce__(self) -> Any:
         _factory, (owner, submitted) = super().__reduce__()

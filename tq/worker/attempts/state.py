@@ -14,6 +14,7 @@ from tq.errors import TqError
 from tq.worker.attempts import checkpoints
 from tq.worker.attempts.inputs import Inputs, PageCallback
 from tq.worker.attempts.log_capture import LogCapture
+from tq.worker.attempts.old_names import OldContextNames, OldSideStateNames
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Row, WriteCallback
 from tq.worker.handlers import GivesUp
@@ -37,7 +38,7 @@ For a single task, the key is a 1-tuple of the payload, from which the real key 
 """
 
 
-class SideState:
+class SideState(OldSideStateNames):
     """The parts of an attempt's state that most attempts never need.
 
     Attributes:
@@ -102,7 +103,7 @@ class StreamPublisher(Protocol):
     def publish(self, context: Context, part: Any) -> None: ...
 
 
-class AttemptState:
+class AttemptState(OldContextNames):
     """The internal state of one attempt, shared by the worker, the executors and ``tq.app``.
 
     Attributes:

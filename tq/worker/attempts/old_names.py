@@ -1,0 +1,80 @@
+"""Names that releases up to 0.3.0 exposed on ``Context`` and in ``tq.worker.context``.
+
+They were never documented, and tq no longer uses them. Each one forwards to its current name.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+if TYPE_CHECKING:
+    from tq.worker.attempts.state import Channel as CurrentChannel
+    from tq.worker.attempts.state import StreamPublisher
+    from tq.worker.context import Context
+
+
+def alias(name: str) -> Any:
+    """Return a property that reads and writes the attribute ``name``."""
+    return property(lambda self: getattr(self, name), lambda self, value: setattr(self, name, value))
+
+
+class OldSideStateNames:
+    __slots__ = ()
+
+    is_told = alias("is_progress_queued")
+    logged = alias("log_capture")
+    waits = alias("blocked_waits")
+    word = alias("progress")
+
+
+class OldContextNames:
+    __slots__ = ()
+
+    aside = alias("side_state")
+    logged = alias("log_capture")
+    memory = alias("step_log")
+    submitted = alias("early_submissions")
+    teller = alias("stream_publisher")
+    undone = alias("compensated_steps")
+    waits = alias("task_waits")
+    word = alias("latest_progress")
+
+    def remembering(self) -> Any:
+        return cast("Context", self).ensure_step_log()
+
+    def take_submitted(self) -> Any:
+        return cast("Context", self).take_early_submissions()
+
+    def wait_by(self, event: Any) -> None:
+        cast("Context", self).use_cancel_event(event)
+
+
+class Channel(Protocol):
+    """A mixin that adds the old method names to an implementation of the current ``Channel``."""
+
+    patience_ms: Any = alias("suspend_after_ms")
+    remembers: Any = alias("supports_steps")
+
+    def now_ms(self) -> int: ...
+
+    def tell(self, context: Context) -> None:
+        cast("CurrentChannel", self).report_progress(context)
+
+    def save(self, context: Context, number: int, data: bytes | None, done: Any) -> None:
+        cast("CurrentChannel", self).save_checkpoint(context, number, data, done)
+
+    def more(self, context: Context, number: int, cursor: bytes, got: Any, is_memory: bool = False) -> None:
+        cast("CurrentChannel", self).fetch_page(context, number, cursor, got, is_memory)
+
+    def remember(self, context: Context, number: int, rows: list[Any], done: Any) -> None:
+        cast("CurrentChannel", self).append_steps(context, number, rows, done)
+
+    def put_aside(self, context: Context) -> None:
+        cast("CurrentChannel", self).suspend(context)
+
+
+class Teller(Protocol):
+    """A mixin that adds the old method name to an implementation of ``StreamPublisher``."""
+
+    def tell(self, context: Context, part: Any) -> None:
+        cast("StreamPublisher", self).publish(context, part)
