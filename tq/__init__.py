@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     )
     from tq.client.operations.api_keys import Change, KeyInfo, Visitor
     from tq.client.operations.groups import GroupInfo, GroupSpec
+    from tq.client.operations.promises import Settled
     from tq.client.operations.schedules import CronInfo, CronSpec
     from tq.client.operations.steps import StepInfo, StepPage
     from tq.client.operations.streams import Part, StreamPage
@@ -175,6 +176,7 @@ __all__ = [
     "RunTimes",
     "Session",
     "SessionLost",
+    "Settled",
     "Snooze",
     "StaleFence",
     "StepInfo",
@@ -251,6 +253,7 @@ _NAMES_BY_MODULE = {
     ),
     "tq.client.operations.api_keys": ("Change", "KeyInfo", "Visitor"),
     "tq.client.operations.groups": ("GroupInfo", "GroupSpec"),
+    "tq.client.operations.promises": ("Settled",),
     "tq.client.operations.schedules": ("CronInfo", "CronSpec"),
     "tq.client.operations.steps": ("StepInfo", "StepPage"),
     "tq.client.operations.streams": ("Part", "StreamPage"),

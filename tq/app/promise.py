@@ -20,9 +20,11 @@ from tq.app.task import BoundTask
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
 from tq.client.name_hints import check_names
+from tq.client.operations.promises import Settled
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
+from tq.worker.context import CURRENT
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -90,7 +92,8 @@ class Promise(CopiedByReference, Generic[R]):
         Args:
             question: A serializable value, such as a prompt, for the person or service that completes it.
             key: A string that identifies the request, such as an order ID. All callers with the same key share one
-                value, which may be supplied before anyone waits for it. Without a key, each call is a separate request.
+                value, which may be supplied before anyone waits for it. Without a key, each call is a separate request,
+                which is cancelled if it is still open when the durable task that made it finishes.
 
         Returns:
             A ``Workflow`` whose result is the value. Use ``aresult(timeout=...)`` to limit the wait.
@@ -99,7 +102,10 @@ class Promise(CopiedByReference, Generic[R]):
             InvalidRequest: The question cannot be serialized, or the key is invalid.
         """
         arguments = {} if question is None else {"question": question}
-        return _PromiseRequest(self.question(key).task(**arguments).nodes)
+        context, task = CURRENT.get(None), self.question(key)
+        if key is None and context is not None and context.channel is not None:
+            task = self._task.owned_by(context.id)
+        return _PromiseRequest(task.task(**arguments).nodes)
 
     def handle(self, *, key: str) -> TaskHandle[R]:
         """Return a handle for the promise with this key, without contacting the broker.
@@ -113,6 +119,8 @@ class Promise(CopiedByReference, Generic[R]):
 
     def complete(self, key: str, result: R) -> bool:
         """Supply the value to every task that is waiting for this key, or that waits for it later.
+
+        To learn whether a task was waiting, use ``settle``.
 
         Args:
             key: The key that the tasks pass to ``task(key=...)``.
@@ -133,6 +141,28 @@ class Promise(CopiedByReference, Generic[R]):
         spec, data, content_type = self._prepare_completion(key, result)
         is_new: bool = await self._app.ask("complete", spec, data, content_type=content_type)
         return is_new
+
+    def settle(self, key: str, result: R) -> Settled:
+        """Supply the value like ``complete``, and also report whether a task was waiting for it.
+
+        A value with a misspelled key is accepted like an early one. Check ``was_awaited`` to notice the mistake.
+
+        Args:
+            key: The key that the tasks pass to ``task(key=...)``.
+            result: The promise's value.
+
+        Raises:
+            Conflict: The promise already has a different outcome.
+            InvalidRequest: ``result`` does not have the declared type.
+        """
+        spec, data, content_type = self._prepare_completion(key, result)
+        return self._app.client.settle(spec, data, content_type=content_type)
+
+    async def asettle(self, key: str, result: R) -> Settled:
+        """Supply the value for this key from a coroutine. See ``settle``."""
+        spec, data, content_type = self._prepare_completion(key, result)
+        settled: Settled = await self._app.ask("settle", spec, data, content_type=content_type)
+        return settled
 
     def _prepare_completion(self, key: str, result: R) -> tuple[TaskSpec, bytes, str]:
         """Return the promise's spec and serialized value.
@@ -172,6 +202,10 @@ class _PromiseTask(BoundTask[..., Any]):
 
     def __reduce__(self) -> Any:
         return _question_of, (self._promise, self.chosen.get("headers", {}).get(PROMISE_KEY_HEADER))
+
+    def owned_by(self, task_id: str) -> _PromiseTask:
+        """Return a copy that the broker closes when that task finishes (see ``statemachine/durable/references.py``)."""
+        return _PromiseTask(self.app, self.definition, {**self.chosen, "kept_for": task_id}, self._promise)
 
     def with_key(self, key: str) -> _PromiseTask:
         """Return a copy whose ID is derived from ``key``, so that all callers with that key share one promise."""

@@ -144,6 +144,7 @@ class Client(ClientBase, OperationHost[Operations]):
     wait = client_method(Operations.wait)
     complete = client_method(Operations.complete)
     fail = client_method(Operations.fail)
+    settle = client_method(Operations.settle)
     cancel = client_method(Operations.cancel)
     cancel_many = client_method(Operations.cancel_many)
     retry = client_method(Operations.retry)

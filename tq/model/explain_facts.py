@@ -81,6 +81,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     is_undone: bool  # Its steps were compensated or taken over, so it cannot be retried.
     run_again_by: IdT  # The task that took over its steps.
     refused_undos: list[list[Any]]  # [id, type, message] of each compensation that could not be submitted.
+    failed_undos: list[list[Any]]  # [id, type, state] of each compensation that finished without completing.
 
     # A group.
     members: dict[str, int]  # By state, and the total.

@@ -24,6 +24,7 @@ class Suggestion:
     command: str = ""
 
 
+FAILED_UNDOS_SHOWN: Final = 5
 _BY_DEAD_REASON: Final = {
     "poison": 'the task may be crashing its worker. Check the worker log, or isolate the task with executor="process"',
     "deadline": "the task missed the deadline that was set at submission. Retrying it restarts the deadline",
@@ -43,6 +44,9 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
             return [
                 Suggestion(f"the compensation {type_} could not be submitted, so undo its step manually")
                 for type_ in rejected_types
+            ] + [
+                Suggestion(f"fix the cause, then retry the compensation {type_}", command("tq retry {}", id))
+                for id, type_, _state in facts.get("failed_undos", [])[:FAILED_UNDOS_SHOWN]
             ]
         case "dead" if text := _BY_DEAD_REASON.get(facts.get("reason") or ""):
             return [Suggestion(text)]

@@ -279,13 +279,15 @@ class Settle(Message):
     """A request to resolve or reject a promise.
 
     promise: the promise's id, or its spec to create the promise if it does not exist. answer: [outcome, body]. The body
-    is as in a completing ``TaskResult``, or the error for a failure.
+    is as in a completing ``TaskResult``, or the error for a failure. reports_waiter: set ``was_awaited`` in the reply.
     """
 
     TYPE = 0x25
+    LATER = 1
     rid: Rid
     promise: Annotated[bytes, f.byte_string(limits.SPEC_BYTES_MAX)]
     answer: Annotated[list[Any], f.promise_outcome]
+    reports_waiter: Flag = False
 
 
 @attrs.frozen
@@ -293,10 +295,12 @@ class SettleReply(Message):
     """The reply to ``Settle``. ``outcome`` is 0 if the request was applied and 1 if it had been applied already."""
 
     TYPE = 0xA5
+    LATER = 1
     rid: Rid
     index: Index
     outcome: Annotated[int, f.integer(0, 255)]
     state: Annotated[int, _STATE]
+    was_awaited: Annotated[bool | None, f.nullable(f.flag)] = None
 
 
 @attrs.frozen

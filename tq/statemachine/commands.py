@@ -24,6 +24,7 @@ from tq.model.enums import FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
+from tq.statemachine.durable import record_ids
 from tq.statemachine.queues.queue_settings import required_format as required_settings_format
 
 FORMAT = 5
@@ -462,6 +463,11 @@ class Remember(Command):
     OP = Op.REMEMBER
     SINCE = 4
     items: f.StepAppends  # [id, fence, number, record, undo | None, has_progressed]
+
+    @property
+    def preferred_format(self) -> int:
+        items: list[Any] = self.items
+        return DURABLE_FORMAT if any(record_ids.read_ids(item[3]) for item in items) else self.format
 
     @property
     def format(self) -> int:

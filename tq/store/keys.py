@@ -168,6 +168,18 @@ def freed(parent: bytes) -> bytes:
 
 KEPT_FOR: Final = b"\1"
 """The value of a ``dependent`` row that records the task for which its parent is retained."""
+REFERENCED: Final = b"\2"
+"""The value of a ``dependent`` row that records a task whose step history refers to the parent."""
+
+
+def reference(id: bytes, item: bytes = b"") -> bytes:
+    """Return the key that records that the step history of task ``id`` refers to ``item``, or the prefix of all."""
+    return b"jr" + id + item
+
+
+def owned_promise(id: bytes, promise: bytes = b"") -> bytes:
+    """Return the key that records that a promise is closed when task ``id`` finishes, or the prefix of all."""
+    return b"jo" + id + promise
 
 
 def dependent(parent: bytes, id: bytes = b"") -> bytes:

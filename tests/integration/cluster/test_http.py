@@ -111,7 +111,11 @@ def test_worker_session_claims_and_reports_tasks(web: WebServer, queue: str) -> 
 
 def test_promise_is_completed_by_id_or_key(web: WebServer, queue: str) -> None:
     id = web.submit("allowed", queue, promise=True)
-    assert web.request("POST", f"/tasks/{id}/complete", True).json == {"id": id, "state": "completed"}
+    assert web.request("POST", f"/tasks/{id}/complete", True).json == {
+        "id": id,
+        "state": "completed",
+        "was_awaited": True,
+    }
     assert (
         web.request(
             "POST", f"/tasks/{id}/complete", body=b" true", Content_Type="application/x-www-form-urlencoded"
@@ -128,7 +132,7 @@ def test_promise_is_completed_by_id_or_key(web: WebServer, queue: str) -> None:
     assert web.request("POST", path, body=b"\x00", Content_Type="image/png").status == 409
     assert web.request("POST", f"{path}&by=ana").status == 400
     lost = web.request("POST", f"/promises/delivered/18?queue={queue}&error=lost").json
-    assert lost["state"] == "dead"
+    assert (lost["state"], lost["was_awaited"]) == ("dead", False)
     assert web.request("GET", f"/tasks/{lost['id']}").json["error"][1] == "lost"
 
 

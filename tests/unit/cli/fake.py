@@ -28,6 +28,7 @@ from tq.client.models import (
     TaskInfo,
     WorkerInfo,
 )
+from tq.client.operations.promises import Settled
 from tq.client.operations.steps import StepPage
 
 ID = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
@@ -78,7 +79,7 @@ class FakeClient:
             "jobs": [JOB],
             "get_job": JOB,
             "stop_job": JOB,
-            "complete": True,
+            "settle": Settled(is_new=True, was_awaited=True),
             "fail": True,
             "steps": StepPage([], None),
             "explain": Explanation("pending: first in line", {**FACTS, "ahead": 0}),

@@ -303,7 +303,7 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
         return [Submitted(id, "", None) for id in operation.ids]
     explicit_ids = {spec.id for spec in specs}
     ids = map(to_text, operation.ids) if is_recorded else (_derive_id(operation, index) for index in range(len(specs)))
-    specs = [spec if spec.id else attrs.evolve(spec, id=id) for spec, id in zip(specs, ids, strict=True)]
+    specs = [_as_child(spec, id, context.id) for spec, id in zip(specs, ids, strict=True)]
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
     if has_outbox:
@@ -324,6 +324,16 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
             step_record.encode_tasks(operation.key, operation.name, [item.raw_id for item in outcomes])
         )
     return outcomes
+
+
+def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
+    """Give a batch's task its derived ID, and retain its result for the parent.
+
+    A task with an ID or an idempotency key of its own may be submitted by others too, so its content must not change.
+    """
+    if spec.id:
+        return spec
+    return attrs.evolve(spec, id=id, kept_for=parent_id if spec.idempotency_key is None else None)
 
 
 def _key_for_batch(specs: list[TaskSpec]) -> bytes:

@@ -16,6 +16,7 @@ from tq.model.enums import FAIL, Outcome
 from tq.model.task_spec import Spec, parse
 from tq.protocol import messages as m
 from tq.statemachine.commands import Settle
+from tq.statemachine.durable import references
 from tq.util.redact import mask_secrets
 
 
@@ -35,7 +36,16 @@ class PromiseHandlers:
             body = [mask_secrets(text) for text in body]
         size = ITEM_BYTES + len(promise) + sum(map(len, body))
         actor = requester.principal.name or requester.peer
-        reply = make_responder(requester, rid, lambda result, index: m.SettleReply(rid, index, *result))
+        was_open = references.is_open_promise(self._replica.txn, id)
+
+        def build_reply(result: list[int], index: int) -> m.Message:
+            settle_outcome, state = result
+            was_awaited = (
+                references.was_awaited(self._replica.txn, id, was_open=was_open) if message.reports_waiter else None
+            )
+            return m.SettleReply(rid, index, settle_outcome, state, was_awaited)
+
+        reply = make_responder(requester, rid, build_reply)
 
         def on_applied(result: object, index: int = 0) -> None:
             if promise_spec is not None and isinstance(result, TqError):

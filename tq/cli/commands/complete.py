@@ -10,6 +10,11 @@ from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env
 from tq.cli.options import filters, payload
 from tq.cli.output import render
 
+NOT_AWAITED_WARNING = (
+    "warning: no task was waiting for this promise. If you expected one, run `tq explain` on that task to find the "
+    "promise that it is waiting for."
+)
+
 
 def register(app: typer.Typer) -> None:
     app.command("complete", short_help="Complete a promise, such as an approval.")(complete)
@@ -47,13 +52,12 @@ def complete(
     data = b"" if error is not None else payload.read_json(answer)
     with connect(context, common) as client:
         promise_id = filters.resolve_id(client, id)
-        is_new = (
-            client.complete(promise_id, data, content_type=payload.JSON)
-            if error is None
-            else client.fail(promise_id, error)
-        )
+        settled = client.settle(promise_id, data, content_type=payload.JSON, error=error)
         state = "completed" if error is None else "dead"
-        if common.output is Format.TABLE:
-            render.print_styled(get_env(context), state if is_new else f"already {state}")
-        else:
-            render.print_document({"id": promise_id, "state": state, "new": is_new}, common.output)
+        if common.output is not Format.TABLE:
+            document = {"id": promise_id, "state": state, "new": settled.is_new, "was_awaited": settled.was_awaited}
+            render.print_document(document, common.output)
+            return
+        render.print_styled(get_env(context), state if settled.is_new else f"already {state}")
+        if settled.was_awaited is False:
+            typer.echo(NOT_AWAITED_WARNING, err=True)

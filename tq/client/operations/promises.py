@@ -4,16 +4,32 @@ from __future__ import annotations
 
 from typing import Any
 
+import attrs
+
 from tq.client.effects import Operation
 from tq.client.ids import TaskId, to_bytes
 from tq.client.operations.base import BaseOperations
 from tq.client.operations.session import describe_error, encode_result
 from tq.client.specs import encode
 from tq.client.task_records import CONTENT_TYPE_DEFAULT, TaskSpec
-from tq.errors import InvalidRequest
+from tq.errors import InvalidRequest, Unsupported
 from tq.model.enums import FAIL, SettleOutcome
 from tq.protocol import messages as m
 from tq.protocol.outcomes import build_error
+
+
+@attrs.frozen
+class Settled:
+    """The response to completing or failing a promise with ``settle``.
+
+    Attributes:
+        is_new: True if this call settled the promise, or False if it already had the same outcome.
+        was_awaited: Whether an unfinished task, or a client, had requested the promise. If False, the outcome is early
+            or has the wrong name, key or queue. None if the brokers are too old to report this.
+    """
+
+    is_new: bool
+    was_awaited: bool | None
 
 
 class PromiseOperations(BaseOperations):
@@ -46,7 +62,7 @@ class PromiseOperations(BaseOperations):
             InvalidState: The promise was cancelled or has expired, or the task is not a promise.
             NotFound: The promise does not exist.
         """
-        return self._settle(promise, list(encode_result(result, content_type)), timeout)
+        return self._settle_once(promise, list(encode_result(result, content_type)), timeout)
 
     def fail(
         self, promise: TaskId | TaskSpec, error: str | BaseException, *, timeout: float | None = None
@@ -66,15 +82,50 @@ class PromiseOperations(BaseOperations):
             InvalidState: The promise was cancelled or has expired, or the task is not a promise.
             NotFound: The promise does not exist.
         """
-        return self._settle(promise, [FAIL, build_error(*describe_error(error))], timeout)
+        return self._settle_once(promise, [FAIL, build_error(*describe_error(error))], timeout)
 
-    def _settle(self, promise: TaskId | TaskSpec, outcome: list[Any], timeout: float | None) -> Operation[bool]:
+    def settle(
+        self,
+        promise: TaskId | TaskSpec,
+        result: bytes = b"",
+        *,
+        content_type: str = CONTENT_TYPE_DEFAULT,
+        error: str | BaseException | None = None,
+        timeout: float | None = None,
+    ) -> Operation[Settled]:
+        """Complete or fail a promise, and report whether a task was waiting for it.
+
+        The exceptions are those of ``complete``.
+
+        Args:
+            promise: The promise's ID, or its ``TaskSpec`` with ``id`` set if the promise may not exist yet.
+            result: The result, at most 10 MiB.
+            content_type: The media type of the result. Defaults to ``application/octet-stream``.
+            error: An error message or an exception with which to fail the promise. ``result`` is then ignored.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+        """
+        outcome: list[Any] = (
+            list(encode_result(result, content_type)) if error is None else [FAIL, build_error(*describe_error(error))]
+        )
+        try:
+            return (yield from self._send_outcome(promise, outcome, timeout, reports_waiter=True))
+        except Unsupported:  # Older brokers reject the additional field.
+            return (yield from self._send_outcome(promise, outcome, timeout, reports_waiter=False))
+
+    def _settle_once(self, promise: TaskId | TaskSpec, outcome: list[Any], timeout: float | None) -> Operation[bool]:
         """Send a promise's outcome, and return whether this call was the one that settled it."""
+        return (yield from self._send_outcome(promise, outcome, timeout, reports_waiter=False)).is_new
+
+    def _send_outcome(
+        self, promise: TaskId | TaskSpec, outcome: list[Any], timeout: float | None, *, reports_waiter: bool
+    ) -> Operation[Settled]:
         if not isinstance(promise, TaskSpec):
             id_or_spec = to_bytes("promise", promise)
         elif promise.id is not None:
             id_or_spec = encode(promise, to_bytes("promise.id", promise.id))
         else:
             raise InvalidRequest.of("promise.id", None, "must be set, because waiting tasks find the promise by its ID")
-        reply = yield from self.request(lambda rid: m.Settle(rid, id_or_spec, outcome), m.SettleReply, timeout)
-        return bool(reply.outcome == SettleOutcome.APPLIED)
+        reply = yield from self.request(
+            lambda rid: m.Settle(rid, id_or_spec, outcome, reports_waiter), m.SettleReply, timeout
+        )
+        return Settled(reply.outcome == SettleOutcome.APPLIED, reply.was_awaited)

@@ -5,6 +5,8 @@ running attempt may write, and only the next record, so late or repeated writes 
 records as opaque bytes (``tq/model/step_record.py`` defines their encoding), except that it reads their kind to decide
 which workers can replay them. They stay until the task is purged, whatever its final state.
 
+The one exception is that it retains the tasks that a record refers to (``references.py``).
+
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
 | Key in HISTORY | Value                                               |
@@ -33,7 +35,7 @@ from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import DURABLE_FORMAT, Remember
-from tq.statemachine.durable import pause_record
+from tq.statemachine.durable import pause_record, references
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -127,6 +129,7 @@ def _append_step(
     if has_progressed or not task.flags & t.HAS_CHECKPOINT:
         task.flags |= t.HAS_CHECKPOINT
         txn.put(Table.TASKS, id, task.pack())
+    references.add(ctx, id, record)
     return _APPLIED
 
 
@@ -258,6 +261,7 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
         record = txn.get(Table.HISTORY, keys.step_log_row(task.id, old_number))
         assert record is not None, f"step record {old_number} of task {task.id.hex()} is missing"
         txn.put(Table.HISTORY, keys.step_log_row(successor.id, number), record)
+        references.add(ctx, successor.id, record[_TIME_BYTES:])
         size_bytes += len(record) - _TIME_BYTES
         undo = txn.get(Table.HISTORY, keys.undo(task.id, old_number)) if header.undo_count else None
         if undo is not None:
@@ -274,6 +278,7 @@ def delete(ctx: ApplyContext, task: t.Task) -> None:
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return
+    references.delete(ctx, task)
     ctx.read_bytes += header.record_count * _RECORD_COST_BYTES + header.size_bytes
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
     if header.undo_count:

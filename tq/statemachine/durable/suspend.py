@@ -109,5 +109,5 @@ def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) 
     for id in suspension.ids:
         txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))
         row = keys.dependent(id, task.id)
-        if id not in still_awaited and id not in parents and txn.get(Table.KEYS, row) != keys.KEPT_FOR:
+        if id not in still_awaited and id not in parents and not txn.get(Table.KEYS, row):
             txn.delete(Table.KEYS, row)

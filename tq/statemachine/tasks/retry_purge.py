@@ -15,7 +15,7 @@ from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, Purge, Retry, RetryAlone, Timer
-from tq.statemachine.durable import undo
+from tq.statemachine.durable import references, undo
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
@@ -67,6 +67,9 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
             )
             due = ctx.time_ms + delay_ms
             enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
+    if task.flags & t.HAS_CHECKPOINT:
+        for promise in references.take_closed_promises(ctx, task):
+            retry_task(ctx, promise, 0)
     if not is_alone:
         if task.flags & t.HAS_CHILDREN:
             notify_children(ctx, task, RETRIED)

@@ -28,7 +28,7 @@ from tq.model.task_spec import Spec, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
-from tq.statemachine.durable import pause_record, undo
+from tq.statemachine.durable import pause_record, references, undo
 from tq.statemachine.limits import fairness, key_limits
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
@@ -211,6 +211,8 @@ def to_final(
         ctx.counts.add(keys.COUNT_FINISHED, 1)
     save(ctx, task)
     ctx.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_NAMES[reason])
+    if task.flags & t.HAS_CHECKPOINT:
+        references.close_promises(ctx, task)
     if state is State.COMPLETED:
         release_inputs(ctx, task)
     elif task.flags & t.HAS_CHECKPOINT:

@@ -101,7 +101,7 @@ def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
         facts["is_undone"], facts["run_again_by"] = True, header.successor
         return f"; it was run again as task {header.successor.hex()}, which took over its steps"
     if header.is_undone:
-        return explain_undo.explain_started(txn, task, header, facts, may_name_queues=is_visible is None)
+        return explain_undo.explain_started(txn, task, header, facts, is_visible)
     if header.undo_ms:
         return (
             f"; its steps will be compensated in {format_duration(max(0, header.undo_ms - now_ms))} unless you retry it"

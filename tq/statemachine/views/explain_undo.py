@@ -1,16 +1,18 @@
-"""Explain which compensations of a finished task are blocked or were rejected."""
+"""Explain which compensations of a finished task are blocked, have failed or were rejected."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
+from tq.model.enums import FINAL_STATES, State
 from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
 from tq.statemachine.durable import step_log
 from tq.statemachine.queues import queue_settings
 from tq.statemachine.queues.interning import find_number
-from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.task import Task, state_of
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -20,16 +22,17 @@ REJECTED_SHOWN: Final = 100
 
 
 def explain_started(
-    txn: ReadTxn, task: Task, header: step_log.Header, facts: WireFacts, *, may_name_queues: bool
+    txn: ReadTxn, task: Task, header: step_log.Header, facts: WireFacts, is_visible: Callable[[bytes], bool] | None
 ) -> str:
-    """Describe a compensation in progress. ``may_name_queues`` means that the caller can see every queue."""
+    """Describe a compensation in progress. ``is_visible`` is None if the caller can see every queue."""
     facts["is_undone"] = True
     sentence = "; compensation of its steps has started"
     waiting = (
         next(step_log.iter_undos_reversed(txn, task.id, header.undos_pending_below), None) if header.undo_ms else None
     )
     if waiting is not None:
-        sentence += f", but {_explain_blocked(txn, waiting[1], may_name_queues=may_name_queues)}"
+        sentence += f", but {_explain_blocked(txn, waiting[1], may_name_queues=is_visible is None)}"
+    sentence += _explain_failed(txn, task, header, facts, is_visible)
     rejected = [
         [id, type_, stored_text.reword(message)]
         for id, type_, message in step_log.read_rejected_undos(txn, task.id, REJECTED_SHOWN)
@@ -40,6 +43,28 @@ def explain_started(
         others = f" ({len(rejected) - 1} more rejected)" if len(rejected) > 1 else ""
         sentence += f"; the compensation {type_!r} was rejected and will not run: {message}{others}"
     return sentence
+
+
+def _explain_failed(
+    txn: ReadTxn, task: Task, header: step_log.Header, facts: WireFacts, is_visible: Callable[[bytes], bool] | None
+) -> str:
+    """Describe the compensations that finished without completing, or return an empty string if there are none."""
+    failed: list[list[Any]] = []
+    for _number, raw in step_log.iter_undos_reversed(txn, task.id, header.record_count):
+        spec = parse(raw)
+        undo_header = txn.get(Table.TASKS, spec.id)
+        state = None if undo_header is None else state_of(undo_header)
+        if state is not None and state in FINAL_STATES and state is not State.COMPLETED:
+            failed.append([spec.id, spec.type, state.name.lower()])
+    if not failed:
+        return ""
+    visible = [undo for undo in failed if is_visible is None or is_visible(undo[0])]
+    if not visible:
+        return "; a compensation that this API key cannot access did not complete, so its step is not undone"
+    facts["failed_undos"] = visible[:REJECTED_SHOWN]
+    id, type_, state_name = visible[0]
+    others = f" ({len(failed) - 1} more did not complete)" if len(failed) > 1 else ""
+    return f"; the compensation {type_!r} (task {id.hex()}) is {state_name}, so its step is not undone{others}"
 
 
 def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str:

@@ -5,6 +5,7 @@ A finished item is referenced by:
 - its dependents and consumers, which need it to run, to be evaluated again after a retry, and to display the workflow;
 - its group, which needs its result;
 - the task named in its ``kept_for`` option, or in that of a group's first task;
+- a task whose step history refers to it (``durable/references.py``);
 - the parent that caused it to be skipped, because retrying that parent restores it.
 
 References are transitive. When an item expires, its referrers are searched, and it stays if any is unfinished or still

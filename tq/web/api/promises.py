@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
+import attrs
+
 from tq.client.ids import promise_id, to_text
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest
@@ -11,7 +13,7 @@ from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.task_spec import JSON
 from tq.web.api.responses import dumps, loads
 from tq.web.api.schemas import RawBody, SingleLine, String
-from tq.web.api.tasks import NAME, Id, RawContent, State
+from tq.web.api.tasks import NAME, Id, RawContent
 from tq.web.request_context import RequestContext
 
 Result = Annotated[RawContent, RawBody()]
@@ -19,7 +21,20 @@ Error = Annotated[str | None, String(1, 4_000)]
 """The reason for a failure. It is part of the URL, which is limited to 64 KiB, where a character can take 12 bytes."""
 
 
-async def complete_task(context: RequestContext, id: Id, result: Result, error: Error = None) -> State:
+@attrs.frozen
+class PromiseState:
+    """A promise's state after the operation.
+
+    If ``was_awaited`` is false, no task was waiting for the promise: the outcome is early, or it has the wrong name,
+    key or queue.
+    """
+
+    id: str
+    state: str
+    was_awaited: bool | None
+
+
+async def complete_task(context: RequestContext, id: Id, result: Result, error: Error = None) -> PromiseState:
     """Complete a promise, which is a task that no worker runs.
 
     The body is the result, and is treated as JSON unless it has another content type. To fail the promise instead, give
@@ -35,7 +50,7 @@ async def complete_promise(
     result: Result,
     queue: Annotated[str, NAME] = "default",
     error: Error = None,
-) -> State:
+) -> PromiseState:
     """Complete a promise by its name and key, even if no task is waiting for it yet.
 
     The request otherwise behaves like completing a promise by its ID.
@@ -47,18 +62,15 @@ async def complete_promise(
 
 async def _settle(
     context: RequestContext, id: str, promise: str | TaskSpec, result: RawContent, error: str | None
-) -> State:
+) -> PromiseState:
     """Complete a promise with ``result``, or fail it if ``error`` is set."""
-    if error is None:
-        await context.client.complete(promise, result.data, content_type=result.content_type)
-        return State(id, "completed")
-    if result.data:
+    if error is not None and result.data:
         raise InvalidRequest(
             "a promise cannot have both a result and an error. Send either a result or the error parameter",
             detail={"field": "error"},
         )
-    await context.client.fail(promise, error)
-    return State(id, "dead")
+    settled = await context.client.settle(promise, result.data, content_type=result.content_type, error=error)
+    return PromiseState(id, "completed" if error is None else "dead", settled.was_awaited)
 
 
 def parse_result(data: bytes, content_type: str) -> RawContent:
