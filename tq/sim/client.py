@@ -1,8 +1,7 @@
-"""A client or worker at a simulated broker: it speaks the protocol through
-``ClientConnection``, over a socket that fills up.
+"""A simulated client or worker connection, which uses the real ``ClientConnection`` over a socket with a finite buffer.
 
-So whoever answers a request twice, or with the wrong reply, is found out by the protocol itself. Nothing moves until
-the owner of the broker serves the connection (``serve``) and the client reads (``take``).
+The protocol implementation therefore detects duplicate responses and responses of the wrong type. No data moves until
+the broker's owner calls ``serve`` and the client calls ``take``.
 """
 
 from __future__ import annotations
@@ -22,30 +21,30 @@ KERNEL_BYTES = 1 << 20
 
 
 class SimSocket:
-    """The broker's end of a socket. ``room``: how much the kernel takes before the client has read it."""
+    """The broker's end of a socket. ``room`` is the number of unread bytes that the kernel buffers for the client."""
 
     def __init__(self, room: int = KERNEL_BYTES, on_send: Callable[[], None] = lambda: None) -> None:
         self.room = room
         self.to_broker = bytearray()
         self.to_peer = bytearray()
-        self.at_end = False  # the client has shut down its side
-        self.is_broken = False  # the client is gone: writing fails
+        self.at_end = False  # The client has shut down its side.
+        self.is_broken = False  # The connection was reset, so reads and writes fail.
         self.is_closed = False
         self.on_send = on_send
 
     def send(self, data: bytes | memoryview) -> int:
-        assert not self.is_closed, "written after close"
+        assert not self.is_closed, "the broker wrote to a closed socket"
         self.on_send()
         if self.is_broken:
             raise BrokenPipeError
-        fits = min(len(data), self.room - len(self.to_peer))
-        if fits <= 0:
+        accepted_bytes = min(len(data), self.room - len(self.to_peer))
+        if accepted_bytes <= 0:
             raise BlockingIOError
-        self.to_peer += data[:fits]
-        return fits
+        self.to_peer += data[:accepted_bytes]
+        return accepted_bytes
 
     def recv(self, count: int) -> bytes:
-        assert not self.is_closed, "read after close"
+        assert not self.is_closed, "the broker read from a closed socket"
         if self.is_broken:
             raise ConnectionResetError
         if not self.to_broker and not self.at_end:
@@ -59,16 +58,18 @@ class SimSocket:
 
 
 class SimClient:
-    """
+    """A connection to a simulated broker.
+
     Args:
-        node: of the broker, for people.
-        on_send: called when the broker writes; a power loss may come out of it.
+        node: The broker's node ID, for error messages.
+        on_send: Called when the broker writes to the socket. It may raise ``PowerLoss``.
 
     Attributes:
-        answers: by request id. pushes: in order.
-        fatal: the last word of a broker that ended the connection.
-        reads: False: it lets bytes pile up.
-        asked: requests without an answer.
+        answers: The responses by request ID.
+        pushes: The push messages in the order received.
+        fatal: The error with which the broker closed the connection, if any.
+        reads: Whether the client reads. If false, data accumulates in the socket.
+        pending_requests: The requests that have no response yet, by request ID.
     """
 
     def __init__(
@@ -84,23 +85,23 @@ class SimClient:
         self.reads = True
         self.rid = 0
         self.pending_requests: dict[int, m.Message] = {}
-        self.pending_since_ms: dict[int, int] = {}  # when that was noticed, for a checker
-        self._was_paused = False  # requests were read and wait, because the broker's answers are unread
+        self.pending_since_ms: dict[int, int] = {}  # When the checker first saw each request
+        self._was_paused = False  # Requests are buffered until the client reads its responses.
         self.connection = Connection(self.socket, "client", broker.unflushed, broker.release_undelivered)
         broker.connections[self.connection] = None
 
     # ---- the client ---------------------------------------------------------------------------------
 
-    def ask(self, kind: type[m.Message], *fields: Any, **more: Any) -> int:
-        """Send a request; its id."""
+    def ask(self, kind: type[m.Message], *fields: Any, **options: Any) -> int:
+        """Send a request and return its ID."""
         self.rid += 1
-        message = kind(self.rid, *fields, **more)  # type: ignore[call-arg]  # every request begins with its id
+        message = kind(self.rid, *fields, **options)  # type: ignore[call-arg]  # The ID is always the first field.
         self.socket.to_broker += self.protocol.send(message)
         self.pending_requests[self.rid] = message
         return self.rid
 
     def take(self) -> bool:
-        """Read what the kernel holds for this client. Whether there was anything."""
+        """Read and decode the data buffered for this client. Returns whether there was any."""
         if not self.socket.to_peer and not self.socket.is_closed:
             return False
         data = bytes(self.socket.to_peer)
@@ -119,17 +120,17 @@ class SimClient:
             elif rid is None:
                 self.pushes.append(event)
             else:
-                assert rid not in self.answers, f"request {rid} is answered twice"
+                assert rid not in self.answers, f"request {rid} received two responses"
                 self.answers[rid] = event
                 self.pending_requests.pop(rid, None)
                 self.pending_since_ms.pop(rid, None)
 
     def close(self) -> None:
-        """An orderly end: the broker reads the end of the stream."""
+        """Close the connection gracefully, so that the broker reads the end of the stream."""
         self.socket.at_end = True
 
     def vanish(self) -> None:
-        """Reset: what the broker writes from now on is lost, and what the kernel held."""
+        """Reset the connection, discarding buffered data and anything that the broker writes later."""
         self.socket.is_broken = True
         self.socket.to_peer.clear()
         self.reads = False
@@ -138,11 +139,11 @@ class SimClient:
     def is_closed(self) -> bool:
         return self.connection.is_closed
 
-    # ---- what the broker's shell does for one connection ---------------------------------------------
+    # ---- the broker's side of the connection ----
 
     @property
     def has_broker_input(self) -> bool:
-        """The broker has something to read."""
+        """Whether the broker has data or a disconnection to process, and is not blocked by unread responses."""
         socket = self.socket
         if self.connection.is_closed:
             return False
@@ -151,14 +152,14 @@ class SimClient:
         return bool(socket.to_broker or socket.at_end or socket.is_broken or self._was_paused)
 
     def serve(self) -> None:
-        """As ``broker/server/listen.py`` does, without waiting."""
+        """Process the client's input as ``broker/server/listen.py`` does, but without blocking."""
         connection = self.connection
         try:
             if self._was_paused:
-                goes_on = framing.handle_buffered_requests(self.broker, connection)
+                is_open = framing.handle_buffered_requests(self.broker, connection)
             else:
-                goes_on = framing.receive_data(self.broker, connection, self.socket.recv(limits.SOCKET_READ_BYTES))
-            if not goes_on:
+                is_open = framing.receive_data(self.broker, connection, self.socket.recv(limits.SOCKET_READ_BYTES))
+            if not is_open:
                 connection.close()
             self._was_paused = connection.unsent_bytes > framing.READ_PAUSE_BYTES
         except ProtocolError as error:

@@ -1,10 +1,13 @@
-"""Time that passes when it is told to."""
+"""A clock that only advances when a test or the simulator advances it."""
 
 from __future__ import annotations
 
 
 class VirtualClock:
-    """Starts at ``monotonic_ms`` 1,000 and the given Unix time. ``advance_ms`` moves both; the wall can also jump."""
+    """A clock that starts at 1,000 ms of monotonic time and at the Unix time ``wall_ms``.
+
+    ``advance_ms`` moves both times. The wall clock can also jump on its own.
+    """
 
     def __init__(self, wall_ms: int = 1_700_000_000_000) -> None:
         self._monotonic_ms = 1_000
@@ -21,11 +24,11 @@ class VirtualClock:
 
     def advance_ms(self, by_ms: int) -> None:
         if by_ms < 0:
-            raise ValueError("time does not run backwards")
+            raise ValueError(f"cannot advance the clock backwards ({by_ms} ms)")
         self._monotonic_ms += by_ms
 
     def jump_wall_ms(self, by_ms: int) -> None:
-        """What an operator or a time service does: the wall clock alone moves, either way."""
+        """Move only the wall clock, forwards or backwards, as an operator or NTP might."""
         self._wall_offset_ms += by_ms
 
     def set_wall_ms(self, wall_ms: int) -> None:

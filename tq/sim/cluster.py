@@ -1,8 +1,8 @@
-"""A cluster of whole brokers in one world, watched by checkers. The same seed gives the same run.
+"""A simulated cluster of complete brokers, monitored by checkers. The same seed always produces the same run.
 
-Time jumps from event to event. Clients are moved by whoever uses the cluster (tq/sim/workload); what they are
-answered goes on through ``run``. The checkers look at every entry that any node hands out and at every leader; what
-clients saw is judged at the end (checkers/history.py, checkers/replay.py).
+Time jumps from one event to the next. The caller drives the clients (see ``workload/``), and ``run`` delivers their
+responses. The Raft checkers inspect every committed entry and every leader as the run proceeds. What the clients
+observed is checked afterwards, by ``checkers/history.py`` and ``checkers/replay.py``.
 """
 
 from __future__ import annotations
@@ -26,19 +26,20 @@ from tq.sim.network import SimNetwork
 from tq.sim.random import SeededRandom
 from tq.statemachine.views import queries
 
-START_WALL_MS = 1_700_000_000_000  # as each clock's
-STOP_MS = 2_000  # for what is in flight
+START_WALL_MS = 1_700_000_000_000  # The default start time of VirtualClock
+STOP_MS = 2_000  # How long a graceful shutdown waits for in-flight requests
 LEASES = config.LeasesSection(lease_ms=3_000, heartbeat_ms=1_000, session_ms=4_000)
 
 
 class SimCluster(EventLoop):
-    """
+    """A set of simulated hosts on a simulated network.
+
     Args:
-        expected: errors that may stop a node; any other ends the run.
+        expected: The errors that may stop a node. Any other error ends the run.
 
     Attributes:
-        on_broker: sees each new broker before it applies anything.
-        installations: snapshots that nodes have taken while they ran.
+        on_broker: Called with each new broker before it applies any entry.
+        installations: The number of snapshots that running nodes have installed.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class SimCluster(EventLoop):
         self.effects = DeterminismChecker()
         self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
         self.installations = 0
-        self._installed: dict[str, int] = {}  # by life
+        self._installed: dict[str, int] = {}  # By process name
         self._expected = expected
         self._cluster_id: bytes | None = None
         for host in self.hosts.values():
@@ -73,12 +74,15 @@ class SimCluster(EventLoop):
         return START_WALL_MS + self.now_ms
 
     def log_time_ms(self) -> int:
-        """Of the last entry that any node applied."""
+        """Return the log time of the latest entry that any running node has applied."""
         return max(queries.log_time_ms(host.store.txn) for host in self.live())
 
     def add_host(self, name: str, *listed: str) -> Host:
-        """A machine with an empty disk is there. listed: nodes in its configuration; none: all that there are.
-        One that is not listed there joins by itself."""
+        """Add a host with an empty disk, without starting it.
+
+        ``listed`` are the nodes in its configuration, and default to all hosts. A node that is not in its own list
+        joins the cluster automatically.
+        """
         names = list(listed) or [*self.hosts, name]
         host = Host(name, names, self._leases, self.random.fork(), self.streams, lambda: self.now_ms)
         host.clock.set_wall_ms(self.true_wall_ms)
@@ -93,7 +97,7 @@ class SimCluster(EventLoop):
             self.start(name)
 
     def start(self, name: str) -> bool:
-        """Whether it started: the power may go meanwhile."""
+        """Start a node. Returns False if a power loss or an expected error interrupted the start."""
         host = self.hosts[name]
         try:
             host.start()
@@ -113,7 +117,7 @@ class SimCluster(EventLoop):
         self.hosts[name].lose_power()
 
     def stop(self, name: str) -> None:
-        """SIGTERM: it hands leadership over, answers what is in flight, and ends. Time passes."""
+        """Shut a node down as SIGTERM does: transfer leadership, finish in-flight requests and exit. Time advances."""
         host, broker = self.hosts[name], self.broker(name)
         if broker.leadership.transfer.try_start("it stops"):
             self._run_while(lambda: host.broker is broker and broker.node.leader_id in (None, name), ELECTION_MS[1])
@@ -125,23 +129,24 @@ class SimCluster(EventLoop):
             broker.replica.checkpoint()
             host.kill()
 
-    def _run_while(self, condition: Callable[[], bool], at_most_ms: int) -> None:
-        end_ms = self.now_ms + at_most_ms
+    def _run_while(self, condition: Callable[[], bool], timeout_ms: int) -> None:
+        end_ms = self.now_ms + timeout_ms
         while condition() and self.now_ms < end_ms:
             self.run(5)
 
     def live(self) -> list[Host]:
+        """Return the hosts that have a process, including paused ones."""
         return [host for host in self.hosts.values() if host.is_up]
 
     def broker(self, name: str) -> Broker:
         broker = self.hosts[name].broker
-        assert broker is not None, f"{name} serves nobody"
+        assert broker is not None, f"{name} has no running broker"
         return broker
 
     def leader(self) -> str | None:
-        """Who serves as the leader in the highest term, of those that run."""
-        leading = [host for host in self.live() if host.broker is not None and host.broker.is_serving]
-        return max(leading, key=lambda host: host.node.term if host.node else 0).name if leading else None
+        """Return the name of the serving leader with the highest term, or None if there is none."""
+        leaders = [host for host in self.live() if host.broker is not None and host.broker.is_serving]
+        return max(leaders, key=lambda host: host.node.term if host.node else 0).name if leaders else None
 
     def followers(self) -> list[str]:
         leader = self.leader()
@@ -150,7 +155,7 @@ class SimCluster(EventLoop):
     # ---- time -----------------------------------------------------------------------------------------
 
     def elect(self, within_ms: int = 10_000) -> str:
-        """A leader that serves, and that all who run know and reach."""
+        """Run until a leader is serving and every unpaused node recognizes and can reach it. Returns its name."""
 
         def is_known() -> bool:
             leader = self.leader()
@@ -160,14 +165,14 @@ class SimCluster(EventLoop):
                 for host in running
             )
 
-        self.run_until(is_known, within_ms, "a leader that all know and reach")
+        self.run_until(is_known, within_ms, "a leader that every node recognizes and can reach")
         leader = self.leader()
         assert leader is not None
         return leader
 
-    def elect_among(self, *outside: str) -> str:
-        """As ``elect``, where these nodes do not count."""
-        self.run_until(lambda: self.leader() not in (None, *outside), 10_000, "a leader")
+    def elect_among(self, *excluded: str) -> str:
+        """Run until a node that is not in ``excluded`` is the leader, and return its name."""
+        self.run_until(lambda: self.leader() not in (None, *excluded), 10_000, "a leader")
         leader = self.leader()
         assert leader is not None
         return leader
@@ -184,15 +189,16 @@ class SimCluster(EventLoop):
             host.pass_time(for_ms)
 
     def step(self) -> None:
-        """Do all that is due now."""
+        """Deliver the network data that is due, and run each host that has work."""
         for arrival in self.streams.take_due(self.now_ms):
-            if arrival.to in self.hosts:  # else that machine was taken away
+            if arrival.to in self.hosts:  # The host may have been removed.
                 self.hosts[arrival.to].arrived(arrival)
         for host in self.hosts.values():
             if host.is_up and not host.is_paused and host.next_ms() <= self.now_ms:
                 self._serve(host)
 
     def _serve(self, host: Host) -> None:
+        """Run one host's due work, stop it if it fails, and otherwise run the Raft checkers on it."""
         try:
             host.serve()
         except PowerLoss:
@@ -214,7 +220,7 @@ class SimCluster(EventLoop):
             self.committed.check_new_leader(host.name, node.leader_term, node.journal)
         check_answered(host.clients, host.running_ms)
 
-    # ---- the watch ------------------------------------------------------------------------------------
+    # ---- checks ----
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
         assert host.identity is not None
@@ -226,28 +232,33 @@ class SimCluster(EventLoop):
         self.on_broker(host, broker)
 
     def _watch_entries(self, host: Host, entries: list[Entry]) -> None:
+        """Check the entries that a host has just committed."""
         assert host.node is not None
         host.synced_entries.update(host.node.journal)
         for entry in entries:
-            first = self.committed.record_commit(host.name, entry)
-            if first and entry.index > 1:
+            is_first = self.committed.record_commit(host.name, entry)
+            if is_first and entry.index > 1:
                 self.committed.check_quorum(entry, *self._find_holders(host, entry))
 
     def _find_holders(self, host: Host, entry: Entry) -> tuple[list[str], int]:
-        """Those who vote and have it, and how many vote: by the list in which it stands, or by the one in force."""
+        """Return the voters that have synced ``entry``, and the total number of voters.
+
+        Either the membership at the entry's index or the current one may have committed it, so the better result
+        counts.
+        """
         assert host.node is not None
         listed = host.node.journal.membership.at(entry.index)
         lists = [host.node.membership.voters, self._founders if listed is None else listed.voters]
-        found = [
+        candidates = [
             ([id for id in ids if id in self.hosts and self.hosts[id].synced_entries.has(entry)], len(ids))
             for ids in lists
         ]
-        return max(found, key=lambda holders: len(holders[0]) / holders[1])
+        return max(candidates, key=lambda holders: len(holders[0]) / holders[1])
 
-    # ---- the end --------------------------------------------------------------------------------------
+    # ---- recovery ----
 
     def heal(self) -> None:
-        """All that ails the world is over: every node runs, and reaches every other."""
+        """Clear all network, disk and process faults, and start every node that is down."""
         self.streams.heal()
         self.streams.delay_ms = (1, 3)
         for host in self.hosts.values():
@@ -258,11 +269,11 @@ class SimCluster(EventLoop):
                 self.start(host.name)
 
     def settle(self, within_ms: int = 20_000) -> None:
-        """All nodes have applied all that any of them has."""
+        """Run until every node has applied all committed entries."""
         self.elect(within_ms)
 
         def is_equal() -> bool:
             applied = {host.broker.applied_index if host.broker else -1 for host in self.hosts.values()}
             return len(applied) == 1 and self.committed.last_index in applied
 
-        self.run_until(is_equal, within_ms, "all nodes have applied the same")
+        self.run_until(is_equal, within_ms, "every node to apply all committed entries")

@@ -1,4 +1,4 @@
-"""A sync thread that gets to run when it is told to: plays ``raft.sync.SyncStrategy`` without a thread."""
+"""A ``SyncStrategy`` that simulates the sync thread. The caller decides when each sync runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from tq.raft.log.sync import Job, SyncResult, SyncStatistics
 
 
 class DelayedSync:
-    """A job waits from ``start`` until ``run``; ``close`` runs what waits, as a thread would before it ends."""
+    """A sync strategy whose job waits from ``start`` until ``run``.
+
+    ``close`` runs the pending job, as the real thread does before it exits.
+    """
 
     def __init__(self) -> None:
         self.wake: Callable[[], None] | None = None
@@ -23,7 +26,7 @@ class DelayedSync:
         self._job = job
 
     def run(self) -> None:
-        """Do the job that waits, if one does, and ring."""
+        """Run the pending job, if any, and call ``wake``."""
         if self._job is None:
             return
         failure: OSError | None = None

@@ -1,22 +1,26 @@
-"""A disk in memory that loses what was not synced.
+"""An in-memory disk that loses unsynced data on power loss.
 
-Theory. Two states stand side by side: **live** (what reads show: the page cache) and **durable** (what the
-platter holds). A write changes the live state and is queued; ``sync`` plays the queue of that file into its
-durable state. Names are the content of directories: a create, rename or remove is queued in its directory until
-``sync_directory``. ``power_loss`` keeps the durable state and decides by chance, for each file and directory,
-what became of the queue:
+The disk has two states. The **live** state is what reads return (the page cache), and the **durable** state is what
+survives a power loss. A write changes the live state and is queued. ``sync`` applies the file's queue to its durable
+state. Creations, renames and removals are queued in their directory until ``sync_directory``. ``power_loss`` keeps the
+durable state, and decides randomly what happens to each queue:
 
-- a file keeps a prefix of its queue, the last write torn at any byte, and in one case of four some of the
-  kept blocks of 512 bytes never reached the platter: they show what was there before, or zeros;
-- a directory keeps a prefix of its queue, or any subset. A rename within one directory is one step;
-- a file whose name was lost is gone, whatever was synced in it.
+- A file keeps a prefix of its queue, and the last write may be torn at any byte. One time in four, some 512-byte blocks
+  of that prefix are also lost, and contain their previous data or zeros.
+- A directory keeps a prefix of its queue, or any subset. A rename within one directory is atomic.
+- A file whose directory entry is lost disappears, even if its content was synced.
 
-This is more than most file systems do to us, and nothing they rule out: code that lives through it may trust
-none of their habits (that a sync of a new file keeps its name, that writes reach the disk in order).
+This is harsher than most file systems, but none of them rules it out. Code that passes cannot rely on syncing a new
+file to persist its name, or on writes reaching the disk in order.
 
-Faults to set: ``fill_after`` (ENOSPC), ``fail_sync`` (EIO; what was queued will never be written, yet reads
-still show it, as Linux does), ``lie`` (a sync that does nothing), ``rot`` (a bit flips), ``stop_at`` (power goes
-at the n-th change or sync). After PowerLoss every call raises it again, until ``power_loss`` brings the disk back.
+Tests can inject these faults:
+
+- ``fill_after``: writes fail with ENOSPC.
+- ``fail_sync``: a sync fails with EIO. As on Linux, the queued data is never written but stays readable.
+- ``skip_syncs_when``: a sync reports success and does nothing.
+- ``flip_bit``: stored data is corrupted.
+- ``stop_at``: the power fails at the given change or sync. Every later call raises ``PowerLoss`` until ``power_loss``
+  restores the disk.
 """
 
 from __future__ import annotations
@@ -32,58 +36,61 @@ FREE_BYTES = 1 << 40
 
 
 class PowerLoss(BaseException):
-    """The power went. Not an Exception: no handler for errors may take it for one and go on."""
+    """A simulated power failure. It is not an ``Exception``, so that error handlers cannot catch it and continue."""
 
 
 class _Inode:
-    """Content of a file. ``queue`` holds (offset, data) of a write, or (size, None) of a cut."""
+    """A file's content. ``queue`` holds (offset, data) for each unsynced write and (size, None) for each truncation."""
 
     def __init__(self) -> None:
         self.live = bytearray()
         self.durable = bytearray()
         self.queue: list[tuple[int, bytes | None]] = []
 
-    def write(self, at: int, data: bytes) -> None:
-        if data:  # a file does not grow for nothing
-            self.queue.append((at, data))
-            _apply_write(self.live, at, data)
+    def write(self, offset: int, data: bytes) -> None:
+        if data:  # An empty write does not extend the file.
+            self.queue.append((offset, data))
+            _apply_write(self.live, offset, data)
 
     def truncate(self, size: int) -> None:
         self.queue.append((size, None))
         _resize(self.live, size)
 
     def sync(self) -> None:
-        for at, data in self.queue:
-            _apply_write(self.durable, at, data)
+        for offset, data in self.queue:
+            _apply_write(self.durable, offset, data)
         self.queue.clear()
 
     def drop_dirty_pages(self) -> None:
-        """A sync failed: the pages count as clean now, so their bytes will never be written by a later sync. What was
-        there before stays; a file that was to grow has zeros."""
+        """Discard the queued data after a failed sync, because the kernel now considers those pages clean.
+
+        The previous durable content remains. Size changes still apply, so a file that grew is padded with zeros.
+        """
         size = len(self.durable)
         queue, self.queue = self.queue, []
-        for at, data in queue:
-            end = at if data is None else max(size, at + len(data))
+        for offset, data in queue:
+            end = offset if data is None else max(size, offset + len(data))
             if end != size:
                 self.queue.append((end, None))
                 size = end
 
     def apply_power_loss(self, random: Random) -> None:
-        """Settle what the power loss left."""
-        kept = self.queue[: random.below(len(self.queue) + 1)]
+        """Keep a random part of the unsynced changes and discard the rest."""
+        surviving = self.queue[: random.below(len(self.queue) + 1)]
         before = bytes(self.durable)
-        if kept and kept[-1][1] is not None and random.below(2):
-            at, data = kept[-1]
+        if surviving and surviving[-1][1] is not None and random.below(2):
+            offset, data = surviving[-1]
             assert data is not None
-            kept[-1] = at, data[: random.below(len(data) + 1)]
-        for at, data in kept:
-            _apply_write(self.durable, at, data)
-        if kept and random.below(4) == 0:
-            self._lose_blocks(before, min(at for at, _ in kept), random)
+            surviving[-1] = offset, data[: random.below(len(data) + 1)]
+        for offset, data in surviving:
+            _apply_write(self.durable, offset, data)
+        if surviving and random.below(4) == 0:
+            self._lose_blocks(before, min(offset for offset, _ in surviving), random)
         self.queue.clear()
         self.live = bytearray(self.durable)
 
     def _lose_blocks(self, before: bytes, start: int, random: Random) -> None:
+        """Revert random blocks from offset ``start`` onwards to their content in ``before``."""
         for block in range(start // BLOCK_BYTES * BLOCK_BYTES, len(self.durable), BLOCK_BYTES):
             if random.below(3) == 0:
                 begin = max(block, start)
@@ -98,17 +105,21 @@ def _resize(content: bytearray, size: int) -> None:
         content.extend(bytes(size - len(content)))
 
 
-def _apply_write(content: bytearray, at: int, data: bytes | None) -> None:
+def _apply_write(content: bytearray, offset: int, data: bytes | None) -> None:
+    """Write ``data`` at ``offset``, or resize the content to ``offset`` if ``data`` is None."""
     if data is None:
-        _resize(content, at)
+        _resize(content, offset)
     else:
-        if len(content) < at:
-            _resize(content, at)
-        content[at : at + len(data)] = data
+        if len(content) < offset:
+            _resize(content, offset)
+        content[offset : offset + len(data)] = data
 
 
 class _Directory:
-    """Names. ``queue`` holds steps; a step is a list of (name, inode or directory, or None: gone), done as one."""
+    """A directory's entries.
+
+    ``queue`` holds the unsynced changes. Each is an atomic list of (name, node) pairs, where None removes the name.
+    """
 
     def __init__(self) -> None:
         self.live: dict[str, _Node] = {}
@@ -125,12 +136,12 @@ class _Directory:
         self.queue.clear()
 
     def apply_power_loss(self, random: Random) -> None:
-        """Settle this directory and all below it."""
+        """Keep a random part of the unsynced changes in this directory and everything below it."""
         if random.below(2):
-            kept = self.queue[: random.below(len(self.queue) + 1)]
+            surviving = self.queue[: random.below(len(self.queue) + 1)]
         else:
-            kept = [step for step in self.queue if random.below(2)]
-        for step in kept:
+            surviving = [step for step in self.queue if random.below(2)]
+        for step in surviving:
             _apply_name_changes(self.durable, step)
         self.queue.clear()
         self.live = dict(self.durable)
@@ -150,7 +161,7 @@ def _apply_name_changes(names: dict[str, _Node], step: list[tuple[str, _Node | N
 
 
 class SimFile:
-    """A handle; it dies with the process that opened it."""
+    """A file handle, which becomes invalid when the process that opened it ends."""
 
     def __init__(self, disk: SimDisk, inode: _Inode, path: str) -> None:
         self.path = path
@@ -168,11 +179,11 @@ class SimFile:
 
     def write(self, offset: int, data: bytes) -> None:
         self._check()
-        grows = max(0, offset + len(data) - max(offset, len(self._inode.live)))
-        lacks = grows - self._disk.take_bytes(grows)
-        self._inode.write(offset, bytes(data[: len(data) - lacks]))
+        growth_bytes = max(0, offset + len(data) - max(offset, len(self._inode.live)))
+        missing_bytes = growth_bytes - self._disk.take_bytes(growth_bytes)
+        self._inode.write(offset, bytes(data[: len(data) - missing_bytes]))
         self._disk.step()
-        if lacks:
+        if missing_bytes:
             raise OSError(errno.ENOSPC, "no space left on device", self.path)
 
     def read(self, offset: int, count: int) -> bytes:
@@ -206,12 +217,12 @@ class SimFile:
 
 
 class SimDisk:
-    """Plays ``world.Disk``. See the theory above.
+    """A simulated implementation of ``tq.system.Disk``. The module docstring describes its failure model.
 
     Attributes:
-        steps: changes and syncs so far (writes, cuts, creates, renames, removes, syncs of files and directories).
-        syncs: how many of them were syncs of files or directories.
-        life: rises at each end of the process; handles of an earlier life are closed.
+        steps: The number of writes, truncations, creations, renames, removals and syncs so far.
+        syncs: The number of file and directory syncs so far.
+        generation: Incremented when the process ends, which invalidates its file handles.
     """
 
     def __init__(self) -> None:
@@ -226,7 +237,7 @@ class SimDisk:
         self._syncs_until_failure: int | None = None
         self._should_skip_sync: Callable[[], bool] | None = None
 
-    # ---- what world.Disk has ----------------------------------------------------------------------
+    # ---- the Disk interface ----
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
         self.check_power()
@@ -334,15 +345,15 @@ class SimDisk:
     def unlock(self) -> None:
         self._locked = False
 
-    # ---- what happens to a disk -------------------------------------------------------------------
+    # ---- fault injection ----
 
     def crash(self) -> None:
-        """The process dies, the machine lives: handles close, the lock is free, every write is still there."""
+        """Simulate a process crash. Handles are closed and the lock is released, but no write is lost."""
         self.generation += 1
         self._locked = False
 
     def power_loss(self, random: Random) -> None:
-        """The machine dies and comes back: what was not synced is kept, torn or gone, as ``random`` has it."""
+        """Simulate a power loss and reboot. ``random`` decides which unsynced changes are kept, torn or lost."""
         self.crash()
         self._root.apply_power_loss(random)
         self._off = False
@@ -350,29 +361,28 @@ class SimDisk:
         self._syncs_until_failure = None
 
     def stop_at(self, step: int | None) -> None:
-        """Raise PowerLoss at the change or sync that makes ``steps`` reach ``step``: a change has then been queued,
-        a sync has done nothing yet."""
+        """Raise ``PowerLoss`` when ``steps`` reaches ``step``. A change is queued first, but a sync is not done."""
         self._stop_at = step
 
     def fill_after(self, count: int) -> None:
-        """Leave room for ``count`` bytes; the write that goes over it stops there, with ENOSPC."""
+        """Leave ``count`` bytes free. A write that needs more is cut short and fails with ENOSPC."""
         self._free_bytes = count
 
     def fail_sync(self, after: int = 0) -> None:
-        """The next sync fails with EIO, or the one after ``after`` good ones."""
+        """Make one sync fail with EIO, after ``after`` successful ones."""
         self._syncs_until_failure = after
 
     def clear_faults(self) -> None:
-        """None of these faults is on its way any more, and there is room."""
+        """Cancel any scheduled power loss or sync failure, and restore the free space."""
         self._stop_at = self._syncs_until_failure = None
         self._free_bytes = FREE_BYTES
 
-    def skip_syncs_when(self, whether: Callable[[], bool] | None) -> None:
-        """Ask ``whether`` at each sync; when it says so the sync reports success and does nothing."""
-        self._should_skip_sync = whether
+    def skip_syncs_when(self, predicate: Callable[[], bool] | None) -> None:
+        """Make each sync report success without doing anything if ``predicate`` returns true."""
+        self._should_skip_sync = predicate
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
-        """Flip one bit of a file, on the platter and for readers."""
+        """Flip one bit of a file in both its live and durable content."""
         node = self._find(path)
         if not isinstance(node, _Inode):
             raise FileNotFoundError(errno.ENOENT, "no such file", path)
@@ -381,13 +391,13 @@ class SimDisk:
             node.durable[offset] ^= 1 << bit
 
     def clone(self) -> SimDisk:
-        """A disk of its own with the same live and durable state, as after ``crash``: no handle, no lock."""
-        twin = SimDisk()
-        twin._root, twin._free_bytes = copy.deepcopy(self._root), self._free_bytes
-        return twin
+        """Return an independent copy with the same live and durable state, and with no open handles or lock."""
+        cloned = SimDisk()
+        cloned._root, cloned._free_bytes = copy.deepcopy(self._root), self._free_bytes
+        return cloned
 
     def synced(self, path: str) -> bytes | None:
-        """What the platter holds for ``path``: None if its name was never synced."""
+        """Return the durable content of ``path``, or None if its directory entry was never synced."""
         node: _Node = self._root
         for name in path.split("/"):
             if not isinstance(node, _Directory) or name not in node.durable:
@@ -402,7 +412,7 @@ class SimDisk:
             raise PowerLoss
 
     def step(self) -> None:
-        """Count a change or a sync, and stop there if that was asked."""
+        """Count a change or sync, and raise ``PowerLoss`` if one is scheduled for it."""
         self.check_power()
         self.steps += 1
         if self._stop_at is not None and self.steps >= self._stop_at:
@@ -410,6 +420,7 @@ class SimDisk:
             raise PowerLoss
 
     def should_fail_sync(self) -> bool:
+        """Count a sync, and return whether it is scheduled to fail."""
         self.syncs += 1
         if self._syncs_until_failure is None:
             return False
@@ -423,6 +434,7 @@ class SimDisk:
         return self._should_skip_sync is not None and self._should_skip_sync()
 
     def take_bytes(self, count: int) -> int:
+        """Allocate up to ``count`` bytes of free space, and return the number allocated."""
         self.check_power()
         taken = min(count, self._free_bytes)
         self._free_bytes -= taken
@@ -434,7 +446,7 @@ class SimDisk:
     # ---- names ------------------------------------------------------------------------------------
 
     def _find(self, path: str) -> _Node | None:
-        """None where there is nothing. Raises NotADirectoryError if a file stands in the way."""
+        """Return the node at ``path``, or None. Raises ``NotADirectoryError`` if a parent is a file."""
         node: _Node = self._root
         for name in path.split("/") if path else []:
             if not isinstance(node, _Directory):
@@ -445,14 +457,15 @@ class SimDisk:
         return node
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
-        above, _, name = path.rpartition("/")
+        """Return the directory that contains ``path``, and the last component of the path."""
+        parent_path, _, name = path.rpartition("/")
         if not name or path.startswith("/") or ".." in path.split("/"):
-            raise ValueError(f"{path!r} leaves the data directory")
-        parent = self._find(above)
+            raise ValueError(f"{path!r} is not a path inside the data directory")
+        parent = self._find(parent_path)
         if isinstance(parent, _Inode):
-            raise NotADirectoryError(errno.ENOTDIR, "not a directory", above)
+            raise NotADirectoryError(errno.ENOTDIR, "not a directory", parent_path)
         if parent is None:
-            raise FileNotFoundError(errno.ENOENT, "no such directory", above)
+            raise FileNotFoundError(errno.ENOENT, "no such directory", parent_path)
         return parent, name
 
     def _release_space(self, node: _Node | None) -> None:

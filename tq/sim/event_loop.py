@@ -1,4 +1,4 @@
-"""Time that jumps from event to event: what moves a group of nodes (group.py) and a cluster of brokers (cluster.py)."""
+"""The discrete-event loop that drives simulated Raft groups and broker clusters."""
 
 from __future__ import annotations
 
@@ -7,31 +7,32 @@ from collections.abc import Callable
 
 from tq.sim.checkers.violation import InvariantViolation
 
-IDLE_MS = 10  # how far time jumps where nothing is going to happen
+IDLE_MS = 10  # How far time advances when no event is scheduled
 
 
 class EventLoop(ABC):
-    """
+    """A loop that advances virtual time from one event to the next.
+
     Attributes:
-        now_ms: the true time.
+        now_ms: The true simulation time, from which the hosts' clocks may drift.
     """
 
     def __init__(self) -> None:
         self.now_ms = 0
 
-    # ---- each world has its own ------------------------------------------------------------------------
+    # ---- implemented by subclasses ----
 
     @abstractmethod
     def step(self) -> None:
-        """Do all that is due now."""
+        """Process all events that are due now."""
 
     @abstractmethod
     def _due_ms(self) -> int | None:
-        """When something is due next, maybe in the past; None: nothing ever is."""
+        """Return the time of the next event, which may be in the past, or None if no event is scheduled."""
 
     @abstractmethod
     def _pass_time(self, for_ms: int) -> None:
-        """All clocks move, each at its own rate."""
+        """Advance every host's clock at its own rate."""
 
     # ---- the loop --------------------------------------------------------------------------------------
 
@@ -42,19 +43,23 @@ class EventLoop(ABC):
             self._advance(end_ms)
             self.step()
 
-    def run_until(self, condition: Callable[[], bool], within_ms: int, what: str) -> int:
-        """Returns the time that it took. Raises Breach if it does not come true."""
+    def run_until(self, condition: Callable[[], bool], within_ms: int, description: str) -> int:
+        """Run until ``condition`` is true, and return the elapsed ms. Raises ``InvariantViolation`` after
+        ``within_ms``.
+        """
         start_ms = self.now_ms
         self.step()
         while not condition():
             if self.now_ms - start_ms > within_ms:
-                raise InvariantViolation(f"not within {within_ms} ms: {what}")
+                raise InvariantViolation(
+                    f"timed out after {within_ms} ms of simulated time, waiting for: {description}"
+                )
             self._advance(None)
             self.step()
         return self.now_ms - start_ms
 
     def _advance(self, end_ms: int | None) -> None:
-        """To what is due next, but not beyond the end."""
+        """Advance time to the next event, but not beyond ``end_ms``."""
         due_ms = self._due_ms()
         to_ms = self.now_ms + IDLE_MS if due_ms is None else max(self.now_ms + 1, due_ms)
         if end_ms is not None and to_ms > end_ms:

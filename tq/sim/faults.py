@@ -1,4 +1,4 @@
-"""Random trouble for a cluster: one seed, one story. Whoever plays it moves time and clients in between."""
+"""Seeded random fault injection for a simulated cluster. The caller advances time and drives clients between faults."""
 
 from __future__ import annotations
 
@@ -19,13 +19,33 @@ DELAY_MS = ((1, 3), (1, 3), (1, 15), (5, 60))
 PERMILLE = (0, 0, 10, 80)
 RATES_PERMILLE = (1000, 1000, 1000, 950, 1050)
 CLOCK_JUMPS_MS = (-3_600_000, -20_000, -1_000, 1_000, 20_000, 3_600_000)
+FAULT_LABELS = {
+    "power fails soon": "delayed power loss",
+    "stop": "graceful shutdown",
+    "power loss of all": "cluster-wide power loss",
+    "start": "restart",
+    "go on": "resume",
+    "isolate": "node isolation",
+    "cut one way": "one-way partition",
+    "cut between two": "two-node partition",
+    "heal": "network repair",
+    "reset a connection": "connection reset",
+    "transfer": "leadership transfer",
+    "wall clock jumps": "clock jump",
+    "map is full": "full state store",
+    "sync fails": "fsync failure",
+    "disk is full": "full disk",
+    "disk has room": "disk repair",
+}
+"""Human-readable labels for fault kinds. The kinds themselves are keys in the JSON output of ``tq verify``."""
 
 
 class FaultInjector:
-    """
+    """A source of random faults. Creating one also randomizes the hosts' latencies, clock rates and journal settings.
+
     Attributes:
-        counts: what was done, by kind.
-        log: the same with times, in words.
+        counts: The number of injected faults of each kind.
+        log: A human-readable line for each fault, with its time and host.
     """
 
     def __init__(self, cluster: SimCluster, random: SeededRandom) -> None:
@@ -50,21 +70,22 @@ class FaultInjector:
             (2, "transfer", self._transfer), (2, "wall clock jumps", self._jump_clock), (2, "map is full", self._fill_store),
             (1, "sync fails", self._fail_sync), (1, "disk is full", self._fill_disk), (2, "disk has room", self._repair_disk),
         )  # fmt: skip
-        self._total = sum(weight for weight, _name, _act in self._faults)
+        self._total = sum(weight for weight, _name, _fault in self._faults)
 
     @property
     def kinds(self) -> list[str]:
-        return [name for _weight, name, _act in self._faults]
+        return [name for _weight, name, _fault in self._faults]
 
     def inject(self) -> None:
-        chance = self.random.below(self._total)
-        for weight, name, act in self._faults:
-            chance -= weight
-            if chance < 0:
+        """Inject one weighted random fault or repair. A fault method returns False if it did not apply."""
+        draw = self.random.below(self._total)
+        for weight, name, fault in self._faults:
+            draw -= weight
+            if draw < 0:
                 host = self._choose(list(self.cluster.hosts.values()))
-                if act(host) is not False:
+                if fault(host) is not False:
                     self.counts[name] += 1
-                    self.log.append(f"{self.cluster.now_ms} {name} ({host.name})")
+                    self.log.append(f"{self.cluster.now_ms} {FAULT_LABELS.get(name, name)} ({host.name})")
                 return
 
     def _choose(self, choices: Sequence[T]) -> T:
@@ -135,12 +156,12 @@ class FaultInjector:
         self.cluster.streams.heal()
 
     def _reset(self, _host: Host) -> bool:
-        wires = self.cluster.streams.wires()
-        if wires:
-            self.cluster.streams.reset(self.cluster.now_ms, self._choose(wires))
-        return bool(wires)
+        connections = self.cluster.streams.wires()
+        if connections:
+            self.cluster.streams.reset(self.cluster.now_ms, self._choose(connections))
+        return bool(connections)
 
-    # ---- the rest -----------------------------------------------------------------------------------------
+    # ---- leadership, clocks and storage ----
 
     def _transfer(self, _host: Host) -> bool:
         for host in self.cluster.live():
@@ -154,7 +175,7 @@ class FaultInjector:
         return False
 
     def _jump_clock(self, host: Host) -> None:
-        """At most one clock is wrong by much; the others are about right."""
+        """Make one host's wall clock jump, after correcting all clocks so that at most one is far off."""
         for other in self.cluster.hosts.values():
             other.clock.set_wall_ms(self.cluster.true_wall_ms)
         host.clock.jump_wall_ms(self._choose(CLOCK_JUMPS_MS))

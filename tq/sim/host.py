@@ -1,9 +1,8 @@
-"""One machine of a simulated cluster: what outlives its processes (disk, store,
-clock), and the process that runs on it.
+"""A simulated machine: its disk, store and clock, and the broker process that runs on it.
 
-A process is what ``broker/run.py`` starts: identity, peers, node, broker, the driver's passes, a look every PERIOD_MS.
-All of them are the real ones; the store is the one in memory, which falls back to its last checkpoint when the process
-ends. ``serve`` does what is due now, in the order of the real loop.
+The process consists of the same objects that ``broker/run.py`` creates: the identity, peer table, Raft node, broker and
+pass runner. The store is in memory, and reverts to its last checkpoint when the process ends. ``serve`` performs the
+work that is due, in the same order as the real event loop.
 """
 
 from __future__ import annotations
@@ -42,14 +41,17 @@ from tq.store.memory import MemoryStore
 
 ELECTION_MS = (200, 400)
 HEARTBEAT_MS = 50
-PART_BYTES = 4 << 10  # of a snapshot
-PASSES_PER_SERVE_MAX = 50  # a node that always has something to do would stop the time
+PART_BYTES = 4 << 10  # The size of a snapshot chunk
+PASSES_PER_SERVE_MAX = 50  # Without a limit, a node that always has work would stop virtual time.
 PEER_PORT = 8000
 CLIENT_PORT = 9000
 
 
 class MessageFaults:
-    """What happens to messages of Raft between link and node: worse than TCP does. All in permille."""
+    """The probabilities, per thousand, that a Raft message is lost, duplicated, or delayed by up to ``late_ms``.
+
+    These faults are applied between the connection and the node, and are worse than anything that TCP allows.
+    """
 
     def __init__(self) -> None:
         self.loss = 0
@@ -59,22 +61,24 @@ class MessageFaults:
 
 
 class Host:
-    """
+    """One machine in a simulated cluster.
+
     Attributes:
-        broker, node, peers: of the process; None while there is none. node and broker come when the cluster is formed.
-        is_paused: as by SIGSTOP: time passes, nothing is done, what comes waits in the kernel.
-        running_ms: true time that processes have run here, pauses not counted.
-        rate_permille: how fast its clock runs.
-        sync_ms: bounds of the time that a sync takes; None: it runs inline and takes none.
-        segment_bytes, keep_bytes: of the journal; what is kept of it for members that are behind.
-        part_bytes: of a snapshot. election_ms, heartbeat_ms, ready_ms: of the node; all of these count from the next
-            start on.
-        bootstrap_wait_ms: how long an empty node waits for members of an existing cluster before it founds one. It is 0
-            by default, so that scenarios do not spend their first seconds without a cluster.
-        platter: what of its log is synced.
-        admin_keys: what its ``auth.admin_key_file`` has.
-        on_broker: sees each new broker before it applies anything.
-        on_entries: sees what is committed, before it is applied.
+        broker, node, peers: The running process's components, or None. ``node`` and ``broker`` are created when the
+            cluster has formed.
+        is_paused: Whether the process is stopped as by SIGSTOP. Time passes, and incoming data is buffered.
+        running_ms: The total true time that processes have run on this host, excluding pauses.
+        rate_permille: The clock's speed, where 1000 is exact.
+        sync_ms: The minimum and maximum duration of a sync, or None for instant inline syncs.
+        segment_bytes, keep_bytes: The journal's segment size, and how much it retains for lagging members.
+        part_bytes: The size of a snapshot chunk.
+        election_ms, heartbeat_ms, ready_ms: The Raft node's timing. Like the sizes, changes apply from the next start.
+        bootstrap_wait_ms: How long an empty node waits for members of an existing cluster before it bootstraps one.
+            It is 0 by default, so that scenarios do not spend their first seconds without a cluster.
+        synced_entries: The log entries that are durable on this host.
+        admin_keys: The contents of ``auth.admin_key_file``.
+        on_broker: Called with each new broker before it applies any entry.
+        on_entries: Called with committed entries before they are applied.
     """
 
     def __init__(self, name: str, names: list[str], leases: config.LeasesSection, random: SeededRandom,
@@ -110,17 +114,17 @@ class Host:
         self.on_broker: Callable[[Host, Broker], None] = lambda host, broker: None
         self.on_entries: Callable[[Host, list[Entry]], None] = lambda host, entries: None
         self.wake_ms = self.tick_ms = self.sync_due_ms = 0  # true time
-        self._peer_addresses: dict[str, set[str]] = {}  # where it looks for each other one
+        self._peer_addresses: dict[str, set[str]] = {}  # The addresses to try for each peer
         self._network = streams
         self._true_ms = true_ms
         self._passed = 0
         self._mailbox: list[Arrival] = []
-        self._delayed: list[tuple[int, Ident, bytes]] = []  # due, who sent it, message
+        self._delayed: list[tuple[int, Ident, bytes]] = []  # (due time, sender, message)
         self._sync: SyncStrategy | None = None
         self._passes: PassRunner | None = None
         self._is_woken = False
         self._bootstrap_due_ms = 0  # true time
-        self._peers_due_ms = 0  # true time at which the connections to the others have something to do
+        self._peers_due_ms = 0  # The true time of the next peer connection timer
 
     @property
     def is_up(self) -> bool:
@@ -128,7 +132,7 @@ class Host:
 
     @property
     def installed(self) -> int:
-        """Snapshots that this process has taken."""
+        """The number of snapshots that the current process has installed."""
         return self.broker.replica.snapshots.installed_count if self.broker is not None else 0
 
     @property
@@ -137,33 +141,35 @@ class Host:
 
     @property
     def process_name(self) -> str:
+        """A name that is unique for each start of this host, such as ``n1/3``."""
         return f"{self.name}/{self.start_count}"
 
     def pass_time(self, true_ms: int) -> None:
+        """Advance the host's clock by ``true_ms``, scaled by its rate."""
         before_ms, self._passed = self._passed // 1000, self._passed + true_ms * self.rate_permille
         self.clock.advance_ms(self._passed // 1000 - before_ms)
         if self.is_up and not self.is_paused:
             self.running_ms += true_ms
 
-    # ---- lives --------------------------------------------------------------------------------------
+    # ---- process lifecycle ----
 
     def start(self) -> None:
-        """A new process on what is there. The power may go, a fault of the disk may stop it."""
+        """Start a process on the existing disk. An injected fault may raise ``PowerLoss`` or a storage error."""
         assert not self.is_up
         self.start_count += 1
         self._network.powered.add(self.name)
         self.disk.lock()
-        others = [entry.id for entry in self.config.cluster.peers if entry.id != self.name]
+        other_peers = [entry.id for entry in self.config.cluster.peers if entry.id != self.name]
         rebuild.resume(self.disk, self.random)
         self.identity = Identity(
-            self.disk, self.random.fork(), node_id=self.name, peers=others, has_journal=has_journal(self.disk),
+            self.disk, self.random.fork(), node_id=self.name, peers=other_peers, has_journal=has_journal(self.disk),
             may_bootstrap=self.config.cluster.bootstrap == "true", waits_for_contact=self.bootstrap_wait_ms > 0,
         )  # fmt: skip
         self._bootstrap_due_ms = self._true_ms() + self.bootstrap_wait_ms
         if self.identity.is_waiting_to_join:
-            self.store = MemoryStore(self.disk.step, self.clock)  # what it had is put aside
+            self.store = MemoryStore(self.disk.step, self.clock)  # A rebuild discards the old state.
         self.peers = SimPeers(
-            others, self.identity, self.clock, self.random.fork(), self._network, self._true_ms,
+            other_peers, self.identity, self.clock, self.random.fork(), self._network, self._true_ms,
             self._on_message, self._on_change, self._on_gone, self._has_address_of,
         )  # fmt: skip
         self._join_client = JoinClient(self.config, self.identity, self.peers.table, self._connect)
@@ -174,6 +180,7 @@ class Host:
         self._attach_if_formed()
 
     def _attach_if_formed(self) -> None:
+        """Create the Raft node and the broker once the cluster has formed."""
         if self.node is not None or self.identity is None or self.peers is None or not self.identity.is_formed:
             return
         assert self.identity.cluster_id is not None
@@ -197,32 +204,35 @@ class Host:
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
         self._passes = PassRunner(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
 
-    def _connect(self, others: list[PeerEntry]) -> None:
+    def _connect(self, other_peers: list[PeerEntry]) -> None:
+        """Set the peers that this node connects to, and the addresses to try for each."""
         assert self.peers is not None
-        self.peers.table.set_peers([entry.id for entry in others])
-        first = {entry.id: entry.peer for entry in self.config.cluster.peers}
-        self._peer_addresses = {entry.id: {entry.peer, first.get(entry.id, entry.peer)} for entry in others}
+        self.peers.table.set_peers([entry.id for entry in other_peers])
+        configured = {entry.id: entry.peer for entry in self.config.cluster.peers}
+        self._peer_addresses = {entry.id: {entry.peer, configured.get(entry.id, entry.peer)} for entry in other_peers}
 
     def _has_address_of(self, peer: str) -> bool:
-        """Where the log says, or the configuration; a machine that was never started is looked for in vain anyway."""
+        """Return whether the log or the configuration has the address that ``peer`` listens on.
+
+        Returns True for a host that was never started, because connecting to it fails anyway.
+        """
         address = self._network.addresses.get(peer)
         return address is None or address in self._peer_addresses.get(peer, ())
 
     def configure(self, *entries: PeerEntry) -> None:
-        """Its own file has these in ``cluster.peers``, too, or in the place of those of the same names; from the next
-        start."""
+        """Add entries to ``cluster.peers``, replacing those with the same IDs. They apply from the next start."""
         peers = {entry.id: entry for entry in (*self.config.cluster.peers, *entries)}
         cluster = attrs.evolve(self.config.cluster, peers=tuple(peers.values()), secret_file="simulated")
         self.config = attrs.evolve(self.config, cluster=cluster)
 
     def kill(self) -> None:
-        """kill -9: what the kernel has stays, all else of the process is gone."""
+        """Kill the process as ``kill -9`` does. Unsynced writes survive in the page cache."""
         self._end_process()
         self._network.died(self._true_ms(), self.name)
         self.disk.crash()
 
     def lose_power(self) -> None:
-        """What was not synced is kept, torn or gone."""
+        """Cut the power. Unsynced writes are randomly kept, torn or lost."""
         self._end_process()
         self._network.lost_power(self.name)
         self.disk.power_loss(self.random)
@@ -238,6 +248,7 @@ class Host:
         return lost
 
     def _end_process(self) -> None:
+        """Break the client connections and discard all state that only the process held."""
         for client in self.clients:
             client.reads = False
             client.socket.is_broken = True
@@ -254,6 +265,7 @@ class Host:
 
     @property
     def accepts(self) -> bool:
+        """Whether the host accepts client connections."""
         return self.broker is not None and not self.is_paused
 
     def connect(self, room: int = KERNEL_BYTES) -> SimClient:
@@ -265,10 +277,11 @@ class Host:
     # ---- time -----------------------------------------------------------------------------------------
 
     def arrived(self, arrival: Arrival) -> None:
+        """Buffer a network segment until the next ``serve``."""
         self._mailbox.append(arrival)
 
     def next_ms(self) -> int:
-        """True time at which ``serve`` has something to do."""
+        """Return the true time at which ``serve`` next has work."""
         if self._mailbox or self._is_woken:
             return self._true_ms()
         for client in self.clients:
@@ -284,7 +297,7 @@ class Host:
         return due_ms
 
     def serve(self) -> None:
-        """All that is due now. PowerLoss and TqError come out of it: the owner ends this life."""
+        """Perform all work that is due. On ``PowerLoss`` or ``TqError``, the caller must end the process."""
         assert self.peers is not None
         now_ms = self._true_ms()
         if self.sync_due_ms and self.sync_due_ms <= now_ms:
@@ -314,17 +327,19 @@ class Host:
             low, high = self.sync_ms
             self.sync_due_ms = now_ms + max(1, low + self.random.below(high - low + 1))
         self.peers.tick()
-        self._peers_due_ms = now_ms - (-self.peers.wait_ms() * 1000 // self.rate_permille)  # by its clock; rounded up
+        # Converted from the host's clock to true time, and rounded up.
+        self._peers_due_ms = now_ms - (-self.peers.wait_ms() * 1000 // self.rate_permille)
         self.clients_read()
         self.clients = [client for client in self.clients if not client.is_closed]
 
     def clients_read(self) -> None:
-        """What the broker has sent them."""
+        """Let the clients read everything that the broker has sent."""
         for client in self.clients:
             while client.reads and client.take() and not client.is_closed:
                 client.connection.flush()
 
     def _run_passes(self, now_ms: int) -> None:
+        """Run Raft passes until the node is idle, and schedule the next one."""
         assert self._passes is not None
         assert self.node is not None
         for _ in range(PASSES_PER_SERVE_MAX):
@@ -346,6 +361,7 @@ class Host:
     # ---- peers ----------------------------------------------------------------------------------------
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
+        """Deliver a peer's message. Raft messages may be dropped, duplicated or delayed first."""
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
             return
@@ -369,7 +385,7 @@ class Host:
         for _due, ident, message in due:
             if self.identity is not None and not self.identity.should_disconnect(
                 ident
-            ):  # a connection that is over says nothing
+            ):  # A closed connection delivers no messages.
                 self._receive(ident, message)
 
     def _receive(self, ident: Ident, message: bytes) -> None:
@@ -389,6 +405,7 @@ class Host:
             self._member.on_peer_gone(peer)
 
     def _chance(self, permille: int) -> int:
+        """Return 1 with the given probability per thousand, and otherwise 0."""
         return int(permille > 0 and self.random.below(1000) < permille)
 
 

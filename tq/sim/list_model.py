@@ -1,4 +1,4 @@
-"""What a list must show: the state of every task at every index, made of the events of the log and of nothing else."""
+"""A reference model for task listings, which derives each task's state at every index from log events alone."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from tq.model.enums import FINAL_STATES, STATE_GROUPS, EventKind, State
 
 STATE_AFTER_EVENT: dict[int, State | None] = {
-    EventKind.CREATED: State.PENDING,  # SCHEDULED follows where it is not
+    EventKind.CREATED: State.PENDING,  # A SCHEDULED event follows if the task is delayed.
     EventKind.READY: State.PENDING,
     EventKind.SCHEDULED: State.SCHEDULED,
     EventKind.WAITING: State.WAITING,
@@ -20,16 +20,18 @@ STATE_AFTER_EVENT: dict[int, State | None] = {
     EventKind.SKIPPED: State.SKIPPED,
     EventKind.PURGED: None,
 }
-"""Other kinds change nothing, or are followed by one of these in the same entry."""
+"""The task state after each event. Other events change nothing, or are followed by one of these in the same entry."""
 
 
 class ListModel:
+    """The state history of every task, used to validate list responses."""
+
     def __init__(self) -> None:
         self._kinds: dict[bytes, tuple[str, str]] = {}  # queue and type
-        self._states: dict[bytes, list[tuple[int, State | None]]] = {}  # (index, state), as it happened
+        self._states: dict[bytes, list[tuple[int, State | None]]] = {}  # (index, state) in log order
 
     def record_event(self, index: int, kind: int, id: bytes, queue: str, type_: str) -> None:
-        """The next event of the log."""
+        """Record the next event in the log."""
         if kind in STATE_AFTER_EVENT:
             self._kinds[id] = (queue, type_)
             self._states.setdefault(id, []).append((index, STATE_AFTER_EVENT[kind]))
@@ -45,23 +47,26 @@ class ListModel:
         oldest_first: bool,
         is_all: bool,
     ) -> None:
-        """``ids`` were answered at ``index``, to a list behind the task ``after``; ``is_all``: without a cursor."""
+        """Assert that ``ids`` is the correct page at ``index`` for the filter ``fields``.
+
+        ``after`` is the last task of the previous page. ``is_all`` is true if the response had no cursor.
+        """
         states = _parse_states(fields.get("state"))
-        wanted = [id for id in sorted(self._states) if self._matches(id, index, states, fields)]
-        what = f"a list of {fields} at {index}"
+        expected = [id for id in sorted(self._states) if self._matches(id, index, states, fields)]
+        query = f"the listing for {fields} at index {index}"
         if states is not None and states <= FINAL_STATES and "id_prefix" not in fields:
-            # In the order of their ends, of which events say nothing within a millisecond.
-            assert len(set(ids)) == len(ids), f"{what} shows a task twice"
-            assert set(ids) <= set(wanted), f"{what} shows what does not match"
-            assert not is_all or after is not None or set(ids) == set(wanted), f"{what} does not show all that match"
+            # Finished tasks are listed by finish time. Events do not determine that order within one millisecond.
+            assert len(set(ids)) == len(ids), f"{query} shows a task twice"
+            assert set(ids) <= set(expected), f"{query} includes tasks that do not match"
+            assert not is_all or after is not None or set(ids) == set(expected), f"{query} omits matching tasks"
             return
         if not oldest_first:
-            wanted.reverse()
+            expected.reverse()
         if after is not None:
-            wanted = [id for id in wanted if (id > after if oldest_first else id < after)]
-        assert ids == wanted[: len(ids)], f"{what} differs from the log"
-        assert not is_all or len(ids) == len(wanted), f"{what} ends too early"
-        assert is_all or len(ids) == limit, f"{what} is short"
+            expected = [id for id in expected if (id > after if oldest_first else id < after)]
+        assert ids == expected[: len(ids)], f"{query} differs from the log"
+        assert not is_all or len(ids) == len(expected), f"{query} ends too early"
+        assert is_all or len(ids) == limit, f"{query} has a cursor but is not a full page"
 
     def _matches(self, id: bytes, index: int, states: frozenset[State] | None, fields: dict[str, Any]) -> bool:
         state = self._state_at(id, index)
@@ -76,17 +81,18 @@ class ListModel:
 
     def _state_at(self, id: bytes, index: int) -> State | None:
         last = None
-        for at, state in self._states[id]:
-            if at > index:
+        for event_index, state in self._states[id]:
+            if event_index > index:
                 break
             last = state
         return last
 
 
-def _parse_states(named: str | Iterable[str] | None) -> frozenset[State] | None:
-    if named is None:
+def _parse_states(names: str | Iterable[str] | None) -> frozenset[State] | None:
+    """Expand state and state group names to a set of states. Returns None if there is no state filter."""
+    if names is None:
         return None
-    found: set[State] = set()
-    for name in [named] if isinstance(named, str) else named:
-        found |= STATE_GROUPS[name] if name in STATE_GROUPS else {State[name.upper()]}
-    return frozenset(found)
+    states: set[State] = set()
+    for name in [names] if isinstance(names, str) else names:
+        states |= STATE_GROUPS[name] if name in STATE_GROUPS else {State[name.upper()]}
+    return frozenset(states)

@@ -1,10 +1,8 @@
-"""Connections between nodes as TCP makes them: bytes in order, delayed, held back
-by a cut, lost only with the connection.
+"""Simulated TCP connections between nodes. Data arrives in order after a delay, and is lost only with its connection.
 
-A cut is one-way. What was sent across it waits, as the kernel sends it again and again, and arrives when the cut is
-healed; who hears nothing meanwhile may give the connection up. A process that dies leaves its
-peers an end (FIN or RST); a machine that loses power leaves them nothing until it is up again and
-answers for the connection it does not know.
+A partition blocks one direction. Data sent across it waits, as if the kernel were retransmitting it, and arrives when
+the partition heals. The receiver may time out in the meantime. When a process dies, its peers receive a FIN or RST.
+When a machine loses power, they receive nothing until it has rebooted and resets the unknown connection.
 """
 
 from __future__ import annotations
@@ -17,27 +15,27 @@ import attrs
 
 from tq.system import Random
 
-KERNEL_BYTES = 256 << 10  # of one direction that the receiver has not read
+KERNEL_BYTES = 256 << 10  # The limit on unread bytes in each direction
 
 
 class SegmentKind(enum.Enum):
-    CALL = "call"  # to the listener
-    ACCEPT = "accept"  # to the caller
+    CALL = "call"  # SYN
+    ACCEPT = "accept"  # SYN-ACK
     DATA = "data"
-    END = "end"  # no more bytes come
-    REFUSE = "refuse"  # there is no such connection (any more)
+    END = "end"  # FIN
+    REFUSE = "refuse"  # RST
 
 
 @attrs.define(eq=False)
 class SimConnection:
-    """One connection. ``unread``: bytes on their way to an end, or there and not read."""
+    """A connection between two nodes. ``unread`` counts, for each end, the bytes in transit or not yet read."""
 
     caller: str
     listener: str
     number: int
-    in_transit: dict[str, deque[tuple[int, SegmentKind, bytes]]] = attrs.field(factory=dict)  # by whom they go to
+    in_transit: dict[str, deque[tuple[int, SegmentKind, bytes]]] = attrs.field(factory=dict)  # By receiver
     unread: dict[str, int] = attrs.field(factory=dict)
-    closed: set[str] = attrs.field(factory=set)  # ends that do not care any more
+    closed: set[str] = attrs.field(factory=set)  # The ends that have closed the connection
 
     def other(self, name: str) -> str:
         return self.listener if name == self.caller else self.caller
@@ -45,6 +43,8 @@ class SimConnection:
 
 @attrs.frozen
 class Arrival:
+    """A segment delivered to the node ``to``."""
+
     to: str
     wire: SimConnection
     sign: SegmentKind
@@ -52,11 +52,13 @@ class Arrival:
 
 
 class SimNetwork:
-    """
+    """The network between simulated hosts.
+
     Attributes:
-        delay_ms: bounds of the time that bytes take.
-        powered, listening: which machines run, and which of them have a process that listens.
-        addresses: of the processes, by machine.
+        delay_ms: The minimum and maximum one-way latency.
+        powered: The hosts that have power.
+        listening: The hosts that have a listening process.
+        addresses: The address that each host's process listens on.
     """
 
     def __init__(self, random: Random) -> None:
@@ -68,129 +70,139 @@ class SimNetwork:
         self._cuts: set[tuple[str, str]] = set()
         self._wires: dict[SimConnection, None] = {}
         self._count = 0
-        self._due_ms: int | None = None  # when something arrives next
+        self._due_ms: int | None = None  # The cached time of the next arrival
         self._is_due_known = True
 
-    # ---- what a process does ------------------------------------------------------------------------
+    # ---- socket operations ----
 
     def connect(self, now_ms: int, caller: str, listener: str) -> SimConnection:
         self._count += 1
-        wire = SimConnection(
+        connection = SimConnection(
             caller, listener, self._count, {caller: deque(), listener: deque()}, {caller: 0, listener: 0}
         )
-        self._wires[wire] = None
-        self._enqueue(now_ms, wire, listener, SegmentKind.CALL, b"")
-        return wire
+        self._wires[connection] = None
+        self._enqueue(now_ms, connection, listener, SegmentKind.CALL, b"")
+        return connection
 
-    def send(self, now_ms: int, wire: SimConnection, sender: str, data: bytes) -> None:
-        """The caller has looked at ``room`` before."""
-        to = wire.other(sender)
-        wire.unread[to] += len(data)
-        self._enqueue(now_ms, wire, to, SegmentKind.DATA, data)
+    def send(self, now_ms: int, connection: SimConnection, sender: str, data: bytes) -> None:
+        """Send ``data`` to the other end. The caller must check ``room`` first."""
+        receiver = connection.other(sender)
+        connection.unread[receiver] += len(data)
+        self._enqueue(now_ms, connection, receiver, SegmentKind.DATA, data)
 
-    def room(self, wire: SimConnection, sender: str) -> int:
-        return KERNEL_BYTES - wire.unread[wire.other(sender)]
+    def room(self, connection: SimConnection, sender: str) -> int:
+        """Return how many more bytes ``sender`` can send before the buffer is full."""
+        return KERNEL_BYTES - connection.unread[connection.other(sender)]
 
-    def close(self, now_ms: int, wire: SimConnection, name: str) -> None:
-        """What was sent arrives, then the end."""
-        if name not in wire.closed:
-            wire.closed.add(name)
-            self._enqueue(now_ms, wire, wire.other(name), SegmentKind.END, b"")
+    def close(self, now_ms: int, connection: SimConnection, name: str) -> None:
+        """Close one end. The other end receives the data in transit and then the end of the stream."""
+        if name not in connection.closed:
+            connection.closed.add(name)
+            self._enqueue(now_ms, connection, connection.other(name), SegmentKind.END, b"")
 
-    # ---- what happens -------------------------------------------------------------------------------
+    # ---- delivery ----
 
     def take_due(self, now_ms: int) -> list[Arrival]:
+        """Remove and return the segments that are due and not blocked by a partition."""
         arrived: list[Arrival] = []
         due_ms = self.next_due_ms()
         if due_ms is None or due_ms > now_ms:
             return arrived
         self._is_due_known = False
-        for wire in list(self._wires):
-            for to, queue in wire.in_transit.items():
-                sender = wire.other(to)
-                while queue and queue[0][0] <= now_ms and (sender, to) not in self._cuts:
-                    _due, sign, data = queue.popleft()
-                    arrived += self._arrive(now_ms, wire, to, sign, data)
-            if len(wire.closed) == 2 and not any(wire.in_transit.values()):
-                del self._wires[wire]
+        for connection in list(self._wires):
+            for receiver, queue in connection.in_transit.items():
+                sender = connection.other(receiver)
+                while queue and queue[0][0] <= now_ms and (sender, receiver) not in self._cuts:
+                    _due, kind, data = queue.popleft()
+                    arrived += self._arrive(now_ms, connection, receiver, kind, data)
+            if len(connection.closed) == 2 and not any(connection.in_transit.values()):
+                del self._wires[connection]
         return arrived
 
-    def _arrive(self, now_ms: int, wire: SimConnection, to: str, sign: SegmentKind, data: bytes) -> list[Arrival]:
-        if to not in self.powered:
+    def _arrive(
+        self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes
+    ) -> list[Arrival]:
+        """Handle a segment as the receiver's kernel would. Returns it in a list if the process should receive it."""
+        if receiver not in self.powered:
             return []
-        if sign is SegmentKind.CALL:
-            if to not in self.listening:
-                wire.closed.add(to)
-                self._enqueue(now_ms, wire, wire.caller, SegmentKind.REFUSE, b"")
+        if kind is SegmentKind.CALL:
+            if receiver not in self.listening:
+                connection.closed.add(receiver)
+                self._enqueue(now_ms, connection, connection.caller, SegmentKind.REFUSE, b"")
                 return []
-            self._enqueue(now_ms, wire, wire.caller, SegmentKind.ACCEPT, b"")
-        elif to in wire.closed:
-            if sign is not SegmentKind.REFUSE and sign is not SegmentKind.END:
-                self._enqueue(now_ms, wire, wire.other(to), SegmentKind.REFUSE, b"")
+            self._enqueue(now_ms, connection, connection.caller, SegmentKind.ACCEPT, b"")
+        elif receiver in connection.closed:
+            if kind is not SegmentKind.REFUSE and kind is not SegmentKind.END:
+                self._enqueue(now_ms, connection, connection.other(receiver), SegmentKind.REFUSE, b"")
             return []
-        return [Arrival(to, wire, sign, data)]
+        return [Arrival(receiver, connection, kind, data)]
 
     def next_due_ms(self) -> int | None:
+        """Return the time of the next deliverable segment, or None if there is none."""
         if not self._is_due_known:
             self._is_due_known = True
             due = [
                 queue[0][0]
-                for wire in self._wires
-                for to, queue in wire.in_transit.items()
-                if queue and (wire.other(to), to) not in self._cuts
+                for connection in self._wires
+                for receiver, queue in connection.in_transit.items()
+                if queue and (connection.other(receiver), receiver) not in self._cuts
             ]
             self._due_ms = min(due, default=None)
         return self._due_ms
 
-    def _enqueue(self, now_ms: int, wire: SimConnection, to: str, sign: SegmentKind, data: bytes) -> None:
+    def _enqueue(self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes) -> None:
+        """Queue a segment with a random latency, but never ahead of earlier segments."""
         low, high = self.delay_ms
         due_ms = now_ms + low + self._random.below(high - low + 1)
-        queue = wire.in_transit[to]
+        queue = connection.in_transit[receiver]
         if queue:
             due_ms = max(due_ms, queue[-1][0])
-        elif (wire.other(to), to) not in self._cuts and (self._due_ms is None or due_ms < self._due_ms):
+        elif (connection.other(receiver), receiver) not in self._cuts and (
+            self._due_ms is None or due_ms < self._due_ms
+        ):
             self._due_ms = due_ms
-        queue.append((due_ms, sign, data))
+        queue.append((due_ms, kind, data))
 
-    # ---- what happens to it ---------------------------------------------------------------------------
+    # ---- fault injection ----
 
     def died(self, now_ms: int, name: str) -> None:
-        """The process of ``name`` is gone, its kernel is not."""
+        """Simulate a process exit on host ``name``. Its kernel closes or resets each connection."""
         self._is_due_known = False
-        for wire in self._connections_of(name):
-            if name not in wire.closed:
-                wire.closed.add(name)
+        for connection in self._connections_of(name):
+            if name not in connection.closed:
+                connection.closed.add(name)
                 if self._random.below(2):
-                    self._lose_tail(wire, wire.other(name))
-                    self._enqueue(now_ms, wire, wire.other(name), SegmentKind.REFUSE, b"")
+                    self._lose_tail(connection, connection.other(name))
+                    self._enqueue(now_ms, connection, connection.other(name), SegmentKind.REFUSE, b"")
                 else:
-                    self._enqueue(now_ms, wire, wire.other(name), SegmentKind.END, b"")
-            wire.in_transit[name].clear()
+                    self._enqueue(now_ms, connection, connection.other(name), SegmentKind.END, b"")
+            connection.in_transit[name].clear()
 
     def lost_power(self, name: str) -> None:
-        """Some of what it had sent is under way, nothing else comes."""
+        """Simulate a power loss on host ``name``. Some of its data in transit still arrives, but no FIN or RST does."""
         self.powered.discard(name)
         self._is_due_known = False
-        for wire in self._connections_of(name):
-            wire.closed.add(name)
-            wire.in_transit[name].clear()
-            self._lose_tail(wire, wire.other(name))
+        for connection in self._connections_of(name):
+            connection.closed.add(name)
+            connection.in_transit[name].clear()
+            self._lose_tail(connection, connection.other(name))
 
-    def reset(self, now_ms: int, wire: SimConnection) -> None:
-        """Some router has forgotten it: both ends hear so, and lose what was under way."""
-        for name in (wire.caller, wire.listener):
-            self._lose_tail(wire, name)
-            self._enqueue(now_ms, wire, name, SegmentKind.REFUSE, b"")
+    def reset(self, now_ms: int, connection: SimConnection) -> None:
+        """Reset a connection at both ends, as a router might, and lose part of the data in transit."""
+        for name in (connection.caller, connection.listener):
+            self._lose_tail(connection, name)
+            self._enqueue(now_ms, connection, name, SegmentKind.REFUSE, b"")
 
     def wires(self) -> list[SimConnection]:
         return list(self._wires)
 
-    def cut(self, sender: str, to: str) -> None:
-        """Nothing passes from ``sender`` to ``to``; the other way still does."""
-        self._cuts.add((sender, to))
+    def cut(self, sender: str, receiver: str) -> None:
+        """Block traffic from ``sender`` to ``receiver``. The opposite direction still works."""
+        self._cuts.add((sender, receiver))
         self._is_due_known = False
 
     def isolate(self, name: str, others: Iterable[str]) -> None:
+        """Block traffic in both directions between ``name`` and each of ``others``."""
         for other in others:
             if other != name:
                 self.cut(name, other)
@@ -201,17 +213,18 @@ class SimNetwork:
         self._is_due_known = False
 
     def _connections_of(self, name: str) -> list[SimConnection]:
-        return [wire for wire in self._wires if name in (wire.caller, wire.listener)]
+        return [connection for connection in self._wires if name in (connection.caller, connection.listener)]
 
-    def lose(self, wire: SimConnection) -> None:
-        """All that is under way is lost. The connection must not live on."""
-        for name in (wire.caller, wire.listener):
-            self._lose_tail(wire, name, 0)
+    def lose(self, connection: SimConnection) -> None:
+        """Drop all data in transit. The caller must then end the connection."""
+        for name in (connection.caller, connection.listener):
+            self._lose_tail(connection, name, 0)
 
-    def _lose_tail(self, wire: SimConnection, to: str, keep: int | None = None) -> None:
+    def _lose_tail(self, connection: SimConnection, receiver: str, keep: int | None = None) -> None:
+        """Drop the segments in transit to ``receiver`` after the first ``keep``, which defaults to a random number."""
         self._is_due_known = False
-        queue = wire.in_transit[to]
+        queue = connection.in_transit[receiver]
         keep = self._random.below(len(queue) + 1) if keep is None else keep
         while len(queue) > keep:
             _due, _sign, data = queue.pop()
-            wire.unread[to] -= len(data)
+            connection.unread[receiver] -= len(data)

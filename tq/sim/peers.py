@@ -1,6 +1,6 @@
-"""A node's connections to the others on simulated streams: what ``PeerTransport`` does with sockets and tasks.
+"""A node's peer connections on the simulated network. This replaces the sockets and tasks of ``PeerTransport``.
 
-Who is connected, and what becomes of it, is decided by the same ``PeerTable``.
+The production ``PeerTable`` still makes all decisions about connections.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ SEND_BYTES = 64 << 10
 
 
 class SimPeers:
-    """
+    """The peer transport of one simulated node.
+
     Args:
-        true_ms: the time of the streams; ``clock`` is that of this node.
-        finds: whether a peer listens where this node looks for it.
+        true_ms: Returns the network's time. ``clock`` is this node's own clock.
+        has_address_of: Returns whether this node has a peer's current address.
 
     Attributes:
-        refusals: what others said when they ended a connection.
+        refusals: The reasons that peers gave for closing connections.
     """
 
     def __init__(
-        self, others: Sequence[str], identity: Identity, clock: Clock, random: Random, streams: SimNetwork,
+        self, others: Sequence[str], identity: Identity, clock: Clock, random: Random, network: SimNetwork,
         true_ms: Callable[[], int], on_message: OnMessage, on_change: OnChange, on_gone: OnPeerExit,
-        finds: Callable[[str], bool] = lambda _peer: True,
+        has_address_of: Callable[[str], bool] = lambda _peer: True,
     ) -> None:  # fmt: skip
         self.name = identity.build_ident().node_id
         self.refusals: list[str] = []
@@ -40,24 +41,25 @@ class SimPeers:
             on_change=on_change, on_peer_exit=on_gone, stop=self._stop, clock=clock, random=random,
         )  # fmt: skip
         identity.on_change = self.table.reconnect_outbound
-        self._has_address_of = finds
+        self._has_address_of = has_address_of
         self._clock = clock
-        self._network = streams
+        self._network = network
         self._true_ms = true_ms
-        self._outbound: dict[str, tuple[SimConnection, int]] = {}  # and until when it must be there
+        self._outbound: dict[str, tuple[SimConnection, int]] = {}  # Peer -> (connection, connect deadline)
         self._connections: dict[SimConnection, ConnectionHandle] = {}
         self._stopped: list[SimConnection] = []
 
     def arrived(self, arrival: Arrival) -> None:
-        wire, sign = arrival.wire, arrival.sign
+        """Handle a segment from the network."""
+        wire, kind = arrival.wire, arrival.sign
         wire.unread[self.name] -= len(arrival.data)
         connection = self._connections.get(wire)
-        if sign is SegmentKind.CALL:
+        if kind is SegmentKind.CALL:
             self._connections[wire] = self.table.on_accepted(lambda: self._stopped.append(wire))
-        elif sign is SegmentKind.ACCEPT and self._is_outbound(wire):
+        elif kind is SegmentKind.ACCEPT and self._is_outbound(wire):
             self._connections[wire] = self.table.on_connected(wire.listener)
-        elif sign is not SegmentKind.DATA:
-            self._end(wire, sign.value, is_refused=sign is SegmentKind.REFUSE and connection is None)
+        elif kind is not SegmentKind.DATA:
+            self._end(wire, kind.value, is_refused=kind is SegmentKind.REFUSE and connection is None)
         elif connection is not None:
             try:
                 self.table.receive(connection, arrival.data)
@@ -66,42 +68,42 @@ class SimPeers:
             if connection.protocol.bye_reason is not None:
                 self.refusals.append(connection.protocol.bye_reason)
             if connection.protocol.is_closed:
-                self._end(wire, "over")
+                self._end(wire, "the connection was closed")
         self._end_stopped()
 
     def tick(self) -> None:
-        """What is due by time; then all that can be sent leaves."""
+        """Open the connections that are due, enforce timeouts, and send as much pending data as fits."""
         now_ms = self._clock.monotonic_ms()
         for peer in self.table.peers:
             if peer not in self._outbound and now_ms >= self.table.due_ms(peer):
                 self.table.on_connecting(peer)
                 if not self._has_address_of(peer):
-                    self.table.on_outbound_closed(peer, "nobody listens there")
+                    self.table.on_outbound_closed(peer, "nothing is listening at that address")
                     continue
                 wire = self._network.connect(self._true_ms(), self.name, peer)
                 self._outbound[peer] = wire, now_ms + limits.PEER_HANDSHAKE_MS
-        for wire, ends_ms in list(self._outbound.values()):
-            if wire not in self._connections and now_ms >= ends_ms:
-                self._end(wire, "no connection in time")
+        for wire, deadline_ms in list(self._outbound.values()):
+            if wire not in self._connections and now_ms >= deadline_ms:
+                self._end(wire, "the connection attempt timed out")
         for wire, connection in list(self._connections.items()):
             if now_ms >= connection.protocol.next_deadline_ms:
                 connection.protocol.tick()
             if connection.protocol.is_closed:
-                self._end(wire, "silence")
+                self._end(wire, "the peer stopped responding")
         self._end_stopped()
         for wire, connection in self._connections.items():
             while self._network.room(wire, self.name) >= SEND_BYTES and (data := connection.protocol.data_to_send()):
                 self._network.send(self._true_ms(), wire, self.name, data)
 
     def wait_ms(self) -> int:
-        """Until ``tick`` has something to do."""
+        """Return the time until ``tick`` next has work."""
         now_ms = self._clock.monotonic_ms()
         due = [connection.protocol.next_deadline_ms for connection in self._connections.values()]
-        due += [ends_ms for wire, ends_ms in self._outbound.values() if wire not in self._connections]
+        due += [deadline_ms for wire, deadline_ms in self._outbound.values() if wire not in self._connections]
         due += [self.table.due_ms(peer) for peer in self.table.peers if peer not in self._outbound]
         return max(0, min(due, default=now_ms + 1_000) - now_ms)
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals ----
 
     def _is_outbound(self, wire: SimConnection) -> bool:
         return self._outbound.get(wire.listener, (None, 0))[0] is wire
@@ -115,12 +117,13 @@ class SimPeers:
             self._end(self._stopped.pop(0), None)
 
     def _end(self, wire: SimConnection, reason: str | None, *, is_refused: bool = False) -> None:
+        """Close a connection and notify the peer table."""
         connection = self._connections.pop(wire, None)
-        is_dialed = self._is_outbound(wire)
-        if connection is None and not is_dialed:
-            return  # it has been ended from here
+        is_outbound = self._is_outbound(wire)
+        if connection is None and not is_outbound:
+            return  # This node has already closed the connection.
         self._network.close(self._true_ms(), wire, self.name)
-        if is_dialed:
+        if is_outbound:
             del self._outbound[wire.listener]
             self.table.on_outbound_closed(wire.listener, reason, is_refused=is_refused)
         elif connection is not None:

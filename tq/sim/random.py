@@ -1,4 +1,4 @@
-"""Randomness that a seed repeats."""
+"""A reproducible source of randomness."""
 # ruff: noqa: TID251 - plays world.Random
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ import random
 
 
 class SeededRandom:
-    """The same seed gives the same run. ``seed`` is kept so that a failure can print it."""
+    """A ``tq.system.Random`` that is determined by its seed. ``seed`` is stored so that a failure can report it."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -20,5 +20,5 @@ class SeededRandom:
         return self._source.randrange(bound)
 
     def fork(self) -> SeededRandom:
-        """A stream of its own for one part, so that what the others draw does not change it."""
+        """Return an independent stream for one component, so that draws by other components do not affect it."""
         return SeededRandom(self._source.getrandbits(64))

@@ -1,9 +1,9 @@
-"""Whole brokers in random trouble, with clients and workers at full speed at any of them: one story a seed.
+"""A randomized scenario in which clients and workers use a cluster while faults are injected. One seed is one run.
 
-Machines lose power, processes are killed and stopped, connections between nodes are cut, one-way too, and reset; what
-Raft sends is lost, doubled and late besides; disks are slow, fail and fill; clocks run at different speeds, and one is
-wrong. Then all is healed, all work is done, and everything that was seen is judged: by the checkers of Raft, by the
-history of clients and workers, and by a replay of the log.
+Machines lose power, and processes are killed or paused. Connections between nodes are reset or partitioned, sometimes
+in one direction only. Raft messages are lost, duplicated and delayed. Disks are slow, fail and fill up. Clocks drift,
+and one may jump. The scenario then clears all faults and finishes all work. The run is validated by the Raft checkers,
+by the client and worker history, and by a replay of the log.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from tq.store.tables import Table
 
 SCENARIO_MS = 8_000
 DRAIN_MS = 120_000
-UNDO_SOON_MS = 60_000  # others are undone in a day
+UNDO_SOON_MS = 60_000  # The drain waits for compensations due within this time. Others are due in a day.
 VIOLATIONS_SHOWN_MAX = 20
 LOG_SHOWN_MAX = 30
 
 
 class Scenario:
-    """One seed, from empty disks to the verdict."""
+    """The run for one seed, from empty disks to the final checks."""
 
     def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> None:
         self.seed = seed
@@ -73,7 +73,7 @@ class Scenario:
             self.listener,
             QueueOperator(self.workload, "o1"),
         ]
-        # Every other cluster has keys, and tasks that depend on others, and on groups, and a schedule.
+        # Even seeds also use API keys, dependencies, groups and a schedule.
         if seed % 2 == 0:
             self.workload.has_dependencies = True
             self.actors += [
@@ -97,16 +97,16 @@ class Scenario:
         self.schedules.watch(broker)
 
     def _record_scheduled_task(self, id: bytes) -> None:
-        """A schedule has submitted this one."""
+        """Record a task that the schedule created as a submission, so that it is not reported as invented."""
         self.workload.recorder.call(
             "beat", "submit", tasks=[[id.hex(), "", TASK.type, TASK.queue, TASK.priority, True]]
         )
         self.workload.ids.append(id)
 
-    # ---- the story ---------------------------------------------------------------------------------
+    # ---- the run ----
 
     def play(self) -> None:
-        """Raises AssertionError: a promise was broken meanwhile."""
+        """Run the workload with faults, and then drain it. Raises ``AssertionError`` if a guarantee is violated."""
         cluster, random = self.cluster, self.random
         cluster.start_all()
         while cluster.now_ms < self.duration_ms:
@@ -122,7 +122,7 @@ class Scenario:
         self._drain()
 
     def _drain(self) -> None:
-        """No more faults: the cluster goes on, and everything ends."""
+        """Clear all faults, run until all tasks have finished, and record their final states."""
         cluster = self.cluster
         cluster.heal()
         self.workload.is_draining = True
@@ -134,75 +134,83 @@ class Scenario:
             if self.random.below(20) == 0:
                 self._check_waits()
             if cluster.now_ms > end_ms:
-                raise InvariantViolation(f"{self._count_unfinished()} tasks do not end")
+                raise InvariantViolation(
+                    f"{self._count_unfinished()} tasks or requests did not finish after all faults were cleared"
+                )
             for actor in self.actors:
                 actor.step()
             cluster.run(20)
         cluster.settle()
-        cluster.run_until(lambda: not self._pending_requests(), WAIT_MS_MAX + 2_000, "all that was asked is answered")
+        cluster.run_until(
+            lambda: not self._pending_requests(), WAIT_MS_MAX + 2_000, "responses to all pending requests"
+        )
         self._compare_nodes()
         self._read_final_states()
 
-    def _finish_membership_changes(self, grower: MembershipChanger) -> None:
+    def _finish_membership_changes(self, changer: MembershipChanger) -> None:
         end_ms = self.cluster.now_ms + DRAIN_MS
-        while not grower.has_converged:
+        while not changer.has_converged:
             if self.cluster.now_ms > end_ms:
-                raise InvariantViolation(f"{grower.target_members} do not become the members")
-            grower.step()
+                raise InvariantViolation(f"the membership did not converge to {changer.target_members}")
+            changer.step()
             self.cluster.run(20)
 
     def _check_waits(self) -> None:
         for host in self.cluster.hosts.values():
-            breaches = [] if host.broker is None else find_missed_wakeups(host.broker.txn)
-            if breaches:
-                raise InvariantViolation("\n".join(breaches))
+            violations = [] if host.broker is None else find_missed_wakeups(host.broker.txn)
+            if violations:
+                raise InvariantViolation("\n".join(violations))
 
     def _count_unfinished(self) -> int:
+        """Count unfinished tasks, unconfirmed requests and imminent compensations. Returns 1 without a leader."""
         leader = self.cluster.leader()
         if leader is None:
             return 1
         txn = self.cluster.broker(leader).txn
         counts = queries.count_tasks(txn)
-        unsure = sum(len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors)
+        unconfirmed = sum(
+            len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors
+        )
         undo = txn.first(Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS))
-        return sum(counts[state] for state in LIVE) + unsure + (undo is not None)
+        return sum(counts[state] for state in LIVE) + unconfirmed + (undo is not None)
 
     def _pending_requests(self) -> list[m.Message]:
-        """Nobody asks for more now, and who does not read is not waited for."""
+        """Return the requests that have no response yet, ignoring clients that have stopped reading."""
         clients = [client for host in self.cluster.hosts.values() for client in host.clients if client.reads]
         return [message for client in clients for message in client.pending_requests.values()]
 
     def _compare_nodes(self) -> None:
+        """Check that every node's state is internally consistent and identical to that of the other nodes."""
         for host in self.cluster.hosts.values():
             assert host.broker is not None
-            breaches = [
+            violations = [
                 *check_groups(host.broker.txn),
                 *find_leftover_limits(host.broker.txn),
                 *find_orphaned_history(host.broker.txn),
             ]
-            assert not breaches, breaches
+            assert not violations, violations
             self.cluster.effects.compare(host.process_name, host.broker.applied_index, state_digest(host.broker.txn))
 
     def _read_final_states(self) -> None:
-        """At a follower: nothing of it may depend on who leads."""
+        """Record each task's final state. It is read from a follower, because it must not depend on the node."""
         cluster = self.cluster
         client = cluster.hosts[cluster.followers()[0]].connect()
         client.ask(m.Hello, 1, 1, "the end")
-        cluster.run_until(lambda: bool(client.answers), 5_000, "a greeting")
+        cluster.run_until(lambda: bool(client.answers), 5_000, "the handshake response")
         client.answers.clear()
-        asked = {client.ask(m.GetTask, id): id for id in self.workload.ids}
-        cluster.run_until(lambda: len(client.answers) == len(asked), 5_000, "all ends are read")
-        for rid, id in asked.items():
+        requests = {client.ask(m.GetTask, id): id for id in self.workload.ids}
+        cluster.run_until(lambda: len(client.answers) == len(requests), 5_000, "the final state of every task")
+        for rid, id in requests.items():
             reply: Any = client.answers[rid]
             if isinstance(reply, m.ErrorReply):
                 assert isinstance(from_wire(reply.error), NotFound)
             else:
                 self.workload.recorder.final(id, reply.task)
 
-    # ---- the verdict ---------------------------------------------------------------------------------
+    # ---- final checks ----
 
     def find_violations(self) -> list[Violation]:
-        """What the history and the log say; empty: all was kept."""
+        """Check the recorded history and the committed log, and return all violations."""
         history = parse([self.workload.recorder.lines])
         committed = self.cluster.committed.entries
         entries = [committed[index] for index in sorted(committed)]
@@ -216,18 +224,18 @@ class Scenario:
 
 
 def play(seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> Scenario:
-    """Play and judge. What is wrong is raised with its seed, and with what was done before.
+    """Run and check the scenario for ``seed``. Any exception gets notes with the seed and the most recent faults.
 
-    Raises AssertionError: a promise was broken. Anything else is a bug of the brokers, or of the simulation.
+    Raises ``AssertionError`` if a guarantee is violated. Other exceptions are bugs in the broker or the simulator.
     """
-    story = Scenario(seed, story_ms, size)
+    scenario = Scenario(seed, story_ms, size)
     try:
-        story.play()
-        breaches = story.find_violations()
-        if breaches:
-            raise InvariantViolation("\n".join(map(str, breaches[:VIOLATIONS_SHOWN_MAX])))
+        scenario.play()
+        violations = scenario.find_violations()
+        if violations:
+            raise InvariantViolation("\n".join(map(str, violations[:VIOLATIONS_SHOWN_MAX])))
     except BaseException as error:
-        error.add_note(f"seed {seed}: it ended at {story.cluster.now_ms} ms, after")
-        error.add_note("\n".join(story.faults.log[-LOG_SHOWN_MAX:]))
+        error.add_note(f"seed {seed}: the run stopped at {scenario.cluster.now_ms} ms, after these faults:")
+        error.add_note("\n".join(scenario.faults.log[-LOG_SHOWN_MAX:]))
         raise
-    return story
+    return scenario

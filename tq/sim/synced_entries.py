@@ -1,4 +1,4 @@
-"""Which entries of a node's log are synced: what a power loss leaves of it. For the checkers of a simulated world."""
+"""Tracks which of a node's log entries are synced and would survive a power loss, for the Raft checkers."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from tq.raft.log.journal import Journal
 
 
 class SyncedEntries:
-    """Outlives the node's processes, as its disk does. ``note`` after each step that may have synced or cut."""
+    """The synced entries of one node. Like the disk, this object outlives the node's processes."""
 
     def __init__(self) -> None:
         self._terms: dict[int, int] = {}  # by index
-        self._last_index = 0  # of them
+        self._last_index = 0  # The highest index in _terms
 
     def update(self, journal: Journal) -> None:
+        """Read the journal's durable entries. Call this after anything that may have synced or truncated the log."""
         terms, durable_index = self._terms, journal.durable_index
         for index in range(durable_index + 1, self._last_index + 1):
             terms.pop(index, None)

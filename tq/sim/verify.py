@@ -1,8 +1,8 @@
-"""``tq verify``: play stories of random trouble on this very code, and judge them. What is found can be played again.
+"""The implementation of ``tq verify``, which runs and checks randomized fault scenarios on the installed code.
 
-A story (``scenario.py``) is one seed: whole brokers on simulated disks, clocks and networks, with clients and workers
-that misbehave. The same seed on the same version is the same story, so a breach is told with its seed.
-docs/contributing.md says what is simulated, and what is not.
+A scenario (see ``scenario.py``) runs complete brokers on simulated disks, clocks and networks, with clients and workers
+that misbehave. The same seed and tq version always produce the same run, so each failure is reported with its seed.
+docs/contributing.md describes what is and is not simulated.
 """
 
 from __future__ import annotations
@@ -14,30 +14,31 @@ from typing import Any, Final
 import attrs
 
 from tq.errors import TqError
+from tq.sim.faults import FAULT_LABELS
 from tq.sim.scenario import Scenario, play
 from tq.system import Clock
 
 CHECKS: Final = (
-    "no two leaders of one term; nodes hand out the same entries, and only what a majority has synced",
-    "every node makes the same answers, events and state of an entry, and a replay of the log makes them again",
-    "no accepted task is lost; none runs that nobody submitted; all work is done at the end",
-    "one outcome is recorded, under the fence that it was reported with; stale outcomes never count",
-    "fences are unique and rise; a handler runs once per fence",
-    "inside one queue and type: the higher priority first, then the earlier submitted; nothing before its delay is over",
-    "nothing is granted from a paused queue, and nothing is accepted by a full one",
-    "each time of a schedule has one task; a task gets the results of those that it takes from, and no others",
-    "no read goes back in time or shows what is not in the log; a linearizable one is never stale",
-    "every request that a node has read is answered, once; events come in order, and gaps are reported",
+    "each term has at most one leader; all nodes commit the same entries, and only after a quorum has synced them",
+    "every node derives the same responses, events and state from each entry, and so does a replay of the log",
+    "no accepted task is lost; only submitted tasks run; every task finishes once the faults stop",
+    "each task has one recorded outcome, with the fencing token that reported it; stale outcomes are rejected",
+    "fencing tokens are unique and increase; a handler runs at most once per token",
+    "within a queue and task type, tasks start by priority and then in FIFO order; no task starts before it is due",
+    "a paused queue starts no tasks, and a full queue accepts none",
+    "a schedule creates one task for each scheduled time; a task receives exactly the results of its inputs",
+    "reads match the log and never go back in time; a linearizable read is never stale",
+    "every request that a node reads gets exactly one response; events arrive in order, and gaps are reported",
 )
-"""What a breach of ends a run. The names of single rules stand in a breach."""
+"""The guarantees that each run checks, as shown in the report."""
 
 RunScenario = Callable[[int, int], Scenario]
-"""(seed, nodes) -> the story, played and judged."""
+"""A function that runs and checks a scenario, given its seed and node count."""
 
 
 @attrs.frozen
 class Failure:
-    """A story in which a promise was broken. log: what was done to the nodes before."""
+    """A run that violated a guarantee. ``log`` lists the faults that preceded the violation."""
 
     seed: int
     nodes: int
@@ -46,12 +47,13 @@ class Failure:
 
     @property
     def repeat(self) -> str:
+        """The command that reproduces the failure."""
         return repeat_command(self.seed, 1, self.nodes)
 
 
 @attrs.define
 class Tally:
-    """What was played so far."""
+    """The cumulative statistics of the runs so far."""
 
     first_seed: int
     nodes: int
@@ -66,21 +68,26 @@ class Tally:
     faults: Counter[str] = attrs.field(factory=Counter)
     failure: Failure | None = None
 
-    def add(self, story: Scenario) -> None:
-        self.tasks += len(story.workload.ids)
-        self.answers += sum(actor.answers for actor in story.actors)
-        self.events += story.listener.events
-        self.leaders += len(story.cluster.leaders.by_term)
-        self.snapshots += story.cluster.installations
-        self.simulated_ms += story.cluster.now_ms
-        self.faults += story.faults.counts
+    def add(self, scenario: Scenario) -> None:
+        self.tasks += len(scenario.workload.ids)
+        self.answers += sum(actor.answers for actor in scenario.actors)
+        self.events += scenario.listener.events
+        self.leaders += len(scenario.cluster.leaders.by_term)
+        self.snapshots += scenario.cluster.installations
+        self.simulated_ms += scenario.cluster.now_ms
+        self.faults += scenario.faults.counts
 
     @property
     def repeat(self) -> str:
+        """The command that reproduces all runs so far."""
         return repeat_command(self.first_seed, self.runs, self.nodes)
 
+    def describe_faults(self) -> str:
+        """Return the number of faults of each kind as human-readable text, most frequent first."""
+        return ", ".join(f"{count} {FAULT_LABELS.get(kind, kind)}" for kind, count in self.faults.most_common())
+
     def as_document(self) -> dict[str, Any]:
-        """Plain values."""
+        """Return the report as plain values, for JSON and YAML output."""
         failure = self.failure
         return {
             "verdict": "kept" if failure is None else "broken",
@@ -101,7 +108,7 @@ class Tally:
 
 
 def repeat_command(seed: int, runs: int, nodes: int) -> str:
-    """The command that plays the same."""
+    """Return the command that reproduces the given runs."""
     return f"tq verify --seed {seed} --runs {runs} --nodes {nodes}"
 
 
@@ -109,14 +116,15 @@ def verify(
     seeds: Iterable[int],
     tally: Tally,
     clock: Clock,
-    tell: Callable[[Tally], None],
+    on_progress: Callable[[Tally], None],
     play_one: RunScenario = lambda seed, nodes: play(seed, size=nodes),
 ) -> None:
-    """Play the seeds until a promise is broken; ``tally`` has what was done, at any moment. tell: after each story.
+    """Run a scenario for each seed until one fails. ``tally`` is updated and ``on_progress`` is called after each run.
 
-    What is raised is no breach but a bug, of the brokers or of the simulation; it names the seed.
+    Violations are stored in ``tally.failure``. Unexpected exceptions indicate a bug in the broker or the simulator, and
+    propagate with a note that gives the seed.
     """
-    begun_ms = clock.monotonic_ms()
+    start_ms = clock.monotonic_ms()
     for seed in seeds:
         try:
             tally.add(play_one(seed, tally.nodes))
@@ -125,15 +133,15 @@ def verify(
                 seed, tally.nodes, _describe_error(error), "\n".join(getattr(error, "__notes__", ()))
             )
         except BaseException as error:
-            error.add_note(f"in the story of seed {seed}: {repeat_command(seed, 1, tally.nodes)}")
+            error.add_note(f"in the run with seed {seed}. Reproduce it with: {repeat_command(seed, 1, tally.nodes)}")
             raise
         tally.runs += 1
-        tally.wall_ms = clock.monotonic_ms() - begun_ms
-        tell(tally)
+        tally.wall_ms = clock.monotonic_ms() - start_ms
+        on_progress(tally)
         if tally.failure is not None:
             return
 
 
 def _describe_error(error: BaseException) -> str:
-    text = str(error) or "an invariant of the brokers does not hold"
+    text = str(error) or "a broker invariant was violated"
     return text if isinstance(error, AssertionError) else f"{type(error).__name__}: {text}"

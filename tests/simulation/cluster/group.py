@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 
-from tests.simulation.cluster.network import SimNetwork
+from tests.simulation.cluster.network import MessageNetwork
 from tests.simulation.cluster.raft_promises import RaftPromises
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
@@ -139,7 +139,7 @@ class SimGroup(EventLoop):
         self.seed = seed
         self.random = SeededRandom(seed)
         self._ends: list[tuple[int, str, str]] = []  # when, who is told, whose process ended
-        self.network = SimNetwork(self.random.fork())
+        self.network = MessageNetwork(self.random.fork())
         self.members = {f"n{number}": Member(f"n{number}", self.random.fork()) for number in range(1, size + 1)}
         self.leaders = ElectionChecker()
         self.logs = LogMatchingChecker()

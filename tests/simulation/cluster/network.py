@@ -12,7 +12,7 @@ from heapq import heappop, heappush
 from tq.system import Random
 
 
-class SimNetwork:
+class MessageNetwork:
     """
     Attributes:
         delay_ms: bounds of the time a message takes.

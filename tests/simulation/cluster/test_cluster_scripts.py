@@ -52,7 +52,7 @@ class Talk:
         return rid in self.client.answers
 
     def answer(self, rid: int, within_ms: int = 2_000) -> Any:
-        """The reply. Raises its error; Breach if it does not come in time."""
+        """Return the reply. Raises the error in an error reply, and ``InvariantViolation`` on a timeout."""
         self.cluster.run_until(lambda: self.has(rid), within_ms, f"an answer to {rid}")
         reply = self.client.answers[rid]
         if isinstance(reply, m.ErrorReply):

@@ -560,7 +560,7 @@ def test_the_group_notices_what_it_is_there_to_notice():
     group.members["n2"].platter = SyncedEntries()
     with pytest.raises(InvariantViolation):
         group.committed.check_quorum(group.committed.entries[3], group._holders(group.committed.entries[3]), 3)
-    with pytest.raises(InvariantViolation, match="not within"):
+    with pytest.raises(InvariantViolation, match="timed out"):
         group.run_until(lambda: False, 100, "never")
 
 

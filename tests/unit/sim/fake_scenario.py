@@ -1,4 +1,4 @@
-"""A story that was played, as far as it is counted."""
+"""A finished scenario with only the attributes that ``Tally`` counts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 
-class FakeStory:
+class FakeScenario:
     def __init__(self) -> None:
         self.workload: Any = SimpleNamespace(ids=[b""] * 100)
         self.actors: Any = [SimpleNamespace(answers=400), SimpleNamespace(answers=600)]

@@ -6,7 +6,7 @@ from tq.errors import InternalError
 from tq.sim.delayed_sync import DelayedSync
 
 
-def test_a_job_waits_until_it_is_run() -> None:
+def test_job_waits_until_run() -> None:
     sync = DelayedSync()
     done: list[str] = []
     sync.wake = lambda: done.append("rung")
@@ -26,7 +26,7 @@ def test_a_job_waits_until_it_is_run() -> None:
     assert sync.statistics().syncs == 1
 
 
-def test_an_error_comes_back_with_the_result() -> None:
+def test_job_error_is_returned_in_result() -> None:
     sync = DelayedSync()
 
     def fail() -> None:
@@ -39,7 +39,7 @@ def test_an_error_comes_back_with_the_result() -> None:
     assert str(result.error) == "no"
 
 
-def test_closing_runs_what_waits() -> None:
+def test_close_runs_pending_job() -> None:
     sync = DelayedSync()
     done: list[str] = []
     sync.start(lambda: done.append("synced"))

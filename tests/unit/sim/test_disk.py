@@ -1,5 +1,6 @@
-"""What the simulated disk does that a real one does only on a bad day. What both do is in
-tests/integration/conformance."""
+"""Fault injection in the simulated disk. Behaviour shared with the real disk is tested in
+tests/integration/conformance.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ def content(disk: SimDisk, path: str) -> bytes | None:
 
 
 def after_losses(disk: SimDisk, path: str) -> set[bytes | None]:
-    """All that is seen of ``path`` after power losses with many seeds."""
+    """Return every content that ``path`` has after a power loss, over many seeds."""
     seen = set()
     for seed in range(LOSSES):
         twin = disk.clone()
@@ -40,21 +41,21 @@ def after_losses(disk: SimDisk, path: str) -> set[bytes | None]:
 # ---- power loss -------------------------------------------------------------------------------------
 
 
-def test_what_was_synced_with_its_name_survives() -> None:
+def test_synced_file_and_name_survive() -> None:
     disk = SimDisk()
     written(disk, "f", b"hello", sync=True)
     assert after_losses(disk, "f") == {b"hello"}
     assert disk.synced("f") == b"hello"
 
 
-def test_a_name_that_was_not_synced_may_be_gone_with_all_in_it() -> None:
+def test_file_with_unsynced_name_may_be_lost() -> None:
     disk = SimDisk()
     written(disk, "f", b"hello").sync()
     assert after_losses(disk, "f") == {None, b"hello"}
     assert disk.synced("f") is None
 
 
-def test_a_tail_that_was_not_synced_is_kept_torn_or_gone() -> None:
+def test_unsynced_tail_is_kept_torn_or_lost() -> None:
     disk = SimDisk()
     written(disk, "f", b"ab", sync=True).append(b"cd")
     seen = after_losses(disk, "f")
@@ -71,7 +72,7 @@ def test_blocks_may_be_missing_in_the_middle() -> None:
     )
 
 
-def test_a_cut_that_was_not_synced_may_come_back() -> None:
+def test_unsynced_truncation_may_be_reverted() -> None:
     disk = SimDisk()
     file = written(disk, "f", b"hello", sync=True)
     file.truncate(2)
@@ -81,7 +82,7 @@ def test_a_cut_that_was_not_synced_may_come_back() -> None:
     assert after_losses(disk, "f") == {b"he"}
 
 
-def test_a_rename_is_one_step_and_a_directory_keeps_any_of_its_steps() -> None:
+def test_rename_is_atomic_and_directory_changes_may_be_reordered() -> None:
     disk = SimDisk()
     written(disk, "old", b"1", sync=True)
     disk.rename("old", "new")
@@ -105,7 +106,7 @@ def test_a_renamed_directory_keeps_its_files() -> None:
     assert after_losses(disk, "e/f") == {b"1"}
 
 
-def test_a_killed_process_loses_nothing_but_its_handles_and_its_lock() -> None:
+def test_crash_loses_only_handles_and_lock() -> None:
     disk = SimDisk()
     disk.lock()
     file = written(disk, "f", b"hello")
@@ -116,7 +117,7 @@ def test_a_killed_process_loses_nothing_but_its_handles_and_its_lock() -> None:
     assert content(disk, "f") == b"hello"
 
 
-def test_the_power_goes_at_a_step_and_stays_away() -> None:
+def test_scheduled_power_loss_persists_until_reboot() -> None:
     disk = SimDisk()
     file = written(disk, "f", b"a", sync=True)
     assert disk.steps == 4  # create, write, two syncs
@@ -135,7 +136,7 @@ def test_the_power_goes_at_a_step_and_stays_away() -> None:
     written(disk, "g", b"on again", sync=True)
 
 
-def test_a_sync_at_which_the_power_goes_has_done_nothing() -> None:
+def test_sync_interrupted_by_power_loss_has_no_effect() -> None:
     disk = SimDisk()
     file = written(disk, "f", b"a", sync=True)
     file.append(b"b")
@@ -145,14 +146,14 @@ def test_a_sync_at_which_the_power_goes_has_done_nothing() -> None:
     assert disk.synced("f") == b"a"
 
 
-def test_a_power_loss_is_no_exception() -> None:
+def test_power_loss_is_not_an_exception() -> None:
     assert not issubclass(PowerLoss, Exception)
 
 
 # ---- other faults -----------------------------------------------------------------------------------
 
 
-def test_a_full_disk_takes_what_fits() -> None:
+def test_full_disk_writes_what_fits() -> None:
     disk = SimDisk()
     file = written(disk, "f")
     disk.fill_after(3)
@@ -167,7 +168,7 @@ def test_a_full_disk_takes_what_fits() -> None:
     assert disk.free_bytes() == 3
 
 
-def test_a_failed_sync_leaves_pages_that_are_never_written() -> None:
+def test_failed_sync_drops_dirty_pages() -> None:
     disk = SimDisk()
     file = written(disk, "f", b"ab", sync=True)
     file.append(b"cd")
@@ -175,11 +176,11 @@ def test_a_failed_sync_leaves_pages_that_are_never_written() -> None:
     with pytest.raises(OSError, match="input/output error"):
         file.sync()
     assert file.read(0, 9) == b"abcd", "the page cache still shows it"
-    file.sync()  # and this says that all is well
+    file.sync()  # The second sync reports success.
     assert after_losses(disk, "f") == {b"ab\0\0"}
 
 
-def test_what_is_written_over_needs_no_room_and_is_the_old_or_the_new() -> None:
+def test_overwrite_needs_no_space_and_leaves_old_or_new_data() -> None:
     disk = SimDisk()
     file = written(disk, "f", b"abcd", sync=True)
     disk.fill_after(0)
@@ -194,7 +195,7 @@ def test_what_is_written_over_needs_no_room_and_is_the_old_or_the_new() -> None:
     assert after_losses(disk, "f") == {b"abcd"}
 
 
-def test_a_later_sync_can_be_the_one_that_fails() -> None:
+def test_sync_failure_can_be_delayed() -> None:
     disk = SimDisk()
     file = written(disk, "f")
     disk.fail_sync(after=2)
@@ -214,7 +215,7 @@ def test_a_directory_can_fail_to_sync() -> None:
     assert disk.synced("f") is None
 
 
-def test_a_lying_disk_says_that_it_has_synced() -> None:
+def test_skipped_sync_reports_success() -> None:
     disk = SimDisk()
     answers = iter([True, False])
     disk.skip_syncs_when(lambda: next(answers))
@@ -227,7 +228,7 @@ def test_a_lying_disk_says_that_it_has_synced() -> None:
     assert after_losses(disk, "f") == {b"a"}
 
 
-def test_a_bit_rots_for_readers_and_on_the_platter() -> None:
+def test_bit_flip_affects_live_and_durable_data() -> None:
     disk = SimDisk()
     written(disk, "f", b"a", sync=True)
     disk.flip_bit("f", 0, 1)
@@ -236,7 +237,7 @@ def test_a_bit_rots_for_readers_and_on_the_platter() -> None:
         disk.flip_bit("g", 0)
 
 
-def test_a_clone_goes_its_own_way() -> None:
+def test_clone_is_independent() -> None:
     disk = SimDisk()
     disk.lock()
     written(disk, "f", b"a", sync=True)

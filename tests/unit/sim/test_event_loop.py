@@ -1,4 +1,4 @@
-"""Time jumps to what is due, is never late for it, and stands still while it is done."""
+"""The event loop jumps exactly to each event, and time does not advance while an event is processed."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from tq.sim.event_loop import IDLE_MS, EventLoop
 
 
 class Alarms(EventLoop):
-    """Does what is due, and notes when."""
+    """An event loop that records when each event was processed."""
 
     def __init__(self, *due_ms: int) -> None:
         super().__init__()
         self.due_ms = list(due_ms)
-        self.done: list[tuple[int, int]] = []  # due, done
+        self.done: list[tuple[int, int]] = []  # (due time, processing time)
         self.passed: list[int] = []
 
     def step(self) -> None:
@@ -29,7 +29,7 @@ class Alarms(EventLoop):
         self.passed.append(for_ms)
 
 
-def test_time_jumps_to_what_is_due():
+def test_time_jumps_to_next_event():
     loop = Alarms(7, 3_000, 0)
     loop.run(5_000)
     assert loop.done == [(0, 0), (7, 7), (3_000, 3_000)]
@@ -37,7 +37,7 @@ def test_time_jumps_to_what_is_due():
     assert loop.passed[:2] == [7, 2_993]
 
 
-def test_it_does_not_go_beyond_the_end():
+def test_run_stops_at_end_time():
     loop = Alarms(100)
     loop.run(99)
     assert (loop.now_ms, loop.done) == (99, [])
@@ -45,7 +45,7 @@ def test_it_does_not_go_beyond_the_end():
     assert loop.done == [(100, 100)]
 
 
-def test_what_stays_due_does_not_stop_time():
+def test_permanently_due_event_does_not_stop_time():
     class Stuck(Alarms):
         def step(self) -> None:
             self.done.append((0, self.now_ms))
@@ -55,15 +55,15 @@ def test_what_stays_due_does_not_stop_time():
     assert loop.done == [(0, 0), (0, 1), (0, 2), (0, 3)]
 
 
-def test_where_nothing_happens_time_passes():
+def test_time_advances_without_events():
     loop = Alarms()
     loop.run(IDLE_MS * 2)
     assert loop.passed == [IDLE_MS, IDLE_MS]
 
 
-def test_until_something_is_true():
+def test_run_until_returns_or_times_out():
     loop = Alarms(40, 50)
     assert loop.run_until(lambda: len(loop.done) == 1, 100, "the first") == 40
     assert loop.run_until(lambda: True, 0, "nothing") == 0
-    with pytest.raises(InvariantViolation, match="not within 100 ms: the third"):
+    with pytest.raises(InvariantViolation, match=r"100 ms.*: the third"):
         loop.run_until(lambda: len(loop.done) == 3, 100, "the third")

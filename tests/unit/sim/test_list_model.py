@@ -1,4 +1,4 @@
-"""What a list must show, by the events of the log: a right page passes, one that differs in one task is caught."""
+"""The list model accepts correct pages, and rejects pages that differ in one task."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ A, B, C, D = (bytes(15) + bytes((n,)) for n in (1, 2, 3, 4))
 
 
 @pytest.fixture
-def listed() -> ListModel:
-    """A is pending from 1 on, B runs from 2 and has completed at 5, C is scheduled, D was purged at 6."""
+def model() -> ListModel:
+    """A is pending from index 1, B runs from 2 and completes at 5, C is scheduled, and D is purged at 6."""
     listed = ListModel()
     for index, kind, id, queue in (
         (1, EventKind.CREATED, A, "left"),
@@ -50,8 +50,8 @@ def listed() -> ListModel:
         (5, {"state": "ended"}, 1, None, [D], True, False),
     ],
 )
-def test_right_pages(
-    listed: ListModel,
+def test_correct_pages_are_accepted(
+    model: ListModel,
     index: int,
     fields: dict[str, Any],
     limit: int,
@@ -60,26 +60,26 @@ def test_right_pages(
     oldest_first: bool,
     is_all: bool,
 ) -> None:
-    listed.check(index, fields, limit, after, ids, oldest_first=oldest_first, is_all=is_all)
+    model.check(index, fields, limit, after, ids, oldest_first=oldest_first, is_all=is_all)
 
 
 @pytest.mark.parametrize(
     ("index", "fields", "limit", "after", "ids", "oldest_first", "is_all"),
     [
-        (2, {}, 5, None, [A, B], False, True),  # the order
-        (2, {}, 5, None, [A], True, True),  # one is missing at the end
-        (4, {}, 2, None, [A, C], True, False),  # and in the middle
-        (4, {}, 2, B, [B, C], True, False),  # one comes again
-        (4, {}, 3, None, [A, B], True, False),  # short, and yet it goes on
-        (6, {}, 5, None, [D, C, B, A], False, True),  # one that is purged
-        (4, {"state": "pending"}, 5, None, [B, A], False, True),  # one in another state
+        (2, {}, 5, None, [A, B], False, True),  # Wrong order
+        (2, {}, 5, None, [A], True, True),  # The last task is missing.
+        (4, {}, 2, None, [A, C], True, False),  # A task in the middle is missing.
+        (4, {}, 2, B, [B, C], True, False),  # A task is repeated.
+        (4, {}, 3, None, [A, B], True, False),  # A short page has a cursor.
+        (6, {}, 5, None, [D, C, B, A], False, True),  # A purged task is listed.
+        (4, {"state": "pending"}, 5, None, [B, A], False, True),  # A task has the wrong state.
         (5, {"state": "ended"}, 5, None, [B, B, D], False, True),
         (5, {"state": "ended"}, 5, None, [B], False, True),
         (5, {"state": "ended"}, 5, None, [A, B, D], False, True),
     ],
 )
-def test_wrong_pages(
-    listed: ListModel,
+def test_incorrect_pages_are_rejected(
+    model: ListModel,
     index: int,
     fields: dict[str, Any],
     limit: int,
@@ -88,5 +88,5 @@ def test_wrong_pages(
     oldest_first: bool,
     is_all: bool,
 ) -> None:
-    with pytest.raises(AssertionError, match="a list of"):
-        listed.check(index, fields, limit, after, ids, oldest_first=oldest_first, is_all=is_all)
+    with pytest.raises(AssertionError, match="the listing for"):
+        model.check(index, fields, limit, after, ids, oldest_first=oldest_first, is_all=is_all)

@@ -2,20 +2,20 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.network import SimNetwork
+from tests.simulation.cluster.network import MessageNetwork
 from tq.sim.random import SeededRandom
 
 
 @pytest.fixture
-def network() -> SimNetwork:
-    return SimNetwork(SeededRandom(3))
+def network() -> MessageNetwork:
+    return MessageNetwork(SeededRandom(3))
 
 
-def arrived(network: SimNetwork, by_ms: int = 10_000) -> list[bytes]:
+def arrived(network: MessageNetwork, by_ms: int = 10_000) -> list[bytes]:
     return [message for _, _, message in network.take_due(by_ms)]
 
 
-def test_a_message_arrives_once_and_within_its_time(network):
+def test_message_arrives_once_within_delay(network):
     network.delay_ms = (5, 9)
     network.send(100, "a", "b", b"x")
     due = network.next_due_ms()
@@ -26,7 +26,7 @@ def test_a_message_arrives_once_and_within_its_time(network):
     assert network.next_due_ms() is None
 
 
-def test_messages_overtake_each_other(network):
+def test_messages_are_reordered(network):
     network.delay_ms = (1, 50)
     sent = [bytes([number]) for number in range(50)]
     for message in sent:
@@ -36,7 +36,7 @@ def test_messages_overtake_each_other(network):
     assert sorted(got) == sent
 
 
-def test_some_are_lost_and_some_come_twice(network):
+def test_messages_are_lost_and_duplicated(network):
     network.loss_permille = 300
     for number in range(200):
         network.send(0, "a", "b", bytes([number]))
@@ -50,7 +50,7 @@ def test_some_are_lost_and_some_come_twice(network):
     assert len(set(got)) == 200
 
 
-def test_a_cut_is_one_way_and_hits_what_is_under_way(network):
+def test_cut_is_one_way_and_drops_messages_in_transit(network):
     network.send(0, "a", "b", b"1")
     network.cut("a", "b")
     network.send(0, "b", "a", b"2")
@@ -60,7 +60,7 @@ def test_a_cut_is_one_way_and_hits_what_is_under_way(network):
     assert arrived(network) == [b"3"]
 
 
-def test_a_partition_keeps_each_side_together(network):
+def test_partition_keeps_each_side_connected(network):
     network.partition(["a", "b"], ["c"])
     for sender in "abc":
         for to in "abc":
@@ -68,15 +68,15 @@ def test_a_partition_keeps_each_side_together(network):
     assert sorted(arrived(network)) == [b"aa", b"ab", b"ba", b"bb", b"cc"]
 
 
-def test_all_that_is_under_way_can_be_lost(network):
+def test_all_messages_in_transit_can_be_dropped(network):
     network.send(0, "a", "b", b"x")
     network.drop_all()
     assert arrived(network) == []
 
 
-def test_the_same_seed_is_the_same_network():
+def test_same_seed_gives_same_deliveries():
     def story(seed: int) -> list[tuple[str, str, bytes]]:
-        network = SimNetwork(SeededRandom(seed))
+        network = MessageNetwork(SeededRandom(seed))
         network.delay_ms, network.loss_permille, network.duplicate_permille = (1, 40), 200, 200
         for number in range(50):
             network.send(number, "a", "b", bytes([number]))

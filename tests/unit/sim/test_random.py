@@ -7,7 +7,7 @@ def drawn(random: SeededRandom) -> list[object]:
     return [random.bytes(8), *(random.below(1_000) for _ in range(5)), random.bytes(3)]
 
 
-def test_a_seed_repeats_the_run() -> None:
+def test_same_seed_gives_same_draws() -> None:
     assert drawn(SeededRandom(7)) == drawn(SeededRandom(7))
     assert drawn(SeededRandom(7)) != drawn(SeededRandom(8))
     assert SeededRandom(7).seed == 7
@@ -21,7 +21,7 @@ def test_draws_are_in_range() -> None:
     assert len(random.bytes(1_000)) == 1_000
 
 
-def test_a_fork_is_not_changed_by_what_others_draw() -> None:
+def test_fork_is_independent_of_other_draws() -> None:
     first, second = SeededRandom(3), SeededRandom(3)
     fork, other = first.fork(), second.fork()
     drawn(second)

@@ -1,4 +1,4 @@
-"""What the checkers take for synced is what a power loss leaves."""
+"""``SyncedEntries`` reports exactly the entries that would survive a power loss."""
 
 from __future__ import annotations
 
@@ -14,53 +14,53 @@ def write(journal: Journal, count: int, term: int = 1) -> None:
         journal.append(b"\x01" + content(index), index, term)
 
 
-def held(platter: SyncedEntries, journal: Journal) -> list[tuple[int, int]]:
+def held(synced: SyncedEntries, journal: Journal) -> list[tuple[int, int]]:
     return [
         (index, term)
         for index in range(2, journal.last_index + 10)
         for term in range(1, 9)
-        if platter.has(Entry(index, term, b""))
+        if synced.has(Entry(index, term, b""))
     ]
 
 
-def test_what_is_written_is_not_synced():
-    journal, platter = open_test_journal(SimDisk()), SyncedEntries()
+def test_written_entries_are_not_synced():
+    journal, synced = open_test_journal(SimDisk()), SyncedEntries()
     journal.set_term(1, None)
     write(journal, 3)
-    platter.update(journal)
-    assert held(platter, journal) == []
+    synced.update(journal)
+    assert held(synced, journal) == []
     journal.sync()
-    platter.update(journal)
-    assert held(platter, journal) == [(2, 1), (3, 1), (4, 1)]
+    synced.update(journal)
+    assert held(synced, journal) == [(2, 1), (3, 1), (4, 1)]
 
 
-def test_what_is_cut_is_gone_and_what_takes_its_place_has_its_term():
-    journal, platter = open_test_journal(SimDisk()), SyncedEntries()
+def test_truncated_entries_are_replaced():
+    journal, synced = open_test_journal(SimDisk()), SyncedEntries()
     journal.set_term(1, None)
     write(journal, 4)
     journal.sync()
-    platter.update(journal)
+    synced.update(journal)
     journal.set_term(3, None)
     journal.truncate_from(4)
-    platter.update(journal)
-    assert held(platter, journal) == [(2, 1), (3, 1)]
+    synced.update(journal)
+    assert held(synced, journal) == [(2, 1), (3, 1)]
     write(journal, 3, term=3)
-    platter.update(journal)
-    assert held(platter, journal) == [(2, 1), (3, 1)]
+    synced.update(journal)
+    assert held(synced, journal) == [(2, 1), (3, 1)]
     journal.sync()
-    platter.update(journal)
-    assert held(platter, journal) == [(2, 1), (3, 1), (4, 3), (5, 3), (6, 3)]
+    synced.update(journal)
+    assert held(synced, journal) == [(2, 1), (3, 1), (4, 3), (5, 3), (6, 3)]
 
 
-def test_a_cut_that_nobody_saw_in_between_is_seen_after_it():
-    journal, platter = open_test_journal(SimDisk()), SyncedEntries()
+def test_truncation_between_updates_is_detected():
+    journal, synced = open_test_journal(SimDisk()), SyncedEntries()
     journal.set_term(1, None)
     write(journal, 4)
     journal.sync()
-    platter.update(journal)
+    synced.update(journal)
     journal.set_term(2, None)
     journal.truncate_from(3)
     write(journal, 5, term=2)
     journal.sync()
-    platter.update(journal)
-    assert held(platter, journal) == [(2, 1), *[(index, 2) for index in range(3, 8)]]
+    synced.update(journal)
+    assert held(synced, journal) == [(2, 1), *[(index, 2) for index in range(3, 8)]]

@@ -1,4 +1,4 @@
-"""What tq verify does with seeds: it counts, ends at a breach, and tells how to play that again."""
+"""``verify`` counts the runs, stops at a violation, and reports how to reproduce it."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from tests.unit.sim.fake_scenario import FakeStory
+from tests.unit.sim.fake_scenario import FakeScenario
 from tq.errors import InternalError
 from tq.sim.clock import VirtualClock
 from tq.sim.verify import Tally, repeat_command, verify
 
 
-def played(*outcomes: BaseException | None, nodes: int = 3) -> tuple[Tally, list[int]]:
-    """Seeds from 7 on, one an outcome; each takes a second."""
-    clock, told = VirtualClock(), []
+def run_verify(*outcomes: BaseException | None, nodes: int = 3) -> tuple[Tally, list[int]]:
+    """Run one seed per outcome, starting at seed 7. Each run takes one second."""
+    clock, progress = VirtualClock(), []
     tally = Tally(7, nodes)
 
     def play(seed: int, size: int) -> Any:
@@ -23,15 +23,15 @@ def played(*outcomes: BaseException | None, nodes: int = 3) -> tuple[Tally, list
         outcome = outcomes[seed - 7]
         if outcome is not None:
             raise outcome
-        return FakeStory()
+        return FakeScenario()
 
-    verify(range(7, 7 + len(outcomes)), tally, clock, lambda tally: told.append(tally.runs), play)
-    return tally, told
+    verify(range(7, 7 + len(outcomes)), tally, clock, lambda tally: progress.append(tally.runs), play)
+    return tally, progress
 
 
-def test_all_is_counted() -> None:
-    tally, told = played(None, None, None, nodes=5)
-    assert told == [1, 2, 3]
+def test_tally_counts_all_runs() -> None:
+    tally, progress = run_verify(None, None, None, nodes=5)
+    assert progress == [1, 2, 3]
     assert (tally.runs, tally.tasks, tally.answers, tally.events, tally.leaders, tally.snapshots) == (
         3,
         300,
@@ -50,22 +50,23 @@ def test_all_is_counted() -> None:
     ("error", "message"),
     [
         (AssertionError("lost: x"), "lost: x"),
-        (AssertionError(), "an invariant of the brokers does not hold"),
+        (AssertionError(), "a broker invariant was violated"),
         (InternalError("the applier has stopped"), "InternalError: the applier has stopped"),
     ],
 )
-def test_a_breach_ends_it_with_its_seed(error: Exception, message: str) -> None:
-    error.add_note("it ended at 8000 ms, after")
+def test_violation_stops_runs_and_reports_seed(error: Exception, message: str) -> None:
+    error.add_note("the run stopped at 8000 ms")
     error.add_note("120 kill (n1)")
-    tally, told = played(None, error, None)
-    assert told == [1, 2]
+    tally, progress = run_verify(None, error, None)
+    assert progress == [1, 2]
     assert tally.failure is not None
     assert (tally.failure.seed, tally.failure.message) == (8, message)
-    assert tally.failure.log == "it ended at 8000 ms, after\n120 kill (n1)"
+    assert tally.failure.log == "the run stopped at 8000 ms\n120 kill (n1)"
     assert tally.failure.repeat == "tq verify --seed 8 --runs 1 --nodes 3"
 
 
-def test_what_is_no_breach_goes_up_and_names_the_seed() -> None:
+def test_unexpected_error_propagates_with_seed() -> None:
     with pytest.raises(KeyError) as caught:
-        played(None, KeyError("a bug"))
-    assert caught.value.__notes__ == [f"in the story of seed 8: {repeat_command(8, 1, 3)}"]
+        run_verify(None, KeyError("a bug"))
+    (note,) = caught.value.__notes__
+    assert note.endswith(repeat_command(8, 1, 3))

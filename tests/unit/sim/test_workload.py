@@ -1,4 +1,4 @@
-"""The crowd behaves as real clients do."""
+"""Actors behave as real clients do."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class OneBroker:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_refused_greeting_ends_the_connection(seed: int) -> None:
+def test_rejected_handshake_closes_connection(seed: int) -> None:
     place = OneBroker()
     actor = EventListener(Workload(place, SeededRandom(seed)), "l1")
     actor.step()

@@ -128,7 +128,7 @@ def test_faults_are_repaired_before_the_final_checks() -> None:
 
 
 def test_diverging_node_is_detected() -> None:
-    with pytest.raises(InvariantViolation, match="another state") as caught, cluster(3, seed=5) as nodes:  # noqa: PT012
+    with pytest.raises(InvariantViolation, match="different state") as caught, cluster(3, seed=5) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         nodes.advance(1)
         store = nodes._runtime.hosts["n2"].store

@@ -161,8 +161,7 @@ def _print_report(env: CliEnv, tally: Tally) -> None:
     _print_row(
         env, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} responses, {tally.events:,} events received"
     )
-    faults = sorted(tally.faults.items(), key=lambda item: -item[1])
-    _print_row(env, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
+    _print_row(env, "faults", tally.describe_faults() or "none")
     _print_row(env, "recovery", f"{tally.leaders:,} leaders elected, {tally.snapshots:,} snapshots installed")
     for index, check in enumerate(CHECKS):
         _print_row(env, "" if index else "checked", check)

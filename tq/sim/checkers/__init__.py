@@ -1,1 +1,1 @@
-"""Judges of a run: each reads what was seen from the outside and says what was broken."""
+"""Checkers that inspect what was observed during a run and report violated guarantees."""

@@ -1,9 +1,10 @@
-"""The rule ``kept``: a grant brings the last checkpoint that was acknowledged to an earlier attempt, or one sent later.
+"""The ``kept`` rule: a grant carries the last checkpoint acknowledged to an earlier attempt, or one sent after it.
 
-Checkpoints of a task are ordered by fence and number. One that was answered *applied* or *already* stood in the log
-while its attempt ran, so before every later grant. What a grant brings was sent before it was answered, under an
-earlier fence, was not always refused, and is not before what was acknowledged. A task that ended has none any more:
-after a retry there may be nothing.
+A task's checkpoints are ordered by fencing token and number. A checkpoint with the response *applied* or *already*
+entered the log while its attempt was running, and therefore before every later grant. The checkpoint in a grant must
+have been sent before the grant was received, under an earlier fencing token. It must not have been rejected every time,
+and must not be older than the last acknowledged one. A finished task loses its checkpoint, so a grant after a manual
+retry may carry none.
 """
 
 from __future__ import annotations
@@ -14,38 +15,42 @@ from tq.sim.checkers.history_records import CheckpointWrite, History
 from tq.sim.checkers.tasks import TaskHistory, Violation
 
 Position = tuple[int, int]
-"""Fence and number."""
+"""A checkpoint's fencing token and sequence number."""
 
 
 def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each grant that carries the wrong checkpoint."""
     if not history.checkpoint_writes:
         return
     by_task: dict[str, list[CheckpointWrite]] = {}
-    for keep in history.checkpoint_writes:
-        by_task.setdefault(keep.id, []).append(keep)
+    for write in history.checkpoint_writes:
+        by_task.setdefault(write.id, []).append(write)
     for id, task in tasks.items():
         for grant in task.grants:
             if grant.checkpoint is not None:
-                before = [keep for keep in by_task.get(id, ()) if keep.fence < grant.fence]
-                why = _find_problem(grant.checkpoint[0], grant.end, before, is_retried=task.may_have_had("retry"))
-                if why is not None:
-                    yield Violation("kept", id, f"fence {grant.fence} {why}")
+                earlier = [write for write in by_task.get(id, ()) if write.fence < grant.fence]
+                problem = _find_problem(grant.checkpoint[0], grant.end, earlier, is_retried=task.may_have_had("retry"))
+                if problem is not None:
+                    yield Violation("kept", id, f"the grant with fence {grant.fence} {problem}")
 
 
-def _find_problem(brought: str | None, end: int, before: list[CheckpointWrite], *, is_retried: bool) -> str | None:
+def _find_problem(received: str | None, end: int, earlier: list[CheckpointWrite], *, is_retried: bool) -> str | None:
+    """Describe what is wrong with the checkpoint of a grant received at time ``end``, or return None if it is valid."""
     acknowledged = max(
-        ((keep.position, keep.data) for keep in before if keep.is_acknowledged), default=None, key=lambda one: one[0]
+        ((write.position, write.data) for write in earlier if write.is_acknowledged),
+        default=None,
+        key=lambda pair: pair[0],
     )
-    least: Position = (0, 0) if acknowledged is None else acknowledged[0]
-    if brought is None:
-        may_be_nothing = acknowledged is None or is_retried
-        dropped = any(keep.data is None and keep.position >= least for keep in before)
-        return None if may_be_nothing or dropped else f"brought nothing, {least} was acknowledged"
-    sent = [keep for keep in before if keep.data == brought and keep.start < end]
+    minimum: Position = (0, 0) if acknowledged is None else acknowledged[0]
+    if received is None:
+        may_be_empty = acknowledged is None or is_retried
+        dropped = any(write.data is None and write.position >= minimum for write in earlier)
+        return None if may_be_empty or dropped else f"had no checkpoint, but checkpoint {minimum} was acknowledged"
+    sent = [write for write in earlier if write.data == received and write.start < end]
     if not sent:
-        return f"brought {brought!r}, which nobody had sent"
-    if all(keep.answer == "stale" for keep in sent):
-        return f"brought {brought!r}, which was refused"
-    if sent[0].position < least:
-        return f"brought {brought!r} of {sent[0].position}, {least} was acknowledged"
+        return f"had checkpoint {received!r}, which was never sent"
+    if all(write.answer == "stale" for write in sent):
+        return f"had checkpoint {received!r}, which was rejected"
+    if sent[0].position < minimum:
+        return f"had checkpoint {received!r} from {sent[0].position}, but the later {minimum} was acknowledged"
     return None

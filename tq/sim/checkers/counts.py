@@ -1,4 +1,4 @@
-"""The rules of what is counted and of what is held: ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique``."""
+"""The ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique`` rules."""
 
 from __future__ import annotations
 
@@ -13,18 +13,20 @@ from tq.sim.checkers.tasks import TaskHistory, Violation
 COUNTED_OUTCOMES = ("completed", "failed", "timed_out", "deadline")
 HISTORY_OUTCOMES: dict[str, tuple[str | None, ...]] = {
     "complete": ("completed",),
-    "fail": ("failed", "cancelled"),  # the latter where a cancel waited for it
+    "fail": ("failed", "cancelled"),  # "cancelled" if a cancellation was pending
     "release": ("released", "cancelled"),
     "unstarted": ("released", "cancelled"),
     "snooze": ("snoozed", "cancelled", "failed"),
     "cancelled": ("cancelled",),
     "wait": (None, "cancelled", "failed"),
 }
+"""For each reported outcome, the outcomes that the task's attempt history may show. None means no row."""
 NS_PER_MS = 1_000_000
-CLOCK_SLACK_MS = 20  # between the writers' clock and that of the log
+CLOCK_SLACK_MS = 20  # Allowed skew between the writers' clock and log time
 
 
 def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Check attempt counts, delays, dependencies and deduplication."""
     for key, task in tasks.items():
         yield from _check_attempt_counts(key, task)
         yield from _check_delay(key, task)
@@ -38,8 +40,10 @@ def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 
 
 def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """The history has a row for each attempt, as it was reported; attempt and crashes are what the rows add up to, from
-    the last attempt on that came further than those before it."""
+    """Check that the attempt history matches the reported outcomes, and that the counters match the history.
+
+    The ``attempt`` and ``crashes`` counters restart at the last attempt that made progress.
+    """
     final = task.final
     if final is None or len(final.outcomes) != len(final.fences) or final.dropped or task.may_have_had("retry"):
         return
@@ -47,69 +51,93 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     for report in task.reports:
         if report.answer == "applied" and report.fence:
             yield from _check_history_row(id, report, rows)
-    vain = {report.fence: "failed" for report in task.reports if report.body == NO_PROGRESS}  # a wait has no row
-    further = [memory for memory in task.step_writes if memory.further]
-    anew = sorted({memory.fence for memory in further if memory.is_acknowledged})
-    if not {memory.fence for memory in further if memory.answer is None} <= set(anew):
-        return  # it may be there
+    # A suspension has no history row.
+    no_progress = {report.fence: "failed" for report in task.reports if report.body == NO_PROGRESS}
+    progress_steps = [step for step in task.step_writes if step.further]
+    reset_fences = sorted({step.fence for step in progress_steps if step.is_acknowledged})
+    if not {step.fence for step in progress_steps if step.answer is None} <= set(reset_fences):
+        return  # An unacknowledged step may have reset the counters.
     for grant in task.grants:
-        first = max([fence for fence in anew if fence < grant.fence], default=0)
-        earlier = [outcome for fence, outcome in {**vain, **rows}.items() if first <= fence < grant.fence]
+        first = max([fence for fence in reset_fences if fence < grant.fence], default=0)
+        earlier = [outcome for fence, outcome in {**no_progress, **rows}.items() if first <= fence < grant.fence]
         yield from _check_grant_counts(id, grant, earlier)
-    crashes = sum(outcome == "crashed" for fence, outcome in rows.items() if fence >= max(anew, default=0))
+    crashes = sum(outcome == "crashed" for fence, outcome in rows.items() if fence >= max(reset_fences, default=0))
     if final.crashes != crashes:
-        yield Violation("count", id, f"crashes {final.crashes} at the end, {crashes} in its history")
+        yield Violation("count", id, f"the final crash count is {final.crashes}, but the attempt history has {crashes}")
 
 
 def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterator[Violation]:
     row = rows.get(report.fence)
     if row not in HISTORY_OUTCOMES.get(report.outcome, ()):
-        yield Violation("count", id, f"{report.outcome} under {report.fence} was applied, its history says {row}")
+        yield Violation(
+            "count",
+            id,
+            f"outcome {report.outcome} with fence {report.fence} was applied, but the attempt history shows {row}",
+        )
 
 
 def _check_grant_counts(id: str, grant: Grant, earlier: list[str]) -> Iterator[Violation]:
+    """Check a grant's attempt and crash counts against the outcomes of the earlier attempts."""
     attempt = 1 + sum(outcome in COUNTED_OUTCOMES for outcome in earlier)
     if grant.attempt != attempt:
-        yield Violation("count", id, f"granted under {grant.fence} as attempt {grant.attempt}, it is number {attempt}")
+        yield Violation(
+            "count", id, f"the grant with fence {grant.fence} has attempt number {grant.attempt}, expected {attempt}"
+        )
     crashes = sum(outcome == "crashed" for outcome in earlier)
     if grant.crashes != crashes:
-        yield Violation("count", id, f"granted under {grant.fence} after {grant.crashes} crashes, there were {crashes}")
+        yield Violation(
+            "count", id, f"the grant with fence {grant.fence} has crash count {grant.crashes}, expected {crashes}"
+        )
 
 
 def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """A completed task stays so: what the end shows of parents was so before a child could be granted."""
-    after = [edge for submit in task.submits if submit.answer == "created" for edge in submit.after]
-    ends = {parent: final for parent, _on in after if parent in tasks and (final := tasks[parent].final) is not None}
-    for parent, on in after:
-        if on == ON_SUCCESS and task.grants and parent in ends and ends[parent].state != "completed":
-            yield Violation("early", id, f"granted, and {parent}, whose success it needs, is {ends[parent].state}")
+    """Check that a task ran only if its dependencies succeeded, and was skipped only if one did not.
+
+    A completed task never changes state, so the parents' final states are sufficient to decide this.
+    """
+    dependencies = [edge for submit in task.submits if submit.answer == "created" for edge in submit.after]
+    parent_finals = {
+        parent: final for parent, _on in dependencies if parent in tasks and (final := tasks[parent].final) is not None
+    }
+    for parent, on in dependencies:
+        if on == ON_SUCCESS and task.grants and parent in parent_finals and parent_finals[parent].state != "completed":
+            yield Violation(
+                "early",
+                id,
+                f"the task was granted, but its required dependency {parent} is {parent_finals[parent].state}",
+            )
     if (
-        after
-        and not task.may_have_had("cancel")  # a group that was cancelled has not completed, whatever its members have
+        dependencies
+        and not task.may_have_had("cancel")  # A cancelled group does not complete, even if all its members do.
         and task.final is not None
         and task.final.state == "skipped"
-        and all(on == ON_SUCCESS and parent in ends and ends[parent].state == "completed" for parent, on in after)
+        and all(
+            on == ON_SUCCESS and parent in parent_finals and parent_finals[parent].state == "completed"
+            for parent, on in dependencies
+        )
     ):
-        yield Violation("skipped", id, "all that it depends on completed")
+        yield Violation("skipped", id, "the task was skipped although all its dependencies completed")
 
 
 def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
+    """Check that a delayed task was not granted before it was due."""
     if not task.submits or task.may_have_had("retry"):
         return
     first = min(task.submits, key=lambda submit: submit.start)
     due = first.start + (first.delay_ms - CLOCK_SLACK_MS) * NS_PER_MS
     for grant in task.grants:
         if first.delay_ms and grant.end < due:
-            yield Violation("early", id, f"granted {(due - grant.end) // NS_PER_MS} ms before its delay was over")
+            yield Violation("early", id, f"the task was granted {(due - grant.end) // NS_PER_MS} ms before it was due")
 
 
 # ---- identity --------------------------------------------------------------------------------------
 
 
 def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
+    """Check that an ID is created once, and that a resubmission is reported as a duplicate or a conflict."""
     created = [submit for submit in task.submits if submit.answer == "created"]
     if len(created) > 1:
-        yield Violation("duplicate", id, f"created twice, for {created[0].by} and {created[1].by}")
+        yield Violation("duplicate", id, f"the task was created twice, by {created[0].by} and {created[1].by}")
     if not created:
         return
     first = created[0]
@@ -117,21 +145,21 @@ def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
         if submit.answer is None or first.end is None or submit.start < first.end:
             continue
         expected = "duplicate" if submit.content == first.content else "conflict"
-        if submit.answer not in (expected, "not_done"):  # another task of its request was refused
-            yield Violation("duplicate", id, f"sent again it was {submit.answer}, not {expected}")
+        if submit.answer not in (expected, "not_done"):  # "not_done": another task in the request was rejected.
+            yield Violation("duplicate", id, f"a resubmission returned {submit.answer}, expected {expected}")
 
 
 def _check_idempotency_keys(history: History) -> Iterator[Violation]:
-    """An idempotency key names one task, and no other content."""
+    """Check that each idempotency key refers to one task, and that reusing it for other content is a conflict."""
     by_key: defaultdict[str, list[Submit]] = defaultdict(list)
     for submit in history.submits:
         if submit.key is not None and submit.answer is not None:
             by_key[submit.key].append(submit)
     for key, submits in by_key.items():
         accepted = [submit for submit in submits if submit.answer in ACCEPTED]
-        named = {submit.holder or submit.id for submit in accepted}
-        if len(named) > 1:
-            yield Violation("duplicate", "", f"the idempotency key {key!r} names {sorted(named)}")
+        task_ids = {submit.holder or submit.id for submit in accepted}
+        if len(task_ids) > 1:
+            yield Violation("duplicate", "", f"idempotency key {key!r} refers to several tasks: {sorted(task_ids)}")
         if not accepted:
             continue
         first = min(accepted, key=lambda submit: submit.end or 0)
@@ -141,12 +169,14 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
             expected = "duplicate" if submit.content == first.content else "conflict"
             if submit.answer not in (expected, "not_done"):
                 yield Violation(
-                    "duplicate", submit.id, f"under the used key {key!r} it was {submit.answer}, not {expected}"
+                    "duplicate",
+                    submit.id,
+                    f"reusing idempotency key {key!r} returned {submit.answer}, expected {expected}",
                 )
 
 
 def _check_unique_keys(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Of the tasks of one unique key no second is created while the first is known to live."""
+    """Check that no task is created while another task with the same unique key is known to be unfinished."""
     by_key: defaultdict[str, list[Submit]] = defaultdict(list)
     for submit in history.submits:
         if submit.unique is not None and submit.answer == "created":
@@ -160,13 +190,15 @@ def _check_unique_keys(history: History, tasks: dict[str, TaskHistory]) -> Itera
                     and earlier.end < later.start
                     and _is_unfinished_at(tasks[earlier.id], later.index)
                 ):
-                    message = f"created at {later.index}, while {earlier.id} had the unique key {key!r}"
+                    message = f"the task was created at index {later.index} while {earlier.id} held unique key {key!r}"
                     yield Violation("unique", later.id, message)
 
 
 def _is_unfinished_at(task: TaskHistory, index: int | None) -> bool:
-    """Accepted before, and granted behind ``index`` without a retry, its own or that of a
-    task it depends on: so it lived there."""
+    """Return whether a task accepted before ``index`` was certainly still unfinished at that index.
+
+    A later grant proves this, unless the task or one of its dependencies may have been retried.
+    """
     if index is None or task.may_have_had("retry") or any(submit.after for submit in task.submits):
         return False
     return any(fence // FENCE_ORDINALS > index for fence in task.fences())

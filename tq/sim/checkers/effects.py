@@ -1,4 +1,4 @@
-"""Every node, in every life, makes the same of an entry: answers, events, grants, and now and then its whole state."""
+"""Checks that every node derives the same responses, events, grants and state from each log entry."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from tq.sim.checkers.violation import InvariantViolation
 from tq.statemachine.results import ApplyResult
 from tq.store.digest import state_digest
 
-DIGEST_EVERY = 50  # entries; a digest reads the whole store
+DIGEST_EVERY = 50  # In log entries. Computing a digest reads the whole store.
 
 
 class DeterminismChecker:
-    """
+    """A checker that compares apply results and state digests across nodes and restarts.
+
     Attributes:
-        digests: index to digest of the state after it.
-        last_index: the highest that any node applied.
+        digests: The state digest after each sampled log index.
+        last_index: The highest index that any node has applied.
     """
 
     def __init__(self) -> None:
@@ -25,28 +26,29 @@ class DeterminismChecker:
         self.last_index = 0
         self._result_hashes: dict[int, bytes] = {}
 
-    def watch(self, life: str, broker: Broker) -> None:
-        """Look at all that ``broker`` applies."""
+    def watch(self, process_name: str, broker: Broker) -> None:
+        """Check every entry that ``broker`` applies from now on."""
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: ApplyResult) -> None:
-            self._check_entry(life, broker, applied)
+        def on_applied(applied: ApplyResult) -> None:
+            self._check_entry(process_name, broker, applied)
             apply(applied)
 
-        broker.replica.events.on_applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
-    def _check_entry(self, life: str, broker: Broker, applied: ApplyResult) -> None:
+    def _check_entry(self, process_name: str, broker: Broker, applied: ApplyResult) -> None:
         index = applied.index
         self.last_index = max(self.last_index, index)
-        made = hashlib.sha256(repr(applied).encode()).digest()
-        if self._result_hashes.setdefault(index, made) != made:
+        result_hash = hashlib.sha256(repr(applied).encode()).digest()
+        if self._result_hashes.setdefault(index, result_hash) != result_hash:
             raise InvariantViolation(
-                f"{life} makes something else of entry {index} than another node did: {applied!r:.500}"
+                f"{process_name} applied entry {index} with a different result than another node: {applied!r:.500}"
             )
         if index % DIGEST_EVERY == 0:
-            self.compare(life, index, state_digest(broker.txn))
+            self.compare(process_name, index, state_digest(broker.txn))
 
-    def compare(self, life: str, index: int, digest: bytes) -> None:
-        known = self.digests.setdefault(index, digest)
-        if known != digest:
-            raise InvariantViolation(f"{life} has another state after entry {index} than another node has")
+    def compare(self, process_name: str, index: int, digest: bytes) -> None:
+        """Record the state digest at ``index``. Raises ``InvariantViolation`` if another node's differs."""
+        expected = self.digests.setdefault(index, digest)
+        if expected != digest:
+            raise InvariantViolation(f"{process_name} has a different state than another node after entry {index}")

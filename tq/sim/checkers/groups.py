@@ -1,4 +1,4 @@
-"""Groups count right, whatever happened meanwhile: no end of a member is lost, and none counts twice."""
+"""Checks that group counters count every finished member exactly once."""
 
 from __future__ import annotations
 
@@ -17,25 +17,36 @@ SCAN_LIMIT = 1_000_000
 
 
 def check_groups(txn: ReadTxn) -> Iterator[Violation]:
-    """Each is counted once more, member by member. Of those that were purged only the number is known."""
-    line = keys.group(b"")
-    for key, raw in txn.scan(Table.KEYS, line, keys.prefix_end(line), SCAN_LIMIT):
-        found = group.Group.unpack(key[len(line) :], raw)
-        places = [row for row in group.read_members(txn, found.id, b"", SCAN_LIMIT) if not row.is_alias]
-        counted = Counter(column for row in places if (column := _count_column(txn, row.id, row.is_step)) is not None)
-        purged = sum(found.counts) - counted.total()
-        missing = sum([max(0, n - found.counts[column]) for column, n in counted.items()])
-        if missing or purged < 0 or found.member_rows != counted.total():
-            yield Violation("group", found.id.hex(), f"counts {found.counts}, its members are {dict(counted)}")
-        is_live = bool(found.open_ms) or any(
+    """Recount each group's members and compare the result with its stored counters and state.
+
+    Purged members cannot be inspected, so the stored counters may exceed the recount.
+    """
+    prefix = keys.group(b"")
+    for key, raw in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCAN_LIMIT):
+        record = group.Group.unpack(key[len(prefix) :], raw)
+        members = [row for row in group.read_members(txn, record.id, b"", SCAN_LIMIT) if not row.is_alias]
+        counted = Counter(column for row in members if (column := _count_column(txn, row.id, row.is_step)) is not None)
+        purged = sum(record.counts) - counted.total()
+        missing = sum([max(0, n - record.counts[column]) for column, n in counted.items()])
+        if missing or purged < 0 or record.member_rows != counted.total():
+            yield Violation(
+                "group",
+                record.id.hex(),
+                f"the stored counts are {record.counts}, but recounting the members gives {dict(counted)}",
+            )
+        is_unfinished = bool(record.open_ms) or any(
             counted[state] for state in (*group.UNFINISHED_STATES, group.STEP_UNFINISHED)
         )
-        if is_live is not (found.state is State.RUNNING):
-            yield Violation("group", found.id.hex(), f"is {found.state.name.lower()}, its members are {dict(counted)}")
+        if is_unfinished is not (record.state is State.RUNNING):
+            yield Violation(
+                "group",
+                record.id.hex(),
+                f"the group is {record.state.name.lower()}, but its member counts are {dict(counted)}",
+            )
 
 
 def _count_column(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
-    """None: it was purged."""
+    """Return the index of the counter that a member belongs to, or None if the member was purged."""
     raw = txn.get(Table.TASKS, id)
     item = group.read(txn, id) if raw is None else t.unpack(id, raw)
     if item is None:

@@ -1,35 +1,37 @@
-"""Was the contract kept? Reads a history (records.py) and what the broker says at the end, and finds each breach.
+"""Checks a recorded history (see ``history_records.py``) against tq's guarantees.
 
-The checker knows nothing of the broker's inside. It reasons from two orders only:
+The checker does not use the broker's internals. It relies on two orderings only:
 
-- **real time**: what was answered before something else was asked for came first;
-- **the log**: a fence names the entry of its grant (``fence // FENCE_ORDINALS``), and a reply's index is at or
-  behind the entry of what it answers.
+- **Real time**: a request that received its response before another request was sent happened first.
+- **The log**: a fencing token identifies the log entry of its grant (``fence // FENCE_ORDINALS``), and a response's
+  index is at or after the entry that the request produced.
 
-Each rule is sound for requests that overlap, for outcomes that are unknown and for grants that nobody lived to
-write down: where an order is not certain, nothing is claimed. So every breach is a bug of the broker, the client
-or the worker.
+Each rule is sound for overlapping requests, unknown outcomes, and grants that a killed worker never recorded. If an
+order is uncertain, the rule makes no claim. Every violation is therefore a bug in the broker, the client or the worker.
 
-Rules (the names stand in a breach):
-    lost          an accepted task that the end does not know, or, after a drain, that has not ended
-    invented      a task that no one submitted, or that was purged and is back
-    outcome       the recorded end is one that a worker reported under the recorded fence; one that was answered
-                  "applied" and ends a task is the recorded one; an end that was shown stays
-    fence         a fence belongs to one grant; what was granted later has a higher one; a handler runs once per fence
-    stale         an outcome under a fence older than a grant already handed out is not applied
-    order         inside one queue and type: the higher priority first, then the earlier submitted
-    read          no reply is behind min_index or behind what its asker saw; a read shows what is at or before its
-                  index, and the same as any other at this index; a linearizable one is behind nobody
-    count         each applied outcome is in the history, and attempt and crashes are what the history adds up to
-    early         nothing is granted before its delay is over, or before the tasks have completed whose success it needs
-    skipped       nothing is skipped that needed only successes, and got them
-    duplicate     one "created" per id or idempotency key; the same again is "duplicate", other content "conflict"
-    unique        no second task of a unique key while the first lives
-    remembered    a grant brings what earlier attempts have left for it, and nothing else
-    undone        what a task did is undone unless it completed, the last step first, each after the one before
-    answer        a promise has one answer
-    taken         a task gets the results of those that it takes from, and no others
-    paused        nothing is granted from a queue that was paused before and not resumed since, by the log
+Each violation has one of these rule names:
+
+    lost        An accepted task exists at the end, and has finished if the run was drained.
+    invented    Every task was submitted by a client, and a purged task does not reappear.
+    outcome     The final state is one that a worker reported under the recorded fencing token. An applied outcome
+                that finishes a task is the recorded one. A final state that was read does not change.
+    fence       A fencing token belongs to one grant, later grants have higher tokens, and a handler runs at most
+                once per token.
+    stale       An outcome is not applied after a later attempt has been granted.
+    order       Within one queue and task type, tasks are granted by priority and then in submission order.
+    read        No response is older than ``min_index`` or than its client's earlier responses. Reads at the same
+                index agree and reflect all earlier changes. A linearizable read is never stale.
+    count       Each applied outcome is in the attempt history, and ``attempt`` and ``crashes`` match that history.
+    early       No task is granted before its delay has passed and its required dependencies have completed.
+    skipped     A task is not skipped if it only required successes and all its dependencies completed.
+    duplicate   An ID or idempotency key is "created" once. A resubmission is a "duplicate" or a "conflict".
+    unique      No task is created while another task with its unique key is unfinished.
+    kept        A grant carries the latest checkpoint.
+    remembered  A grant carries exactly the steps that earlier attempts stored.
+    undone      The steps of a task that did not complete are compensated one at a time, in reverse order.
+    answer      A promise has one result.
+    taken       A task receives exactly the results of its inputs.
+    paused      No task is granted from a paused queue.
 """
 
 from __future__ import annotations
@@ -54,74 +56,86 @@ __all__ = ["Violation", "check", "highest_fence"]
 
 
 def check(history: History, *, drained: bool, fence_floor: int = 0) -> list[Violation]:
-    """Every breach found, in the order of the rules.
+    """Return all violations in a history.
 
-    drained: the run ended with all work done, so a task that has not ended is lost.
-    fence_floor: the highest fence of an earlier part of the run; all of this part lie above.
+    Args:
+        history: The recorded requests, responses and final task states.
+        drained: Whether the run ended with all work done. If so, an unfinished task counts as lost.
+        fence_floor: The highest fencing token in an earlier part of the run. All tokens in ``history`` must exceed it.
     """
     tasks = group_by_task(history)
-    breaches: list[Violation] = []
+    violations: list[Violation] = []
     for key, task in tasks.items():
-        breaches.extend(_check_lost_or_invented(key, task, drained))
-        breaches.extend(_check_outcome(key, task))
-        breaches.extend(_check_stale(key, task))
-    breaches.extend(_check_fences(history, tasks, fence_floor))
-    breaches.extend(_check_order(tasks))
-    breaches.extend(check_reads(history, tasks))
-    breaches.extend(check_counts(history, tasks))
-    breaches.extend(check_paused(history, tasks))
-    breaches.extend(check_checkpoints(history, tasks))
-    breaches.extend(check_steps(history, tasks))
-    breaches.extend(check_compensations(tasks))
-    breaches.extend(check_inputs(history, tasks))
-    breaches.extend(check_promises(tasks))
-    return breaches
+        violations.extend(_check_lost_or_invented(key, task, drained))
+        violations.extend(_check_outcome(key, task))
+        violations.extend(_check_stale(key, task))
+    violations.extend(_check_fences(history, tasks, fence_floor))
+    violations.extend(_check_order(tasks))
+    violations.extend(check_reads(history, tasks))
+    violations.extend(check_counts(history, tasks))
+    violations.extend(check_paused(history, tasks))
+    violations.extend(check_checkpoints(history, tasks))
+    violations.extend(check_steps(history, tasks))
+    violations.extend(check_compensations(tasks))
+    violations.extend(check_inputs(history, tasks))
+    violations.extend(check_promises(tasks))
+    return violations
 
 
 def highest_fence(history: History) -> int:
-    """For ``fence_floor`` of the next part."""
+    """Return the highest fencing token in a history, to use as ``fence_floor`` for the next part of a run."""
     seen = max((grant.fence for grant in history.grants), default=0)
     return max(seen, max((final.fence for final in history.finals), default=0))
 
 
-# ---- none lost, none invented ----------------------------------------------------------------------
+# ---- lost and invented tasks ----
 
 
 def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterator[Violation]:
+    """Check that an accepted task still exists, and that an existing task was submitted and not purged."""
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
-        yield Violation("invented", id, "nobody submitted it")
+        yield Violation("invented", id, "the task exists, but no client submitted it")
     purged = [change for change in task.changes if change.verb == "purge" and change.state is not None]
     if purged and task.final is not None:
-        yield Violation("invented", id, f"purged for {purged[0].by} at {purged[0].index}, and {task.final.state} now")
+        yield Violation(
+            "invented",
+            id,
+            f"{purged[0].by} purged the task at index {purged[0].index}, but it is {task.final.state} at the end",
+        )
     if task.final is None:
         if accepted and not task.may_have_had("purge"):
             yield Violation(
-                "lost", id, f"accepted by {accepted[0].by} in index {accepted[0].index}, unknown at the end"
+                "lost",
+                id,
+                f"the task was accepted from {accepted[0].by} at index {accepted[0].index}, but is missing at the end",
             )
         elif task.grants and not accepted and not task.may_have_had("purge"):
-            yield Violation("lost", id, f"granted under fence {task.grants[0].fence}, unknown at the end")
+            yield Violation(
+                "lost", id, f"the task was granted with fence {task.grants[0].fence}, but is missing at the end"
+            )
     elif task.final.state not in UNFINISHED and task.final.state not in FINISHED:
-        yield Violation("lost", id, f"state {task.final.state!r} does not exist")
+        yield Violation("lost", id, f"the task has the unknown state {task.final.state!r}")
     elif drained and task.final.state not in FINISHED:
-        yield Violation("lost", id, f"still {task.final.state} after the drain")
+        yield Violation("lost", id, f"the task is still {task.final.state} after the drain")
 
 
-# ---- one recorded outcome, reported under its fence ------------------------------------------------
+# ---- outcomes ----
 
 
 def _check_outcome(id: str, task: TaskHistory) -> Iterator[Violation]:
+    """Check that a task's final state has a recorded cause and agrees with every acknowledged completion."""
     final = task.final
     if final is None:
         return
     if final.state == "completed":
         yield from _check_completion(id, task, final)
     elif final.state == "cancelled" and final.reason != "replaced" and not task.may_have_had("cancel"):
-        yield Violation("outcome", id, "cancelled, and nobody asked for it")
+        yield Violation("outcome", id, "the task is cancelled, but no client cancelled it")
     elif final.state == "expired" and not any(submit.expires for submit in task.submits):
-        yield Violation("outcome", id, "expired, and it has no time limit")
+        yield Violation("outcome", id, "the task is expired, but it has no expiry time")
     elif final.state == "skipped" and not any(submit.after for submit in task.submits):
-        yield Violation("outcome", id, "skipped, and it depends on nothing")
+        yield Violation("outcome", id, "the task is skipped, but it has no dependencies")
     elif final.state == "dead":
         yield from _check_dead_reason(id, task, final)
     for report in task.reports:
@@ -129,40 +143,59 @@ def _check_outcome(id: str, task: TaskHistory) -> Iterator[Violation]:
             continue
         if final.state != "completed":
             yield Violation(
-                "outcome", id, f"complete under {report.fence} was {report.answer}, the end is {final.state}"
+                "outcome",
+                id,
+                f"the completion with fence {report.fence} was acknowledged ({report.answer}), but the final state "
+                f"is {final.state}",
             )
         elif final.fence != report.fence:
             yield Violation(
-                "outcome", id, f"complete under {report.fence} was {report.answer}, recorded is {final.fence}"
+                "outcome",
+                id,
+                f"the completion with fence {report.fence} was acknowledged ({report.answer}), but the stored "
+                f"fence is {final.fence}",
             )
         elif final.body != report.body:
-            yield Violation("outcome", id, f"{report.answer} {report.body!r}, recorded is {final.body!r}")
+            yield Violation(
+                "outcome",
+                id,
+                f"result {report.body!r} was acknowledged ({report.answer}), but the stored result is {final.body!r}",
+            )
     yield from _check_one_outcome_per_fence(id, task)
 
 
 def _check_dead_reason(id: str, task: TaskHistory, final: FinalState) -> Iterator[Violation]:
+    """Check that the history contains a cause for the reason that a task is dead."""
     if final.reason == "poison" and final.crashes == 0:
-        yield Violation("outcome", id, "dead of crashes without a crash")
+        yield Violation("outcome", id, "the task is dead with reason poison, but it never crashed")
     elif final.reason == "deadline" and not any(submit.deadline for submit in task.submits):
-        yield Violation("outcome", id, "dead of a deadline that it has not")
+        yield Violation("outcome", id, "the task is dead with reason deadline, but it has no deadline")
     elif final.reason in ("attempts", "permanent", "futile", "unmet") and not _has_failed_attempt(task, final):
-        yield Violation("outcome", id, f"dead, reason {final.reason}, and no attempt failed")
+        yield Violation("outcome", id, f"the task is dead with reason {final.reason}, but no attempt failed")
 
 
 def _has_failed_attempt(task: TaskHistory, final: FinalState) -> bool:
-    """An attempt failed as a worker told, or had left its task to what it cannot wait for; or
-    its time ran out, which nobody tells."""
+    """Return whether an attempt may have failed.
+
+    A worker reports failures. A delegation or suspension can fail if its target is invalid. Timeouts are never reported
+    by a worker, so they are read from the attempt history.
+    """
     return "timed_out" in final.outcomes or any(report.outcome in ("fail", "follow", "wait") for report in task.reports)
 
 
 def _check_completion(id: str, task: TaskHistory, final: FinalState) -> Iterator[Violation]:
+    """Check that a worker reported the stored result under the stored fencing token, and was not rejected."""
     completes = [report for report in task.reports if report.outcome == "complete"]
     matching = [report for report in completes if report.fence == final.fence and report.body == final.body]
     if not matching:
-        told = [(report.fence, report.body) for report in completes][:3]
-        yield Violation("outcome", id, f"nobody reported {final.body!r} under fence {final.fence}; reported: {told}")
+        reported = [(report.fence, report.body) for report in completes][:3]
+        yield Violation(
+            "outcome",
+            id,
+            f"no worker reported the stored result {final.body!r} with fence {final.fence}. Reported: {reported}",
+        )
     elif all(report.answer == "stale" for report in matching):
-        yield Violation("outcome", id, f"refused as stale under fence {final.fence}, and yet recorded")
+        yield Violation("outcome", id, f"the completion with fence {final.fence} was rejected as stale, but was stored")
 
 
 def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violation]:
@@ -172,44 +205,55 @@ def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violati
             continue
         first = applied.setdefault(report.fence, report)
         if (first.outcome, first.body) != (report.outcome, report.body):
-            yield Violation("outcome", id, f"two outcomes applied under fence {report.fence}")
+            yield Violation("outcome", id, f"two different outcomes were applied with fence {report.fence}")
 
 
 # ---- fences ----------------------------------------------------------------------------------------
 
 
 def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -> Iterator[Violation]:
+    """Check that fencing tokens are unique, increase, and run a handler at most once."""
     owner: dict[int, Grant] = {}
     ran: set[int] = set()
     for grant in history.grants:
         first = owner.setdefault(grant.fence, grant)
         if first.id != grant.id or (first.by != grant.by and first.ran == grant.ran):
             yield Violation(
-                "fence", grant.id, f"fence {grant.fence} given to {grant.by} and for {first.id} to {first.by}"
+                "fence",
+                grant.id,
+                f"fence {grant.fence} was granted to {grant.by}, and also to {first.by} for task {first.id}",
             )
         if grant.ran:
             if grant.fence in ran:
-                yield Violation("fence", grant.id, f"ran twice under fence {grant.fence}")
+                yield Violation("fence", grant.id, f"the handler ran twice with fence {grant.fence}")
             ran.add(grant.fence)
         if grant.fence <= floor:
-            yield Violation("fence", grant.id, f"fence {grant.fence} is not above the earlier {floor}")
+            yield Violation(
+                "fence", grant.id, f"fence {grant.fence} is not higher than fence {floor} from earlier in the run"
+            )
         if grant.index is not None and grant.fence // FENCE_ORDINALS > grant.index:
             yield Violation(
-                "fence", grant.id, f"fence {grant.fence} lies behind index {grant.index} that handed it out"
+                "fence",
+                grant.id,
+                f"fence {grant.fence} refers to an entry after index {grant.index}, where it was granted",
             )
     yield from _check_fences_increase(history)
     for key, task in tasks.items():
         if task.final is not None:
             rows = [fence for fence in task.final.fences if fence]
             if any(late <= early for early, late in itertools.pairwise(rows)):
-                yield Violation("fence", key, f"its history does not rise: {rows}")
+                yield Violation("fence", key, f"the fences in the attempt history do not increase: {rows}")
             if task.final.fence and task.final.fence < max(task.fences()):
-                yield Violation("fence", key, f"ended under {task.final.fence}, granted under {max(task.fences())}")
+                yield Violation(
+                    "fence",
+                    key,
+                    f"the task finished with fence {task.final.fence}, but was also granted with the higher fence "
+                    f"{max(task.fences())}",
+                )
 
 
 def _check_fences_increase(history: History) -> Iterator[Violation]:
-    """What was claimed after a grant was handed out has a higher fence, over all
-    tasks, unless it is that claim again."""
+    """Check that a claim sent after any grant was received gets a higher token, unless the claim is a repeat."""
     starts = sorted((g for g in history.grants if g.start is not None), key=lambda g: g.start or 0)
     ends = sorted(history.grants, key=lambda g: g.end)
     first_end: dict[int, int] = {}
@@ -222,29 +266,39 @@ def _check_fences_increase(history: History) -> Iterator[Violation]:
             highest = max(highest, ends[done].fence)
             done += 1
         if grant.fence < highest and first_end[grant.fence] > start:
-            yield Violation("fence", grant.id, f"fence {grant.fence} handed out after {highest}")
+            yield Violation("fence", grant.id, f"fence {grant.fence} was granted after the higher fence {highest}")
 
 
 # ---- stale outcomes --------------------------------------------------------------------------------
 
 
 def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
+    """Check that no outcome was applied after a later attempt had been granted."""
     for report in task.reports:
         if report.answer != "applied":
             continue
         later = [grant for grant in task.grants if grant.fence > report.fence]
         if any(grant.end < report.start for grant in later):
             yield Violation(
-                "stale", id, f"{report.outcome} under {report.fence} applied, after {later[0].fence} was granted"
+                "stale",
+                id,
+                f"outcome {report.outcome} with fence {report.fence} was applied after fence {later[0].fence} was "
+                "granted",
             )
         elif report.outcome == "complete" and later:
-            yield Violation("stale", id, f"granted under {later[0].fence}, completed under {report.fence}")
+            yield Violation(
+                "stale",
+                id,
+                f"the task completed with fence {report.fence}, but was also granted with the later fence "
+                f"{later[0].fence}",
+            )
 
 
 # ---- order -----------------------------------------------------------------------------------------
 
 
 def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Check priority and FIFO order within each queue and task type, ignoring delayed and modified tasks."""
     groups: defaultdict[tuple[str, str], list[tuple[Submit, int, bool]]] = defaultdict(list)
     for task in tasks.values():
         fences = task.fences()
@@ -254,13 +308,13 @@ def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
         if submit.timed or len({item.content for item in task.submits}) > 1:
             continue
         groups[submit.queue, submit.type].append((submit, min(fences), _was_queued_once(task)))
-    for members in groups.values():
-        yield from _check_fifo_order(members)
-        yield from _check_priority_order(members)
+    for entries in groups.values():
+        yield from _check_fifo_order(entries)
+        yield from _check_priority_order(entries)
 
 
 def _was_queued_once(task: TaskHistory) -> bool:
-    """It entered ``pending`` once, by its submission, so its one fence tells when it left."""
+    """Return whether a task entered ``pending`` only once, so that its one fencing token shows when it left."""
     final = task.final
     return (
         len(task.submits) == 1
@@ -273,34 +327,43 @@ def _was_queued_once(task: TaskHistory) -> bool:
     )
 
 
-def _check_fifo_order(members: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
-    """A was accepted before B was sent, same priority: A's grant is not behind B's first."""
+def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
+    """Check that if A was accepted before B was sent with the same priority, A was granted before B.
+
+    Each entry is a submission, its task's first fencing token, and whether the task was queued only once.
+    """
     by_priority: defaultdict[int, list[tuple[Submit, int, bool]]] = defaultdict(list)
-    for member in members:
+    for member in entries:
         by_priority[member[0].priority].append(member)
-    for equals in by_priority.values():
+    for same_priority in by_priority.values():
         early = sorted(
-            ((submit.end, fence, submit.id) for submit, fence, once in equals if once and submit.end is not None),
+            (
+                (submit.end, fence, submit.id)
+                for submit, fence, was_queued_once in same_priority
+                if was_queued_once and submit.end is not None
+            ),
         )
         done, highest = 0, (0, "")
-        for submit, fence, _once in sorted(equals, key=lambda member: member[0].start):
+        for submit, fence, _once in sorted(same_priority, key=lambda member: member[0].start):
             while done < len(early) and early[done][0] < submit.start:
                 highest = max(highest, (early[done][1], early[done][2]))
                 done += 1
             if highest[0] > fence:
-                message = f"granted under {fence}, before {highest[1]} ({highest[0]}) that was submitted earlier"
+                message = (
+                    f"the task (fence {fence}) overtook {highest[1]} (fence {highest[0]}), which was submitted earlier"
+                )
                 yield Violation("order", submit.id, message)
 
 
-def _check_priority_order(members: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
-    """A of higher priority was in the log before the entry that granted B: A's grant is not behind B's first."""
-    for priority in sorted({member[0].priority for member in members}):
+def _check_priority_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
+    """Check that if A has a higher priority and was in the log before B was granted, A was granted before B."""
+    for priority in sorted({member[0].priority for member in entries}):
         high = sorted(
             (submit.index, fence, submit.id)
-            for submit, fence, once in members
-            if once and submit.priority > priority and submit.index is not None
+            for submit, fence, was_queued_once in entries
+            if was_queued_once and submit.priority > priority and submit.index is not None
         )
-        low = sorted((fence, submit.id) for submit, fence, _once in members if submit.priority == priority)
+        low = sorted((fence, submit.id) for submit, fence, _once in entries if submit.priority == priority)
         done, highest = 0, (0, "")
         for fence, key in low:
             while done < len(high) and high[done][0] < fence // FENCE_ORDINALS:
@@ -308,5 +371,7 @@ def _check_priority_order(members: list[tuple[Submit, int, bool]]) -> Iterator[V
                 done += 1
             if highest[0] > fence:
                 yield Violation(
-                    "order", key, f"granted under {fence}, before {highest[1]} ({highest[0]}) of higher priority"
+                    "order",
+                    key,
+                    f"the task (fence {fence}) overtook {highest[1]} (fence {highest[0]}), which has a higher priority",
                 )

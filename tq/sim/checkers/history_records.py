@@ -1,9 +1,9 @@
-"""What a run was seen to do: the records of a history and their form as lines of JSON.
+"""The records of a history, and their JSON lines format.
 
-A *history* is written by those who use the broker (clients, workers, handlers), never by the broker. Each
-request is two lines: ``call`` before it leaves and ``return`` when it is answered, joined by ``by`` and
-``op``. A call without a return has an unknown outcome: the request timed out, or its writer was killed. So a
-writer may die at any moment, also in the middle of a line: a torn last line of a writer is passed over.
+A *history* is written by the broker's users (clients, workers and handlers), never by the broker itself. Each
+request has two lines, matched by ``by`` and ``op``: a *call* before it is sent and a *return* after its response.
+A call without a return has an unknown outcome, because the request timed out or its writer was killed. A
+writer can be killed in the middle of a line, so an incomplete last line is ignored.
 
     {"op": 7, "by": "c1", "t": 120, "call": "submit", "tasks": [[id, content, type, queue, priority, timed, more?], ...]}
     {"op": 7, "by": "c1", "t": 180, "index": 31, "answers": ["created", ["duplicate", id of the holder], ...]}
@@ -30,13 +30,20 @@ writer may die at any moment, also in the middle of a line: a torn last line of 
     {"final": id, "state": "completed", "fence": 33792, "attempt": 1, "crashes": 0, "reason": null, "body": "...",
      "fences": [...], "outcomes": [...], "dropped": 0}
 
-``t`` is in ns of one monotonic clock that all writers share. ``run`` is written by a handler inside a real
-worker: it saw the grant, and what it returns will be reported by a worker that writes no history.
-Ids are hex. ``content`` is any text that is equal for equal tasks. ``timed``: its place in line is not that of its
-submission. ``more``: {"delay_ms", "expires", "deadline", "key" (idempotency), "unique", "after", "takes"}, what there is of it; ``after``: the tasks it depends
-on, [id, on] each, as in its bytes; ``takes``: those whose results it takes, in order. ``takes`` of a grant: it came with results of others; once
-all are there, ``take`` has them. In the same way ``remembers`` and ``recall`` tell what earlier attempts have left.
-``fences`` and ``outcomes``: of its attempts in the history of the task, oldest first, refused outcomes left out.
+Fields and calls:
+
+- ``t`` is a time in nanoseconds, from a monotonic clock that all writers share. IDs are hexadecimal.
+- ``run`` is written by a handler inside a real worker. It records the grant and the handler's result, because the
+  worker that reports the result writes no history.
+- ``content`` is any string that is equal for equal tasks.
+- ``timed`` is true if the task's position in its queue is not determined by its submission, as for a delayed task.
+- ``more`` has any of the keys "delay_ms", "expires", "deadline", "key" (the idempotency key), "unique", "after" and
+  "takes". "after" lists the task's dependencies as [id, condition] pairs, as in its spec. "takes" lists the IDs of its
+  inputs in order.
+- ``takes`` in a grant is true if the grant had inputs. The ``take`` call lists them after all pages have arrived.
+  ``remembers`` and ``recall`` do the same for the steps of earlier attempts.
+- ``keep`` stores a checkpoint, and ``remember`` stores a step.
+- ``fences`` and ``outcomes`` describe the task's attempt history, oldest first and without rejected outcomes.
 """  # noqa: W505 - a table
 
 from __future__ import annotations
@@ -53,7 +60,7 @@ NO_PROGRESS = "in vain"
 
 @attrs.frozen
 class Submit:
-    """One task of one request. ``answer`` None: unknown."""
+    """One task in a submit request. ``answer`` is None if the outcome is unknown."""
 
     by: str
     start: int
@@ -66,7 +73,7 @@ class Submit:
     priority: int
     timed: bool
     answer: str | None
-    holder: str | None = None  # the task that the answer named
+    holder: str | None = None  # The ID of the existing task that the response referred to
     delay_ms: int = 0
     expires: bool = False
     deadline: bool = False
@@ -77,13 +84,16 @@ class Submit:
 
     @property
     def is_accepted(self) -> bool:
-        """The broker said that the task of this id is there."""
+        """Whether the broker confirmed that a task with this ID exists."""
         return self.answer in ACCEPTED and self.holder in (None, self.id)
 
 
 @attrs.frozen
 class Grant:
-    """A task handed to a worker. ``start`` None: it is not known when the claim left. ``ran``: seen by a handler."""
+    """A task attempt assigned to a worker.
+
+    ``start`` is None if the time of the claim is unknown. ``ran`` is true if a handler recorded the grant.
+    """
 
     by: str
     start: int | None
@@ -94,14 +104,14 @@ class Grant:
     attempt: int
     crashes: int
     ran: bool
-    checkpoint: tuple[str | None] | None = None  # what it brought of an earlier attempt; None: not recorded
-    has_inputs: bool | None = None  # it brought results of others; None: not recorded
-    has_steps: bool | None = None  # it brought rows of earlier attempts; None: not recorded
+    checkpoint: tuple[str | None] | None = None  # The checkpoint received, or None if not recorded
+    has_inputs: bool | None = None  # None if not recorded
+    has_steps: bool | None = None  # None if not recorded
 
 
 @attrs.frozen
 class InputsReceived:
-    """What a worker got of others for a task: (id, state, body) each."""
+    """The results of other tasks that a worker received for an attempt. Each row is (ID, state, body)."""
 
     id: str
     fence: int
@@ -110,7 +120,7 @@ class InputsReceived:
 
 @attrs.frozen
 class StepsReceived:
-    """The rows that a worker got of earlier attempts."""
+    """The steps of earlier attempts that a worker received for an attempt."""
 
     id: str
     fence: int
@@ -119,7 +129,7 @@ class StepsReceived:
 
 @attrs.frozen
 class StepWrite:
-    """A row that an attempt has left for later ones. ``answer`` None: unknown."""
+    """A request to store a step. ``answer`` is None if the outcome is unknown. ``further`` marks a step as progress."""
 
     by: str
     start: int
@@ -130,7 +140,7 @@ class StepWrite:
     number: int
     data: str
     further: bool
-    undo: str | None  # the task that undoes it
+    undo: str | None  # The ID of the compensation task
     answer: str | None
 
     @property
@@ -140,7 +150,7 @@ class StepWrite:
 
 @attrs.frozen
 class CheckpointWrite:
-    """A checkpoint of an attempt. ``answer`` None: unknown."""
+    """A request to store a checkpoint. ``answer`` is None if the outcome is unknown."""
 
     by: str
     start: int
@@ -158,14 +168,17 @@ class CheckpointWrite:
 
     @property
     def is_acknowledged(self) -> bool:
-        """The broker said that this one, or a later one, is there."""
+        """Whether the broker confirmed that this checkpoint or a later one is stored."""
         return self.answer in ("applied", "already")
 
 
 @attrs.frozen
 class Report:
-    """One outcome of one request. ``answer`` None: unknown. body: IN_VAIN of a wait: its run came no further than those
-    before it."""
+    """One attempt outcome in a report request.
+
+    ``answer`` is None if the response is unknown. For a suspension, ``body`` is ``NO_PROGRESS`` if the attempt got no
+    further than earlier attempts.
+    """
 
     by: str
     start: int
@@ -180,7 +193,7 @@ class Report:
 
 @attrs.frozen
 class Read:
-    """An answered read. ``state`` None: no such task."""
+    """A read that received a response. ``state`` is None if the task was not found."""
 
     by: str
     start: int
@@ -195,7 +208,11 @@ class Read:
 
 @attrs.frozen
 class Change:
-    """A cancel, retry or purge of one task. ``end`` None: unknown; ``state``: what it led to; ``error``: refused."""
+    """A request to cancel, retry or purge one task.
+
+    ``end`` is None if the outcome is unknown. ``state`` is the resulting state, and ``error`` is the code of a
+    rejection.
+    """
 
     verb: str
     by: str
@@ -209,7 +226,7 @@ class Change:
 
 @attrs.frozen
 class PauseChange:
-    """A queue paused, or resumed. ``index`` None: unknown whether it was; else it was at or before this one."""
+    """A request to pause or resume a queue. It took effect at or before ``index``, which is None if that is unknown."""
 
     by: str
     start: int
@@ -221,7 +238,7 @@ class PauseChange:
 
 @attrs.frozen
 class FinalState:
-    """What the broker says of a task when the run is over. ``dropped``: attempts that its history has forgotten."""
+    """A task's state at the end of the run. ``dropped`` counts the attempts trimmed from its attempt history."""
 
     id: str
     state: str
@@ -237,7 +254,7 @@ class FinalState:
 
 @attrs.frozen
 class SeenIndex:
-    """The highest index one writer knew when it had been answered: (by, time, index)."""
+    """The log index in a response, with the writer that received it and the request's start and end times."""
 
     by: str
     start: int
@@ -247,6 +264,8 @@ class SeenIndex:
 
 @attrs.define
 class History:
+    """All records of one run."""
+
     submits: list[Submit] = attrs.field(factory=list)
     grants: list[Grant] = attrs.field(factory=list)
     inputs_received: list[InputsReceived] = attrs.field(factory=list)
@@ -262,11 +281,11 @@ class History:
 
 
 class BadHistory(ValueError):
-    """The lines are no history: the harness is wrong, not the broker."""
+    """An error for lines that are not a valid history. It indicates a bug in the test harness, not in the broker."""
 
 
 def parse(files: Iterable[Iterable[str]]) -> History:
-    """Join the lines of all writers (one iterable of lines each). Raises BadHistory."""
+    """Merge the lines of all writers, given as one iterable per writer, into a history. Raises ``BadHistory``."""
     history = History()
     for lines in files:
         _parse_file(history, lines)
@@ -274,15 +293,18 @@ def parse(files: Iterable[Iterable[str]]) -> History:
 
 
 def _parse_file(history: History, lines: Iterable[str]) -> None:
+    """Add one writer's lines to ``history``. Only the last line may be incomplete."""
     open_calls: dict[tuple[str, int], dict[str, Any]] = {}
-    torn: str | None = None
+    torn_line: str | None = None
     for line in lines:
-        if torn is not None:
-            raise BadHistory(f"not JSON, and not the last line of its writer: {torn[:120]!r}")
+        if torn_line is not None:
+            raise BadHistory(
+                f"only a writer's last line may be incomplete, but this line is not JSON: {torn_line[:120]!r}"
+            )
         try:
             record = json.loads(line)
         except ValueError:
-            torn = line
+            torn_line = line
             continue
         if "final" in record:
             history.finals.append(_parse_final(record))
@@ -290,12 +312,12 @@ def _parse_file(history: History, lines: Iterable[str]) -> None:
         key = (record["by"], record["op"])
         if "call" in record:
             if key in open_calls:
-                raise BadHistory(f"call {key} twice")
+                raise BadHistory(f"call {key} is recorded twice")
             open_calls[key] = record
         elif key in open_calls:
             _add_call(history, open_calls.pop(key), record)
         else:
-            raise BadHistory(f"return {key} without its call")
+            raise BadHistory(f"return {key} has no matching call")
     for call in open_calls.values():
         _add_call(history, call, None)
 
@@ -315,72 +337,77 @@ def _parse_final(record: dict[str, Any]) -> FinalState:
     )
 
 
-def _add_call(history: History, call: dict[str, Any], answer: dict[str, Any] | None) -> None:
-    by, start, verb = call["by"], call["t"], call["call"]
-    end = None if answer is None else answer["t"]
-    index = None if answer is None else answer.get("index")
+def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] | None) -> None:
+    """Add the records for one call and its response, which is None if no response was recorded."""
+    by, start, operation = call["by"], call["t"], call["call"]
+    end = None if response is None else response["t"]
+    index = None if response is None else response.get("index")
     if end is not None and index is not None:
         history.seen.append(SeenIndex(by, start, end, index))
-    if verb == "submit":
-        answers = _item_responses(answer, len(call["tasks"]))
-        for (key, content, kind, queue, priority, timed, *more), said in zip(call["tasks"], answers, strict=True):
-            outcome, holder = (said, None) if said is None or isinstance(said, str) else said
+    if operation == "submit":
+        responses = _item_responses(response, len(call["tasks"]))
+        for (key, content, kind, queue, priority, timed, *extra), item_response in zip(
+            call["tasks"], responses, strict=True
+        ):
+            outcome, holder = (
+                (item_response, None) if item_response is None or isinstance(item_response, str) else item_response
+            )
             fields = (by, start, end, index, key, content, kind, queue, priority, timed, outcome, holder)
-            history.submits.append(Submit(*fields, **(more[0] if more else {})))
-    elif verb == "claim":
-        for key, fence, attempt, crashes, *more in [] if answer is None else answer.get("grants", []):
-            kept, takes, remembers = (more[0],) if more else None, *[*more[1:], None, None][:2]
-            of = (key, fence, attempt, crashes, False, kept, takes, remembers)
-            history.grants.append(Grant(by, start, end or 0, index, *of))
-    elif verb == "take":
+            history.submits.append(Submit(*fields, **(extra[0] if extra else {})))
+    elif operation == "claim":
+        for key, fence, attempt, crashes, *extra in [] if response is None else response.get("grants", []):
+            checkpoint, has_inputs, has_steps = (extra[0],) if extra else None, *[*extra[1:], None, None][:2]
+            grant_fields = (key, fence, attempt, crashes, False, checkpoint, has_inputs, has_steps)
+            history.grants.append(Grant(by, start, end or 0, index, *grant_fields))
+    elif operation == "take":
         history.inputs_received.append(
             InputsReceived(call["id"], call["fence"], tuple([(*row,) for row in call["rows"]]))
         )
-    elif verb == "recall":
+    elif operation == "recall":
         history.steps_received.append(StepsReceived(call["id"], call["fence"], tuple(call["rows"])))
-    elif verb == "remember":
-        said = None if answer is None else answer.get("answer")
+    elif operation == "remember":
+        item_response = None if response is None else response.get("answer")
         row = {name: call[name] for name in ("id", "fence", "number", "data", "further", "undo")}
-        history.step_writes.append(StepWrite(by, start, end, index, **row, answer=said))
-    elif verb == "keep":
-        said = None if answer is None else answer.get("answer")
-        place = (call["id"], call["fence"], call["number"], call["data"])
-        history.checkpoint_writes.append(CheckpointWrite(by, start, end, index, *place, said))
-    elif verb == "report":
-        answers = _item_responses(answer, len(call["items"]))
-        for (key, fence, outcome, body), said in zip(call["items"], answers, strict=True):
-            history.reports.append(Report(by, start, end, index, key, fence, outcome, body, said))
-    elif verb == "read":
-        if answer is not None and end is not None and index is not None:
-            fence = answer.get("fence") or 0
+        history.step_writes.append(StepWrite(by, start, end, index, **row, answer=item_response))
+    elif operation == "keep":
+        item_response = None if response is None else response.get("answer")
+        write_fields = (call["id"], call["fence"], call["number"], call["data"])
+        history.checkpoint_writes.append(CheckpointWrite(by, start, end, index, *write_fields, item_response))
+    elif operation == "report":
+        responses = _item_responses(response, len(call["items"]))
+        for (key, fence, outcome, body), item_response in zip(call["items"], responses, strict=True):
+            history.reports.append(Report(by, start, end, index, key, fence, outcome, body, item_response))
+    elif operation == "read":
+        if response is not None and end is not None and index is not None:
+            fence = response.get("fence") or 0
             linear = call.get("linear", False)
-            read = Read(by, start, end, call["min_index"], index, call["id"], answer["state"], fence, linear)
+            read = Read(by, start, end, call["min_index"], index, call["id"], response["state"], fence, linear)
             history.reads.append(read)
-    elif verb == "list":
-        if answer is not None and end is not None and index is not None:
-            for key, state, fence in answer["rows"]:
+    elif operation == "list":
+        if response is not None and end is not None and index is not None:
+            for key, state, fence in response["rows"]:
                 history.reads.append(Read(by, start, end, call["min_index"], index, key, state, fence))
-    elif verb == "run":
+    elif operation == "run":
         crashes = call.get("crashes", 0)
         history.grants.append(Grant(by, None, start, None, call["id"], call["fence"], call["attempt"], crashes, True))
-        if answer is not None:
+        if response is not None:
             key, fence = call["id"], call["fence"]
-            report = Report(by, answer["t"], None, None, key, fence, answer["outcome"], answer["body"], None)
+            report = Report(by, response["t"], None, None, key, fence, response["outcome"], response["body"], None)
             history.reports.append(report)
-    elif verb in ("cancel", "retry", "purge"):
-        error = None if answer is None else answer.get("error")
-        states = [None] * len(call["ids"]) if answer is None or "states" not in answer else answer["states"]
+    elif operation in ("cancel", "retry", "purge"):
+        error = None if response is None else response.get("error")
+        states = [None] * len(call["ids"]) if response is None or "states" not in response else response["states"]
         for key, state in zip(call["ids"], states, strict=True):
-            history.changes.append(Change(verb, by, start, end, key, index, state, error))
-    elif verb == "queue":
+            history.changes.append(Change(operation, by, start, end, key, index, state, error))
+    elif operation == "queue":
         history.settings.append(PauseChange(by, start, end, index, call["queue"], call["paused"]))
     else:
-        raise BadHistory(f"unknown call {verb!r}")
+        raise BadHistory(f"unknown call {operation!r}")
 
 
-def _item_responses(answer: dict[str, Any] | None, count: int) -> list[Any]:
-    """Per item; all unknown where the request was not answered, or answered with an error."""
-    if answer is None or "answers" not in answer:
+def _item_responses(response: dict[str, Any] | None, count: int) -> list[Any]:
+    """Return the response for each item of a request. All are None if the request failed or received no response."""
+    if response is None or "answers" not in response:
         return [None] * count
-    answers: list[Any] = answer["answers"]
-    return answers
+    responses: list[Any] = response["answers"]
+    return responses

@@ -1,7 +1,7 @@
-"""The rule ``taken``: a task that takes results of others gets exactly theirs, in its order, and nobody else gets any.
+"""The ``taken`` rule: a task receives exactly the results of its inputs, in order, and other tasks receive none.
 
-What completed stays as it is. So whatever a worker was told of a completed task is what the end of the run says of it,
-also if a leader or a worker died in between.
+A completed task never changes. A result that a worker received must therefore match that task's final state, even if a
+leader or a worker failed in between.
 """
 
 from __future__ import annotations
@@ -14,33 +14,43 @@ from tq.sim.checkers.tasks import TaskHistory, Violation
 
 
 def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each grant whose inputs differ from those that its task declared."""
     for id, task in tasks.items():
-        wants = any(submit.takes for submit in task.submits)
+        has_inputs = any(submit.takes for submit in task.submits)
         for grant in task.grants:
-            if task.submits and grant.has_inputs is not None and grant.has_inputs is not wants:
+            if task.submits and grant.has_inputs is not None and grant.has_inputs is not has_inputs:
                 yield Violation(
-                    "taken", id, f"fence {grant.fence} came {'without' if wants else 'with'} results of others"
+                    "taken", id, f"the grant with fence {grant.fence} had {'no' if has_inputs else 'unexpected'} inputs"
                 )
-    for take in history.inputs_received:
-        if tasks[take.id].submits:
-            yield from _check_received(take, tasks)
+    for received in history.inputs_received:
+        if tasks[received.id].submits:
+            yield from _check_received(received, tasks)
 
 
-def _check_received(take: InputsReceived, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    submit = tasks[take.id].submits[0]
-    wanted = [*submit.takes]
-    needed = {parent for parent, on in submit.after if on == ON_SUCCESS}
-    if len(take.rows) != len(wanted):
-        yield Violation("taken", take.id, f"takes from {len(wanted)} tasks, and got rows of {len(take.rows)}")
+def _check_received(received: InputsReceived, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Compare the inputs that one attempt received with the declared inputs and their final states."""
+    submit = tasks[received.id].submits[0]
+    expected_ids = [*submit.takes]
+    required_ids = {parent for parent, on in submit.after if on == ON_SUCCESS}
+    if len(received.rows) != len(expected_ids):
+        yield Violation(
+            "taken", received.id, f"the task has {len(expected_ids)} inputs, but received {len(received.rows)}"
+        )
         return
-    for want, (id, state, body) in zip(wanted, take.rows, strict=True):
-        final = tasks[want].final if want in tasks else None
-        if want in needed and (id, state) != (want, "completed"):
-            yield Violation("taken", take.id, f"needs the success of {want}, and was told that {id} is {state}")
+    for expected_id, (id, state, body) in zip(expected_ids, received.rows, strict=True):
+        final = tasks[expected_id].final if expected_id in tasks else None
+        if expected_id in required_ids and (id, state) != (expected_id, "completed"):
+            yield Violation(
+                "taken", received.id, f"the task requires {expected_id} to complete, but received {id} in state {state}"
+            )
         elif state != "completed":
             if body is not None:
-                yield Violation("taken", take.id, f"got a result of {id}, which is {state}")
-        elif id != want:
-            yield Violation("taken", take.id, f"takes from {want}, and got the result of {id}")
+                yield Violation("taken", received.id, f"the task received a result from {id}, which is {state}")
+        elif id != expected_id:
+            yield Violation("taken", received.id, f"the task received the result of {id} instead of {expected_id}")
         elif final is not None and (final.state, final.body) != (state, body):
-            yield Violation("taken", take.id, f"got {body!r} of {id}, which is {final.state} with {final.body!r}")
+            yield Violation(
+                "taken",
+                received.id,
+                f"the task received {body!r} from {id}, which is {final.state} with {final.body!r}",
+            )

@@ -1,11 +1,11 @@
-"""What limits of keys promise, judged by the log: the events of each entry, in their order.
+"""Checks per-key limits against the events of each log entry, in log order.
 
-    slots       no more tasks with one concurrency key run than it says
-    turns       no task starts while another one with its order key has started and not ended
-    rate        no span of log time has more starts with one rate key than its rate and burst yield
+    slots    No more tasks run with a concurrency key than its limit allows.
+    turns    No task starts while another task with its order key has started and not finished.
+    rate     No interval of log time has more starts with a rate key than its rate and burst allow.
 
-When all tasks have ended, nothing holds a slot or stands in a line any more (``left``). Each key has one
-number in a simulation, which its tasks name.
+After all tasks have finished, no slot is held and no task waits for a key (``find_leftover_limits``). In a simulation,
+all tasks with the same key specify the same limit.
 """
 
 from __future__ import annotations
@@ -28,16 +28,17 @@ FINAL_EVENTS = (EventKind.COMPLETED, EventKind.CANCELLED, EventKind.DEAD)
 LEASE_END_EVENTS = (
     *FINAL_EVENTS, EventKind.FAILED, EventKind.TIMED_OUT, EventKind.RELEASED, EventKind.SNOOZED, EventKind.CRASHED, EventKind.WAITING
 )  # fmt: skip
-"""Of a lease."""
+"""The events that end a lease."""
 STARTS_KEPT = 100
 Key = tuple[str, str]
-"""Queue and key."""
+"""A queue name and a key."""
 
 
 class KeyLimitChecker:
-    """
+    """A checker for concurrency keys, order keys and rate keys.
+
     Attributes:
-        seen: how often each limit was judged, so that a run can tell that it had something to judge.
+        seen: How often each limit was checked, so that a test can assert that the run exercised it.
     """
 
     def __init__(self) -> None:
@@ -46,25 +47,26 @@ class KeyLimitChecker:
         self._running: dict[Key, set[bytes]] = {}
         self._order_key_holders: dict[Key, bytes] = {}
         self._starts: dict[Key, list[tuple[int, bytes]]] = {}
-        self._limited: dict[bytes, Spec] = {}  # tasks that have started
+        self._limited: dict[bytes, Spec] = {}  # Started tasks that have a limit
 
     def watch(self, broker: Broker) -> None:
-        """Look at all that ``broker`` applies, each entry once, whoever applies it first."""
+        """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: ApplyResult) -> None:
+        def on_applied(applied: ApplyResult) -> None:
             self.check_entry(applied, lambda id: parse(broker.replica.applier.txn.get(Table.SPECS, id) or b""))
             apply(applied)
 
-        broker.replica.events.on_applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
-    def check_entry(self, applied: ApplyResult, spec_of: Callable[[bytes], Spec]) -> None:
+    def check_entry(self, applied: ApplyResult, get_spec: Callable[[bytes], Spec]) -> None:
+        """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
         if applied.index <= self._index:
             return
         self._index = applied.index
         for kind, id, _queue, _type, _fence, _extra in applied.events:
             if kind == EventKind.STARTED:
-                spec = spec_of(id)
+                spec = get_spec(id)
                 if spec.concurrency_key or spec.rate_key or spec.order_key:
                     self._limited[id] = spec
                     self._start(spec, applied.time_ms)
@@ -72,21 +74,24 @@ class KeyLimitChecker:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
-        where = f"entry {self._index}: task {spec.id.hex()}"
+        """Record that a task started, and check each of its limits."""
+        location = f"entry {self._index}: task {spec.id.hex()}"
         if spec.concurrency_key is not None:
-            key, most = spec.concurrency_key
+            key, limit = spec.concurrency_key
             running = self._running.setdefault((spec.queue, key), set())
             running.add(spec.id)
             self.seen["slots"] += 1
-            if len(running) > most:
+            if len(running) > limit:
                 raise InvariantViolation(
-                    f"{where} is one of {len(running)} that run with key {key!r}, which lets {most}"
+                    f"{location} is one of {len(running)} running with concurrency key {key!r}, whose limit is {limit}"
                 )
         if spec.order_key is not None:
             holder = self._order_key_holders.setdefault((spec.queue, spec.order_key), spec.id)
             self.seen["turns"] += 1
             if holder != spec.id:
-                raise InvariantViolation(f"{where} started before {holder.hex()} has ended, which has its order key")
+                raise InvariantViolation(
+                    f"{location} started before {holder.hex()} finished, which has the same order key"
+                )
         if spec.rate_key is not None:
             key, text = spec.rate_key
             rate = parse_rate("rate", text)
@@ -97,10 +102,12 @@ class KeyLimitChecker:
             for count, (since_ms, _) in enumerate(reversed(starts), 1):
                 if count > rate.burst + (now_ms - since_ms) * rate.starts / rate.per_ms:
                     raise InvariantViolation(
-                        f"{where} is number {count} with key {key!r} in {now_ms - since_ms} ms, at {rate}"
+                        f"{location} is start number {count} with rate key {key!r} in {now_ms - since_ms} ms, "
+                        f"which exceeds {rate}"
                     )
 
     def _stop(self, spec: Spec, kind: EventKind) -> None:
+        """Free the task's slot when its lease ends. A released attempt does not count against the rate limit."""
         if spec.concurrency_key is not None:
             self._running[spec.queue, spec.concurrency_key[0]].discard(spec.id)
         if (
@@ -111,15 +118,15 @@ class KeyLimitChecker:
             del self._order_key_holders[spec.queue, spec.order_key]
         if kind is EventKind.RELEASED and spec.rate_key is not None:
             starts = self._starts[spec.queue, spec.rate_key[0]]
-            last = next((at for at in reversed(range(len(starts))) if starts[at][1] == spec.id), None)
+            last = next((position for position in reversed(range(len(starts))) if starts[position][1] == spec.id), None)
             if last is not None:
                 del starts[last]
 
 
 def find_leftover_limits(txn: ReadTxn) -> list[str]:
-    """What stands in a line or has a slot, although all tasks have ended."""
-    found = [
-        f"key {key!r}"
+    """Describe each key that still has waiting tasks or used slots. Call this after all tasks have finished."""
+    leftovers = [
+        f"key {key!r} remains after all tasks have finished"
         for prefix in keys.KEY_LIMIT_PREFIXES
         for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 10)
     ]
@@ -127,5 +134,5 @@ def find_leftover_limits(txn: ReadTxn) -> list[str]:
     for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1_000):
         limit = key_limits.read_limit(txn, key[len(prefix) :])
         if limit.running:
-            found.append(f"limit {key!r} counts {limit.running} that run")
-    return found
+            leftovers.append(f"limit {key!r} still counts {limit.running} running tasks")
+    return leftovers

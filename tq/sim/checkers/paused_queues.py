@@ -1,10 +1,11 @@
-"""The rule ``paused``: nothing is granted from a paused queue.
+"""The ``paused`` rule: no task is granted from a paused queue.
 
-When a pause or a resumption took place is known within bounds. It was *behind* all that had been answered to anybody
-before it was asked for, and *at or before* the index of its answer (a repeated operation is answered later than it was
-done); without an answer, maybe never. A queue is paused for certain from the highest index at which the pause was done,
-to the lowest at which a resumption may have been: one that is certain to stand before the pause does not count. Grants
-of the very entry that paused it may stand before it.
+The log position of a pause or resume is only known within bounds. It comes *after* every index that any client had
+received before the request was sent. It comes *at or before* the index in its response, because a repeated operation
+receives a later index than the one at which it took effect. Without a response, it may never have happened.
+
+A queue is certainly paused from the latest possible index of the pause to the earliest possible index of a resume. A
+resume that certainly preceded the pause is ignored. Grants in the same entry as the pause may precede it.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from tq.sim.checkers.history_records import History, PauseChange, SeenIndex
 from tq.sim.checkers.tasks import TaskHistory, Violation
 
 Span = tuple[int, float, PauseChange]
-"""Paused for certain behind the first index, and up to the second, by this one."""
+"""An index range (exclusive start, inclusive end) in which a queue was certainly paused, and the pause request."""
 
 
 def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each grant made while its queue was certainly paused."""
     if not any(setting.paused for setting in history.settings):
         return
     spans = _find_paused_spans(history)
@@ -35,31 +37,33 @@ def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
                         yield Violation(
                             "paused",
                             id,
-                            f"granted in entry {index} from {queue!r}, paused by {pause.by} at {low} or before",
+                            f"the task was granted at index {index} from {queue!r}, which {pause.by} had paused by "
+                            f"index {low}",
                         )
 
 
 def _find_paused_spans(history: History) -> defaultdict[str, list[Span]]:
-    answered = _IndexTimeline(history.seen)
+    """Return, for each queue, the index ranges in which it was certainly paused."""
+    timeline = _IndexTimeline(history.seen)
     spans: defaultdict[str, list[Span]] = defaultdict(list)
     for pause in history.settings:
         if not pause.paused or pause.index is None:
             continue
-        begun = answered.highest_before(pause.start)
+        index_before = timeline.highest_before(pause.start)
         until = inf
         for other in history.settings:
-            if other.queue == pause.queue and not other.paused and (other.index is None or other.index > begun):
-                until = min(until, answered.highest_before(other.start))
+            if other.queue == pause.queue and not other.paused and (other.index is None or other.index > index_before):
+                until = min(until, timeline.highest_before(other.start))
         if until > pause.index:
             spans[pause.queue].append((pause.index, until, pause))
     return spans
 
 
 class _IndexTimeline:
-    """The highest index that anybody had been told at some time."""
+    """The highest log index that any client had received, as a function of time."""
 
     def __init__(self, seen: list[SeenIndex]) -> None:
-        ordered = sorted((one.end, one.index) for one in seen)
+        ordered = sorted((response.end, response.index) for response in seen)
         self._ends = [end for end, _ in ordered]
         self._highest = [0]
         for _, index in ordered:

@@ -1,5 +1,4 @@
-"""Nobody gets a thing done without the right to it: what the log has of those who may do
-less than they try (``sim/workload/api_keys.py``)."""
+"""Checks that the log has no command from a client that lacked permission for it (see ``workload/api_keys.py``)."""
 
 from __future__ import annotations
 
@@ -18,24 +17,32 @@ RESTRICTED_CLIENTS = (REVOKED_CLIENT, READ_ONLY_CLIENT)
 
 
 def check_permissions(entries: Iterable[Entry]) -> Iterator[Violation]:
-    """Submissions of one that may only look; those of the other behind the end of
-    its key; and what neither may ever do."""
-    ended = {READ_ONLY_CLIENT}
+    """Yield a violation for each command that a restricted client should not have been able to commit.
+
+    These are submissions with a read-only or revoked key, and queue changes by either client.
+    """
+    forbidden = {READ_ONLY_CLIENT}
     for entry in entries:
-        for command, by in _iter_commands(entry):
+        for command, requester in _iter_commands(entry):
             if isinstance(command, c.KeyRevoke):
-                ended.add(command.key)
-            elif isinstance(command, c.QueueSet) and by in RESTRICTED_CLIENTS:
-                yield Violation("rights", "", f"{by} has set a queue by entry {entry.index}")
+                forbidden.add(command.key)
+            elif isinstance(command, c.QueueSet) and requester in RESTRICTED_CLIENTS:
+                yield Violation(
+                    "rights", "", f"{requester} changed queue settings without permission in entry {entry.index}"
+                )
             elif isinstance(command, c.Submit):
                 for task in map(parse, command.specs):
-                    who = task.payload.partition(b"-")[0].decode()
-                    if who in ended:
-                        yield Violation("rights", task.id.hex(), f"{who} has submitted it by entry {entry.index}")
+                    submitter = task.payload.partition(b"-")[0].decode()
+                    if submitter in forbidden:
+                        yield Violation(
+                            "rights",
+                            task.id.hex(),
+                            f"{submitter} submitted the task without permission in entry {entry.index}",
+                        )
 
 
 def _iter_commands(entry: Entry) -> Iterator[tuple[c.Command | TqError, str]]:
-    """With who wanted it, where that is written down."""
+    """Yield each command in an entry with its requester, which is empty unless the command is audited."""
     if entry.data:
         format_, _time_ms, arrays = cbor.loads_entry(entry.data)
         for array in arrays:

@@ -1,10 +1,10 @@
-"""What settings of queues promise, judged by the log: the events of each entry, in their order.
+"""Checks queue settings against the events of each log entry, in log order.
 
-    paused      no grant from a queue between its pause and its resumption
-    full        no task is created in a queue that has its max_length, or more
-    crowded     no task starts in a queue of which as many run as its concurrency says, or more
+- No task is granted from a paused queue.
+- No task is created in a queue that has reached its ``max_length``.
+- No task starts in a queue that has reached its ``concurrency``.
 
-It knows the events only: a set of the tasks that wait is kept beside, and is not what the machine counts.
+The checker tracks queued and running tasks from events alone, independently of the state machine's counters.
 """
 
 from __future__ import annotations
@@ -25,15 +25,16 @@ DEQUEUE_EVENTS = (
 
 
 class QueueChecker:
-    """
+    """A checker for pauses, length limits and concurrency limits.
+
     Attributes:
-        seen: how often each thing was judged or happened, so that a run can tell that it had something to judge.
+        seen: How often each setting was changed or checked, so that a test can assert that the run exercised it.
     """
 
     def __init__(self) -> None:
         self.seen: Counter[str] = Counter()
         self._index = 0
-        self._paused: dict[str, str] = {}  # queue -> by whom
+        self._paused: dict[str, str] = {}  # Queue name -> who paused it
         self._max_lengths: dict[str, int] = {}
         self._queued_tasks: dict[bytes, str] = {}  # task -> queue
         self._lengths: Counter[str] = Counter()
@@ -42,16 +43,17 @@ class QueueChecker:
         self._running: Counter[str] = Counter()
 
     def watch(self, broker: Broker) -> None:
-        """Look at all that ``broker`` applies, each entry once, whoever applies it first."""
+        """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: ApplyResult) -> None:
+        def on_applied(applied: ApplyResult) -> None:
             self.check_entry(applied, broker.replica.applier.machine.queue_name)
             apply(applied)
 
-        broker.replica.events.on_applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
     def check_entry(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
+        """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
         if applied.index <= self._index:
             return
         self._index = applied.index
@@ -70,43 +72,48 @@ class QueueChecker:
     def _on_settings(self, queue: str, changes: dict[str, int | None]) -> None:
         if "max_length" in changes:
             self._max_lengths.pop(queue, None)
-            if (most := changes["max_length"]) is not None:
-                self._max_lengths[queue] = most
+            if (limit := changes["max_length"]) is not None:
+                self._max_lengths[queue] = limit
                 self.seen["bounds"] += 1
         if "concurrency" in changes:
             self._concurrency.pop(queue, None)
-            if (most := changes["concurrency"]) is not None:
-                self._concurrency[queue] = most
+            if (limit := changes["concurrency"]) is not None:
+                self._concurrency[queue] = limit
 
     def _on_task_event(self, kind: EventKind, id: bytes, queue: str, fence: int) -> None:
-        where = f"entry {self._index}: task {id.hex()}"
+        """Check a task event against its queue's settings, and update the queued and running counts."""
+        location = f"entry {self._index}: task {id.hex()}"
         if kind is EventKind.STARTED and queue in self._paused:
             raise InvariantViolation(
-                f"{where} was granted under {fence} from {queue!r}, which {self._paused[queue]} has paused"
+                f"{location} was granted with fence {fence} from {queue!r}, which {self._paused[queue]} has paused"
             )
         if kind is EventKind.CREATED and queue in self._max_lengths:
             self.seen["created under a bound"] += 1
             if self._lengths[queue] >= self._max_lengths[queue]:
                 raise InvariantViolation(
-                    f"{where} was taken into {queue!r}, which has {self._lengths[queue]} of {self._max_lengths[queue]}"
+                    f"{location} was accepted into the full queue {queue!r}, which has {self._lengths[queue]} of "
+                    f"{self._max_lengths[queue]} tasks"
                 )
         if kind is EventKind.STARTED:
-            self._on_start(where, id, queue)
-        is_over = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
-        self._running[queue] -= is_over
-        is_asleep = is_over and kind is EventKind.WAITING  # it takes no room
-        if kind in ENQUEUE_EVENTS and id not in self._queued_tasks and not is_asleep:
+            self._on_start(location, id, queue)
+        has_lease_ended = kind in LEASE_END_EVENTS and self._running_tasks.pop(id, None) is not None
+        self._running[queue] -= has_lease_ended
+        is_suspended = (
+            has_lease_ended and kind is EventKind.WAITING
+        )  # A suspended task does not count towards max_length.
+        if kind in ENQUEUE_EVENTS and id not in self._queued_tasks and not is_suspended:
             self._queued_tasks[id] = queue
             self._lengths[queue] += 1
         elif kind in DEQUEUE_EVENTS and self._queued_tasks.pop(id, None) is not None:
             self._lengths[queue] -= 1
 
-    def _on_start(self, where: str, id: bytes, queue: str) -> None:
+    def _on_start(self, location: str, id: bytes, queue: str) -> None:
         if queue in self._concurrency:
             self.seen["started under a bound"] += 1
             if self._running[queue] >= self._concurrency[queue]:
                 raise InvariantViolation(
-                    f"{where} started in {queue!r}, of which {self._running[queue]} of {self._concurrency[queue]} run"
+                    f"{location} started in {queue!r} with {self._running[queue]} of {self._concurrency[queue]} "
+                    "slots already in use"
                 )
         self._running_tasks[id] = queue
         self._running[queue] += 1

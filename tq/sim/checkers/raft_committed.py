@@ -1,4 +1,4 @@
-"""What was committed anywhere is the same everywhere, is never lost, and every later leader has it."""
+"""Checks that committed entries are identical on all nodes, are never lost, and exist on every later leader."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from tq.sim.checkers.violation import InvariantViolation
 
 
 class CommitChecker:
-    """
+    """A checker for Raft's state machine safety and leader completeness properties.
+
     Attributes:
-        entries: by index, as first handed out.
-        last_index: of them.
+        entries: The committed entries by index, as first delivered by any node.
+        last_index: The highest index in ``entries``.
     """
 
     def __init__(self) -> None:
@@ -21,33 +22,39 @@ class CommitChecker:
         self.last_index = 0
 
     def record_commit(self, node_id: str, entry: Entry) -> bool:
-        """Returns whether it is the first to be handed out of its index."""
-        known = self.entries.get(entry.index)
-        if known is None:
+        """Check an entry that a node delivered as committed. Returns whether it is the first delivery of that index."""
+        existing = self.entries.get(entry.index)
+        if existing is None:
             if entry.index != self.last_index + 1:
-                raise InvariantViolation(f"{node_id} handed out {entry}, but {self.last_index + 1} never was")
+                raise InvariantViolation(
+                    f"{node_id} committed {entry}, but entry {self.last_index + 1} was never committed"
+                )
             self.entries[entry.index] = entry
             self.last_index = entry.index
             return True
-        if known != entry:
-            raise InvariantViolation(f"{node_id} handed out {entry}, before that it was {known}")
+        if existing != entry:
+            raise InvariantViolation(f"{node_id} committed {entry}, which conflicts with the committed {existing}")
         return False
 
     def check_new_leader(self, node_id: str, term: int, journal: Journal) -> None:
-        """Leader completeness. By log matching it is enough to look at the last. Who was elected before that was
-        committed, and is seen late (it was paused), need not have it."""
+        """Check that a new leader has all committed entries.
+
+        By the log matching property, checking the last one is sufficient. A leader that was elected before that entry
+        was committed and is observed late (because it was paused) does not need to have it.
+        """
         last = self.entries.get(self.last_index)
         if last is None or last.term > term or self.last_index < journal.base_index:
             return
         if last.index > journal.last_index or journal.term_at(last.index) != last.term:
             raise InvariantViolation(
-                f"{node_id} leads term {term} without entry {last.index} of term {last.term}, which is committed"
+                f"{node_id} became the leader of term {term} without entry {last.index} of term {last.term}, which "
+                "is committed"
             )
 
     def check_quorum(self, entry: Entry, holders: Iterable[str], voters: int) -> None:
-        """``holders``: on whose platter the entry is when it is handed out first."""
+        """Check that a quorum had synced an entry when it was first delivered. ``holders`` are the nodes that had."""
         names = sorted(holders)
         if len(names) <= voters // 2:
             raise InvariantViolation(
-                f"entry {entry.index} of term {entry.term} is handed out, but only {names} have it synced"
+                f"entry {entry.index} of term {entry.term} was committed without a quorum: only {names} have synced it"
             )

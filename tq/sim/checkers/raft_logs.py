@@ -1,4 +1,4 @@
-"""Log matching: entries of the same index and term are the same, and so is everything before them, on all nodes."""
+"""Checks Raft's log matching property: logs that share an index and term are identical up to that entry."""
 
 from __future__ import annotations
 
@@ -8,39 +8,44 @@ from tq.sim.checkers.violation import InvariantViolation
 
 
 class LogMatchingChecker:
-    """Each entry is looked at once a node. (index, term) determines the payload and the term of the entry before; from
-    that, all before it follows.
+    """A checker that inspects each entry once per node.
+
+    It checks that (index, term) determines the payload and the previous entry's term. The rest follows by induction.
 
     Attributes:
-        lists: (index, term) of the entries that have a list of members.
+        membership_entries: The (index, term) of each entry that contains a membership list.
     """
 
     def __init__(self) -> None:
         self.membership_entries: set[tuple[int, int]] = set()
         self._entries: dict[tuple[int, int], tuple[int, bytes]] = {}
-        self._terms: dict[str, dict[int, int]] = {}  # node, index, term: what was looked at
+        self._terms: dict[str, dict[int, int]] = {}  # Node -> index -> term, for checked entries
 
     def check_log(self, node_id: str, journal: Journal) -> None:
+        """Check the entries in a node's journal that are new or were replaced since the last call."""
         terms = self._terms.setdefault(node_id, {})
         index = journal.last_index
         if terms.get(index) == journal.last_term:
             return
         while index > journal.base_index and terms.get(index) != journal.term_at(index):
             index -= 1
-        for news in range(index + 1, journal.last_index + 1):
-            term, payload = journal.term_at(news), journal.read_payload(news)
-            fact = (journal.term_at(news - 1), payload)
-            known = self._entries.setdefault((news, term), fact)
-            if known != fact:
+        for new_index in range(index + 1, journal.last_index + 1):
+            term, payload = journal.term_at(new_index), journal.read_payload(new_index)
+            actual = (journal.term_at(new_index - 1), payload)
+            expected = self._entries.setdefault((new_index, term), actual)
+            if expected != actual:
                 raise InvariantViolation(
-                    f"{node_id}: entry {news} of term {term} is {fact}, elsewhere {known} (term before, payload)"
+                    f"{node_id}: entry {new_index} of term {term} has (previous term, payload) {actual}, but "
+                    f"another log has {expected}"
                 )
-            if term < fact[0]:
-                raise InvariantViolation(f"{node_id}: entry {news} of term {term} follows one of term {fact[0]}")
+            if term < actual[0]:
+                raise InvariantViolation(
+                    f"{node_id}: entry {new_index} of term {term} follows an entry of the higher term {actual[0]}"
+                )
             if is_membership_entry(payload):
-                self.membership_entries.add((news, term))
-            terms[news] = term
+                self.membership_entries.add((new_index, term))
+            terms[new_index] = term
 
     def forget(self, node_id: str) -> None:
-        """It starts anew: look at all of it again."""
+        """Recheck the node's whole log next time, after a restart or a snapshot installation."""
         self._terms.pop(node_id, None)

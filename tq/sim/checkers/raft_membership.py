@@ -1,4 +1,4 @@
-"""The list of members that counts at a node is the last that its log has, and each follows from the one before."""
+"""Checks that each node uses the last membership list in its log, and that every membership change is safe."""
 
 from __future__ import annotations
 
@@ -10,33 +10,35 @@ from tq.sim.checkers.violation import InvariantViolation
 
 
 class MembershipChecker:
-    """Looks after ``logs`` did, which finds the lists. One may be known before the log is there, if it is committed:
-    with a snapshot."""
+    """A checker for membership changes. Run it after ``LogMatchingChecker``, which finds the membership entries.
+
+    A node can learn a committed membership list from a snapshot before it has the log entry.
+    """
 
     def __init__(self, logs: LogMatchingChecker, committed: CommitChecker) -> None:
         self._logs = logs
         self._committed = committed
-        self._seen: dict[str, tuple[int, ...]] = {}  # by node
+        self._seen: dict[str, tuple[int, ...]] = {}  # The last checked log state of each node
         self._checked: set[tuple[int, int]] = set()
 
     def check_log(self, node_id: str, journal: Journal, *, leads_term: int, committed_index: int) -> None:
-        """leads_term: 0: it does not lead."""
+        """Check a node's active membership list and any new changes. ``leads_term`` is 0 if it is not the leader."""
         current = journal.membership.current
         index = 0 if current is None else current.index
-        seen = (index, journal.base_index, journal.last_index, journal.last_term)
-        if self._seen.get(node_id) == seen:
+        log_state = (index, journal.base_index, journal.last_index, journal.last_term)
+        if self._seen.get(node_id) == log_state:
             return
-        self._seen[node_id] = seen
-        here = [at for at in self._logs.membership_entries if self._is_in_log(journal, *at)]
-        last_index = max(here, default=(0, 0))[0]
+        self._seen[node_id] = log_state
+        in_log = [position for position in self._logs.membership_entries if self._is_in_log(journal, *position)]
+        last_index = max(in_log, default=(0, 0))[0]
         if index != last_index and not (index > last_index and self._is_committed(index)):
             raise InvariantViolation(
-                f"{node_id} goes by the list of members of entry {index}, but its log has entry {last_index}"
+                f"{node_id} uses the membership from entry {index}, but the last one in its log is entry {last_index}"
             )
-        for at in here:
-            if at not in self._checked and at[0] > journal.base_index:
-                self._checked.add(at)
-                self._check_change(journal, at[0], committed_index if at[1] == leads_term else None)
+        for position in in_log:
+            if position not in self._checked and position[0] > journal.base_index:
+                self._checked.add(position)
+                self._check_change(journal, position[0], committed_index if position[1] == leads_term else None)
 
     def _is_in_log(self, journal: Journal, index: int, term: int) -> bool:
         if index <= journal.base_index:
@@ -48,30 +50,42 @@ class MembershipChecker:
         return entry is not None and (index, entry.term) in self._logs.membership_entries
 
     def _check_change(self, journal: Journal, index: int, committed_index: int | None) -> None:
-        """committed_index: of the leader that wrote it, if it is that one's log."""
-        before, now = journal.membership.at(index - 1), journal.membership.at(index)
-        if before is None or now is None or (before.voters, before.records) == (now.voters, now.records):
+        """Check that the membership entry at ``index`` is a safe change from the previous list.
+
+        ``committed_index`` is the commit index of the leader that wrote the entry, or None if this is not its log.
+        """
+        before, after = journal.membership.at(index - 1), journal.membership.at(index)
+        if before is None or after is None or (before.voters, before.records) == (after.voters, after.records):
             return
         if committed_index is not None and before.index > committed_index:
             raise InvariantViolation(
-                f"entry {index} has a list of members, and that of entry {before.index} is not committed"
+                f"entry {index} changes the membership before the change in entry {before.index} is committed"
             )
-        grows = len(before.voters) == 1 and len(now.voters) == 3 and before.voters[0] in now.voters
-        if len(set(before.voters) ^ set(now.voters)) > 1 and not grows:
-            raise InvariantViolation(f"entry {index} makes {now.voters} vote, and before it did {before.voters}")
-        gone = [before.records.get(id) for id in before.voters if id not in now.voters]
-        if len(now.voters) == 1 and any(seat is not None and seat.state is MemberState.LEAVING for seat in gone):
-            raise InvariantViolation(f"entry {index} leaves {now.voters[0]} to vote alone, of {before.voters}")
-        moved = _find_moved_members(before, now)
-        if moved and _roles(before) != _roles(now):
-            raise InvariantViolation(f"entry {index} says who votes, and that {moved} listen elsewhere than before")
+        grows = len(before.voters) == 1 and len(after.voters) == 3 and before.voters[0] in after.voters
+        if len(set(before.voters) ^ set(after.voters)) > 1 and not grows:
+            raise InvariantViolation(
+                f"entry {index} changes more than one voter, from {before.voters} to {after.voters}"
+            )
+        removed = [before.records.get(id) for id in before.voters if id not in after.voters]
+        if len(after.voters) == 1 and any(
+            record is not None and record.state is MemberState.LEAVING for record in removed
+        ):
+            raise InvariantViolation(
+                f"entry {index} shrinks the voters {before.voters} to the single voter {after.voters[0]}"
+            )
+        moved = _find_moved_members(before, after)
+        if moved and _roles(before) != _roles(after):
+            raise InvariantViolation(f"entry {index} changes both the members' roles and the addresses of {moved}")
 
 
-def _find_moved_members(before: MembershipList, now: MembershipList) -> list[str]:
-    """Who had addresses, and has others or none."""
-    both = [(id, seat, now.records[id]) for id, seat in before.records.items() if id in now.records]
-    return [id for id, old, new in both if old.addresses and old.addresses != new.addresses]
+def _find_moved_members(before: MembershipList, after: MembershipList) -> list[str]:
+    """Return the members that had addresses before, and have different addresses or none afterwards."""
+    common = [(id, record, after.records[id]) for id, record in before.records.items() if id in after.records]
+    return [id for id, old, new in common if old.addresses and old.addresses != new.addresses]
 
 
-def _roles(voters: MembershipList) -> list[tuple[str, bytes, MemberState, bool]]:
-    return sorted((id, seat.incarnation, seat.state, id in voters.voters) for id, seat in voters.records.items())
+def _roles(membership: MembershipList) -> list[tuple[str, bytes, MemberState, bool]]:
+    """Return each member's ID, incarnation, state and voting status, which is everything except its addresses."""
+    return sorted(
+        (id, record.incarnation, record.state, id in membership.voters) for id, record in membership.records.items()
+    )

@@ -1,4 +1,4 @@
-"""The rule ``read``: what is read is the state at the index the answer names, and time does not run backwards."""
+"""The ``read`` rule: a read returns the state at the index in its response, and indexes never decrease."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from tq.sim.checkers.tasks import FINISHED, TaskHistory, Violation
 
 
 def check_reads(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each stale or inconsistent read."""
     yield from _check_monotonic_reads(history)
     yield from _check_linearizable_reads(history)
     for key, task in tasks.items():
@@ -21,38 +22,61 @@ def check_reads(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vio
 
 
 def _check_read(read: Read, task: TaskHistory) -> Iterator[Violation]:
-    """Each read shows what was answered at or before its index."""
+    """Check that a read reflects every change acknowledged at or before its index."""
     if read.index < read.min_index:
-        yield Violation("read", read.id, f"answered at {read.index}, asked for {read.min_index}")
+        yield Violation(
+            "read", read.id, f"a read was served at index {read.index}, below its min_index {read.min_index}"
+        )
     if read.state is None:
-        known = [s for s in task.submits if s.is_accepted and s.index is not None and s.index <= read.index]
-        if known and not task.may_have_had("purge"):
-            yield Violation("read", read.id, f"not found at {read.index}, accepted at {known[0].index}")
+        accepted = [s for s in task.submits if s.is_accepted and s.index is not None and s.index <= read.index]
+        if accepted and not task.may_have_had("purge"):
+            yield Violation(
+                "read",
+                read.id,
+                f"the task was not found at index {read.index}, but was accepted at index {accepted[0].index}",
+            )
         return
     for grant in task.grants:
         if grant.index is not None and grant.index <= read.index and read.fence < grant.fence:
-            yield Violation("read", read.id, f"fence {read.fence} at {read.index}, granted {grant.fence} before")
+            yield Violation(
+                "read",
+                read.id,
+                f"a read at index {read.index} shows fence {read.fence}, but fence {grant.fence} was already granted",
+            )
     for report in task.reports:
         applied = report.outcome == "complete" and report.answer in ("applied", "already")
         if applied and report.index is not None and report.index <= read.index and read.state != "completed":
-            yield Violation("read", read.id, f"{read.state} at {read.index}, completed at {report.index}")
+            yield Violation(
+                "read",
+                read.id,
+                f"a read at index {read.index} shows {read.state}, but the task completed at index {report.index}",
+            )
 
 
 def _check_one_state_per_index(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Whoever asks, and whichever node answers: at one index a task has one state, and its fence never falls."""
-    shown = sorted((read.index, read.fence, read.state) for read in task.reads if read.state is not None)
-    for (index, fence, state), (next_index, next_fence, next_state) in itertools.pairwise(shown):
+    """Check that all reads of a task at one index agree, and that its fencing token never decreases."""
+    observed = sorted((read.index, read.fence, read.state) for read in task.reads if read.state is not None)
+    for (index, fence, state), (next_index, next_fence, next_state) in itertools.pairwise(observed):
         if index == next_index and (fence, state) != (next_fence, next_state):
-            yield Violation("read", id, f"at index {index} {state} under {fence}, and {next_state} under {next_fence}")
+            yield Violation(
+                "read",
+                id,
+                f"reads at index {index} disagree: {state} with fence {fence}, and {next_state} with fence "
+                f"{next_fence}",
+            )
     by_time = sorted((read.index, read.fence) for read in task.reads if read.state is not None)
     for (index, fence), (next_index, next_fence) in itertools.pairwise(by_time):
         if next_fence < fence:
-            yield Violation("read", id, f"fence {fence} at {index}, and {next_fence} at {next_index}")
+            yield Violation(
+                "read", id, f"the fence decreased from {fence} at index {index} to {next_fence} at index {next_index}"
+            )
 
 
 def _check_final_states_persist(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """An end that was shown is the end, unless somebody asked for a retry, which takes along what was skipped; a
-    completed task has no other, under no other fence."""
+    """Check that a final state does not change after a client has seen it.
+
+    A manual retry may change any final state except ``completed``. Retrying a dependency also revives skipped tasks.
+    """
     ends = [(read.index, read.state, read.fence) for read in task.reads if read.state in FINISHED]
     for change in task.changes:
         if change.verb == "cancel" and change.state in FINISHED and change.index is not None:
@@ -62,13 +86,18 @@ def _check_final_states_persist(id: str, task: TaskHistory) -> Iterator[Violatio
     for index, end, fence in ends:
         if end == "skipped" or (is_retried and end != "completed"):
             continue
-        other = [read for read in task.reads if read.index >= index and _differs(read.state, read.fence, end, fence)]
-        if other:
-            shown = f"{other[0].state} under {other[0].fence} at {other[0].index}"
-            yield Violation("read", id, f"{end} under {fence} at {index}, and {shown}")
+        differing = [
+            read for read in task.reads if read.index >= index and _differs(read.state, read.fence, end, fence)
+        ]
+        if differing:
+            observed = f"{differing[0].state} with fence {differing[0].fence} at index {differing[0].index}"
+            yield Violation("read", id, f"the task was {end} with fence {fence} at index {index}, but then {observed}")
         elif final is not None and _differs(final.state, final.fence, end, fence):
             yield Violation(
-                "outcome", id, f"{end} under {fence} at {index}, and at the end {final.state} {final.fence}"
+                "outcome",
+                id,
+                f"the task was {end} with fence {fence} at index {index}, but is {final.state} with fence "
+                f"{final.fence} at the end",
             )
         else:
             continue
@@ -76,37 +105,44 @@ def _check_final_states_persist(id: str, task: TaskHistory) -> Iterator[Violatio
 
 
 def _differs(state: str | None, fence: int, end: str | None, end_fence: int) -> bool:
-    """Not that end, or that of another attempt; where the fence of the end was not shown, it is 0."""
+    """Return whether a state or fencing token contradicts a final state. ``end_fence`` is 0 if it is unknown."""
     return state is not None and (state != end or (fence != end_fence and end_fence != 0))
 
 
 def _check_monotonic_reads(history: History) -> Iterator[Violation]:
-    """What a writer is answered is never behind what it had been answered before it asked."""
+    """Check that no response has a lower index than its writer had received before sending the request."""
     by_writer: defaultdict[str, list[tuple[int, int, int]]] = defaultdict(list)
     for seen in history.seen:
         by_writer[seen.by].append((seen.start, seen.end, seen.index))
-    for by, answers in by_writer.items():
+    for writer, answers in by_writer.items():
         ends = [(end, index) for _start, end, index in answers]
         for index, highest in _find_stale(ends, ((start, index) for start, _end, index in answers)):
-            yield Violation("read", by, f"answered at index {index}, had seen {highest}")
+            yield Violation(
+                "read", writer, f"the client received a response at index {index} after it had seen index {highest}"
+            )
 
 
 def _check_linearizable_reads(history: History) -> Iterator[Violation]:
-    """A linearizable read is not behind what anybody had been answered before it was asked.
+    """Check that no linearizable read has a lower index than any client had received before it was sent.
 
-    "No such task" names no index: what stands there is what its asker knew.
+    A "not found" response has no index, so such reads are ignored. Their recorded index is only the client's own.
     """
     ends = [(seen.end, seen.index) for seen in history.seen]
     linear = {(read.start, read.index) for read in history.reads if read.linear and read.state is not None}
     for index, highest in _find_stale(ends, linear):
-        yield Violation("read", "", f"a linearizable read was answered at {index}, after somebody had seen {highest}")
+        yield Violation(
+            "read", "", f"a linearizable read was served at index {index} after a client had seen index {highest}"
+        )
 
 
-def _find_stale(ends: Iterable[tuple[int, int]], asked: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """(index, highest) for each (start, index) that is below the highest index of those that ended before start."""
+def _find_stale(ends: Iterable[tuple[int, int]], requests: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yield (index, highest) for each request whose index is below the highest index received before it started.
+
+    ``ends`` contains (end time, index) pairs, and ``requests`` contains (start time, index) pairs.
+    """
     ordered = sorted(ends)
     done, highest = 0, 0
-    for start, index in sorted(asked):
+    for start, index in sorted(requests):
         while done < len(ordered) and ordered[done][0] < start:
             highest = max(highest, ordered[done][1])
             done += 1

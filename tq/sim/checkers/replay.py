@@ -1,5 +1,4 @@
-"""What was read is what the log says: all committed entries are applied once more, by a machine of its own, and each
-read is compared with the state at the index that its answer named."""
+"""Checks reads and state digests by replaying all committed entries on a separate state machine."""
 
 from __future__ import annotations
 
@@ -21,10 +20,13 @@ StateAndFence = tuple[str | None, int]
 def check_replay(
     entries: Iterable[Entry], settings: Settings, reads: Iterable[Read], digests: dict[int, bytes]
 ) -> Iterator[Violation]:
-    """``digests``: of nodes, by index."""
+    """Replay ``entries``, and compare each read and digest with the state at its index.
+
+    ``digests`` contains the nodes' state digests by log index.
+    """
     by_index: defaultdict[int, list[Read]] = defaultdict(list)
     for read in reads:
-        if read.state is not None:  # "no such task" names no index
+        if read.state is not None:  # A "not found" response has no index.
             by_index[read.index].append(read)
     store = MemoryStore()
     machine = StateMachine(store.txn, settings)
@@ -32,19 +34,23 @@ def check_replay(
         if entry.data:
             machine.apply(entry.index, entry.data)
         for read in by_index.pop(entry.index, ()):
-            told = _read_task(store, bytes.fromhex(read.id))
-            if told != (read.state, read.fence):
+            replayed = _read_task(store, bytes.fromhex(read.id))
+            if replayed != (read.state, read.fence):
                 yield Violation(
-                    "read", read.id, f"shown as {read.state} under {read.fence} at {read.index}; it was {told}"
+                    "read",
+                    read.id,
+                    f"a read at index {read.index} shows {read.state} with fence {read.fence}, but replaying the "
+                    f"log gives {replayed}",
                 )
         digest = digests.get(entry.index)
         if digest is not None and digest != state_digest(store.txn):
-            yield Violation("state", "", f"nodes have another state after entry {entry.index} than the log makes")
+            yield Violation("state", "", f"the nodes' state after entry {entry.index} differs from a replay of the log")
     for index in by_index:
-        yield Violation("read", by_index[index][0].id, f"answered at {index}, which was never committed")
+        yield Violation("read", by_index[index][0].id, f"a read was served at index {index}, which was never committed")
 
 
 def _read_task(store: MemoryStore, id: bytes) -> StateAndFence:
+    """Return a task's state and fencing token, or (None, 0) if the task does not exist."""
     try:
         task = queries.get_task(store.txn, id, 0)
     except NotFound:

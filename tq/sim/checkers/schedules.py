@@ -1,6 +1,6 @@
-"""What schedules promise, judged by the log: each time of a schedule has one task, in order, and none is left out.
+"""Checks that a schedule creates exactly one task for each scheduled time, in order.
 
-For schedules that go every so many milliseconds, and whose runs may overlap.
+The checker supports schedules that have a fixed interval and allow overlapping runs.
 """
 
 from __future__ import annotations
@@ -18,48 +18,52 @@ _MARK = CRON_TIME_HEADER.encode()
 
 
 class ScheduleChecker:
-    """
+    """A checker for the tasks that schedules create.
+
     Attributes:
-        last_ms: by name, for which time it ran last.
-        runs: how many there were.
+        last_ms: The scheduled time of each schedule's latest run, by schedule name.
+        runs: The total number of runs.
     """
 
-    def __init__(self, period_ms: int, ran: Callable[[bytes], None]) -> None:
-        """ran: is told of each task."""
+    def __init__(self, period_ms: int, on_task: Callable[[bytes], None]) -> None:
+        """Create a checker that calls ``on_task`` with the ID of each task that a schedule creates."""
         self.last_ms: dict[str, int] = {}
         self.runs = 0
         self._period_ms = period_ms
-        self._on_task = ran
+        self._on_task = on_task
         self._index = 0
 
     def watch(self, broker: Broker) -> None:
-        """Look at all that ``broker`` applies, each entry once, whoever applies it first."""
+        """Check the entries that ``broker`` applies. Each entry is checked once, on the first node that applies it."""
         apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: ApplyResult) -> None:
+        def on_applied(applied: ApplyResult) -> None:
             self.check_entry(applied, lambda id: broker.replica.applier.txn.get(Table.SPECS, id) or b"")
             apply(applied)
 
-        broker.replica.events.on_applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = on_applied  # type: ignore[method-assign]
 
-    def check_entry(self, applied: ApplyResult, raw_of: Callable[[bytes], bytes]) -> None:
+    def check_entry(self, applied: ApplyResult, get_raw_spec: Callable[[bytes], bytes]) -> None:
+        """Check one entry's events, unless the entry was already checked. Raises ``InvariantViolation``."""
         if applied.index <= self._index:
             return
         self._index = applied.index
         for kind, id, *_ in applied.events:
-            if kind == EventKind.CREATED and _MARK in (raw := raw_of(id)):
+            if kind == EventKind.CREATED and _MARK in (raw := get_raw_spec(id)):
                 headers = dict(parse(raw).headers)
                 if RUN_AGAIN_HEADER in headers:
-                    continue  # somebody has asked for that
+                    continue  # A manual rerun copies the schedule's headers.
                 self._check_run(headers[CRON_HEADER], int(headers[CRON_TIME_HEADER]), applied)
                 self._on_task(id)
 
     def _check_run(self, name: str, time_ms: int, applied: ApplyResult) -> None:
         last_ms = self.last_ms.get(name)
-        where = f"entry {applied.index}: schedule {name!r} runs for {time_ms}"
+        location = f"entry {applied.index}: schedule {name!r} ran for time {time_ms}"
         if time_ms > applied.time_ms:
-            raise InvariantViolation(f"{where}, at {applied.time_ms}")
+            raise InvariantViolation(f"{location}, but the log time is only {applied.time_ms}")
         if last_ms is not None and time_ms != last_ms + self._period_ms:
-            raise InvariantViolation(f"{where}, and ran for {last_ms} before: each {self._period_ms} ms there is one")
+            raise InvariantViolation(
+                f"{location}, but its previous run was for {last_ms} and its interval is {self._period_ms} ms"
+            )
         self.last_ms[name] = time_ms
         self.runs += 1

@@ -1,8 +1,8 @@
-"""The rule ``remembered``: a grant brings each row that was acknowledged to an earlier attempt, where it was put, and
-nothing else; and no attempt adds any after a later one was granted.
+"""The ``remembered`` rule: a grant carries every acknowledged step at its position, and no step that was not stored.
 
-Rows are never changed and stay as long as their task, so that holds over retries, too. What is read later than its
-grant may have rows of later attempts besides.
+An attempt also cannot add a step after a later attempt has been granted. Steps are immutable and exist as long as their
+task, so the rule holds across manual retries. Steps that are fetched after the grant may include those of later
+attempts.
 """
 
 from __future__ import annotations
@@ -19,40 +19,50 @@ from tq.store.txn import ReadTxn
 
 
 def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each missing, unexpected or late step."""
     if not history.step_writes:
         return
-    recalled = {(recall.id, recall.fence): recall.rows for recall in history.steps_received}
+    received_rows = {(received.id, received.fence): received.rows for received in history.steps_received}
     by_task: dict[str, list[StepWrite]] = defaultdict(list)
-    for memory in history.step_writes:
-        by_task[memory.id].append(memory)
+    for write in history.step_writes:
+        by_task[write.id].append(write)
     for id, task in tasks.items():
-        memories = by_task[id]
+        writes = by_task[id]
         for grant in task.grants:
-            rows = recalled.get((id, grant.fence)) if grant.has_steps else ()
+            rows = received_rows.get((id, grant.fence)) if grant.has_steps else ()
             if grant.has_steps is not None and rows is not None:
-                yield from _check_received_steps(id, grant, rows, memories)
-        for memory in memories:
-            if memory.answer == "applied" and any(
-                grant.fence > memory.fence and grant.end < memory.start for grant in task.grants
+                yield from _check_received_steps(id, grant, rows, writes)
+        for write in writes:
+            if write.answer == "applied" and any(
+                grant.fence > write.fence and grant.end < write.start for grant in task.grants
             ):
-                yield Violation("remembered", id, f"{memory.data} was added when a later attempt had been granted")
+                yield Violation(
+                    "remembered", id, f"step {write.data} was stored after a later attempt had been granted"
+                )
 
 
 def find_orphaned_history(txn: ReadTxn) -> list[str]:
-    """Rows of tasks that are not there any more."""
+    """Describe each task that no longer exists but still has history rows."""
     ids = {key[: limits.ID_BYTES] for key, _ in scan(txn, Table.HISTORY)}
-    return [f"history of {id.hex()}, which is gone" for id in sorted(ids) if txn.get(Table.TASKS, id) is None]
+    return [
+        f"history rows remain for the deleted task {id.hex()}" for id in sorted(ids) if txn.get(Table.TASKS, id) is None
+    ]
 
 
-def _check_received_steps(
-    id: str, grant: Grant, rows: tuple[str, ...], memories: list[StepWrite]
-) -> Iterator[Violation]:
-    for memory in memories:
-        if memory.is_acknowledged and memory.fence < grant.fence and memory.data not in rows[memory.number :][:1]:
-            yield Violation("remembered", id, f"fence {grant.fence} lacks {memory.data}, which was acknowledged")
+def _check_received_steps(id: str, grant: Grant, rows: tuple[str, ...], writes: list[StepWrite]) -> Iterator[Violation]:
+    """Compare the steps that one attempt received with the steps that were sent for its task."""
+    for write in writes:
+        if write.is_acknowledged and write.fence < grant.fence and write.data not in rows[write.number :][:1]:
+            yield Violation(
+                "remembered", id, f"the grant with fence {grant.fence} lacks step {write.data}, which was acknowledged"
+            )
     for number, row in enumerate(rows):
-        sent = [memory for memory in memories if (memory.number, memory.data) == (number, row)]
+        sent = [write for write in writes if (write.number, write.data) == (number, row)]
         if not sent:
-            yield Violation("remembered", id, f"fence {grant.fence} brought {row!r}, which nobody had sent")
-        elif all(memory.answer == "stale" for memory in sent):
-            yield Violation("remembered", id, f"fence {grant.fence} brought {row!r}, which was refused")
+            yield Violation(
+                "remembered", id, f"the grant with fence {grant.fence} has step {row!r}, which was never sent"
+            )
+        elif all(write.answer == "stale" for write in sent):
+            yield Violation(
+                "remembered", id, f"the grant with fence {grant.fence} has step {row!r}, which was rejected"
+            )

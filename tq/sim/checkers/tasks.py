@@ -1,4 +1,4 @@
-"""All that a history says of one task, and what a rule says of it."""
+"""The records of a history grouped by task, and the violation type that the history rules return."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ FINISHED = ("completed", "cancelled", "expired", "skipped", "dead")
 
 @attrs.frozen
 class Violation:
+    """A violation of the rule named ``rule``. ``id`` identifies the task or client concerned, and may be empty."""
+
     rule: str
     id: str
     message: str
@@ -24,7 +26,7 @@ class Violation:
 
 @attrs.define
 class TaskHistory:
-    """All that is known of one id."""
+    """All records for one task ID."""
 
     submits: list[Submit] = attrs.field(factory=list)
     grants: list[Grant] = attrs.field(factory=list)
@@ -35,16 +37,17 @@ class TaskHistory:
     final: FinalState | None = None
 
     def fences(self) -> set[int]:
-        known = {grant.fence for grant in self.grants}
+        """Return all fencing tokens that the task is known to have had."""
+        fences = {grant.fence for grant in self.grants}
         if self.final is not None:
-            known.update(self.final.fences)
+            fences.update(self.final.fences)
             if self.final.fence:
-                known.add(self.final.fence)
-        return known
+                fences.add(self.final.fence)
+        return fences
 
-    def may_have_had(self, verb: str) -> bool:
-        """Somebody cancelled, retried or purged it, as far as is known: asked, and was not refused."""
-        return any(change.verb == verb and change.error is None for change in self.changes)
+    def may_have_had(self, operation: str) -> bool:
+        """Return whether a "cancel", "retry" or "purge" may have taken effect: it was requested and not rejected."""
+        return any(change.verb == operation and change.error is None for change in self.changes)
 
 
 def group_by_task(history: History) -> dict[str, TaskHistory]:
@@ -59,8 +62,8 @@ def group_by_task(history: History) -> dict[str, TaskHistory]:
         tasks[read.id].reads.append(read)
     for change in history.changes:
         tasks[change.id].changes.append(change)
-    for memory in history.step_writes:
-        tasks[memory.id].step_writes.append(memory)
+    for write in history.step_writes:
+        tasks[write.id].step_writes.append(write)
     for final in history.finals:
         tasks[final.id].final = final
     return tasks

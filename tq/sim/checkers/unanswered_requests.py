@@ -1,4 +1,4 @@
-"""No request without an answer: what a broker has read and could write, it answers in bounded time."""
+"""Checks that a broker responds in bounded time to every request that it has read, if it can write to the client."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.client import SimClient
 
 RESPONSE_TIMEOUT_MS = 12_000
-"""For a peer to be given up (PEER_SILENCE_MS), and a leader elected, twice over."""
+"""Twice the time needed to detect a silent peer (``PEER_SILENCE_MS``) and elect a new leader."""
 
 
 def response_timeout_ms(message: m.Message) -> int:
-    """How long the answer may take while the broker that was asked runs."""
+    """Return how long a running broker may take to respond to ``message``."""
     wait_ms: int = getattr(message, "wait_ms", 0)
     if getattr(message, "min_index", 0) or getattr(message, "linearizable", False):
-        wait_ms += limits.CLAIM_WAIT_MS_MAX  # what a read waits for its index
+        wait_ms += limits.CLAIM_WAIT_MS_MAX  # A read may wait this long for its index.
     return RESPONSE_TIMEOUT_MS + wait_ms
 
 
 def check_answered(clients: Iterable[SimClient], running_ms: int) -> None:
-    """``running_ms``: how long the broker has run, pauses left out."""
+    """Raise ``InvariantViolation`` if a response is overdue. ``running_ms`` is the broker's unpaused uptime."""
     for client in clients:
         socket = client.socket
         if (
@@ -32,10 +32,10 @@ def check_answered(clients: Iterable[SimClient], running_ms: int) -> None:
             or socket.to_peer
             or client.connection.unsent_bytes
         ):
-            continue  # nothing is owed, or it has not come to that
+            continue  # No request is pending, or data is still in transit.
         for rid, message in client.pending_requests.items():
-            asked_ms = client.pending_since_ms.setdefault(rid, running_ms)
-            if running_ms - asked_ms > response_timeout_ms(message):
+            since_ms = client.pending_since_ms.setdefault(rid, running_ms)
+            if running_ms - since_ms > response_timeout_ms(message):
                 raise InvariantViolation(
-                    f"{client.node} has not answered in {running_ms - asked_ms} ms: {message!r:.300}"
+                    f"{client.node} has not responded for {running_ms - since_ms} ms to {message!r:.300}"
                 )

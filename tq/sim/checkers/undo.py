@@ -1,8 +1,7 @@
-"""The rule ``undone``: what a task did is undone if it has not completed, the last step first, each after the end of
-the one before; and not at all if it has.
+"""The ``undone`` rule: a task's steps are compensated one at a time in reverse order, unless the task completed.
 
-Somebody who said that it is over (a cancel, a worker, the deadline) has to find it so. Others have a day, so there it
-may be all or nothing. Judged are steps whose undo was acknowledged.
+Compensation must start immediately after a cancellation, a permanent failure or a missed deadline. In other cases it
+starts a day later, so either all steps or none may have been compensated. Only acknowledged steps are checked.
 """
 
 from __future__ import annotations
@@ -13,29 +12,38 @@ from collections.abc import Iterator
 from tq.sim.checkers.tasks import FINISHED, TaskHistory, Violation
 
 IMMEDIATE_REASONS = ("permanent", "deadline")
+"""The reasons for which a dead task is compensated immediately."""
 _UNKNOWN_TASK = TaskHistory()
 
 
 def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each task whose compensations are missing, unexpected or out of order."""
     for id, task in tasks.items():
         final = task.final
-        undos = {memory.number: memory.undo for memory in task.step_writes if memory.undo and memory.is_acknowledged}
+        undos = {write.number: write.undo for write in task.step_writes if write.undo and write.is_acknowledged}
         if final is None or final.state not in FINISHED or not undos:
             continue
         last_first = [tasks.get(undo, _UNKNOWN_TASK) for _number, undo in sorted(undos.items(), reverse=True)]
-        begun = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_have_had("purge")]
-        is_over = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
-        if final.state == "completed" and begun:
-            yield Violation("undone", id, "it completed, and was undone")
-        elif final.state != "completed" and len(begun) != len(undos) and (begun or is_over):
-            yield Violation("undone", id, f"it is {final.state}, and of {len(undos)} steps {len(begun)} were undone")
-        for one, next_ in itertools.pairwise(begun):
+        started = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_have_had("purge")]
+        is_immediate = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
+        if final.state == "completed" and started:
+            yield Violation("undone", id, "the task completed, but its steps were compensated")
+        elif final.state != "completed" and len(started) != len(undos) and (started or is_immediate):
+            yield Violation(
+                "undone",
+                id,
+                f"the task is {final.state}, but only {len(started)} of {len(undos)} steps were compensated",
+            )
+        for current, following in itertools.pairwise(started):
             if (
-                one.fences()
-                and next_.fences()
-                and not one.may_have_had("retry")
-                and max(one.fences()) > min(next_.fences())
+                current.fences()
+                and following.fences()
+                and not current.may_have_had("retry")
+                and max(current.fences()) > min(following.fences())
             ):
                 yield Violation(
-                    "undone", id, f"a step was undone under {min(next_.fences())}, before the one behind it"
+                    "undone",
+                    id,
+                    f"a step was compensated with fence {min(following.fences())} before a later step's "
+                    "compensation finished",
                 )

@@ -1,7 +1,7 @@
-"""What the checkers of a running simulation raise."""
+"""The exception that checkers raise during a simulation."""
 
 from __future__ import annotations
 
 
 class InvariantViolation(AssertionError):
-    """A promise was broken."""
+    """An error that reports a violated guarantee."""

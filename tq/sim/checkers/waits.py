@@ -1,5 +1,4 @@
-"""The rules ``answer``: a promise has one answer, and whoever gave another one was refused; and ``asleep``: no task
-waits when something that it waits for has ended."""
+"""The ``answer`` and ``asleep`` rules: a promise has one result, and no task misses its wake-up."""
 
 from __future__ import annotations
 
@@ -16,24 +15,28 @@ from tq.store.txn import ReadTxn
 
 
 def check_promises(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
+    """Yield a violation for each promise for which different results were accepted."""
     for id, task in tasks.items():
-        answers = {
+        results = {
             (report.outcome, report.body)
             for report in task.reports
             if not report.fence and report.answer in ("applied", "already")
         }
-        if len(answers) > 1:
-            yield Violation("answer", id, f"these were all taken: {sorted(map(str, answers))}")
+        if len(results) > 1:
+            yield Violation("answer", id, f"the promise accepted several results: {sorted(map(str, results))}")
 
 
 def find_missed_wakeups(txn: ReadTxn) -> list[str]:
-    """Of a state whose news has all been told."""
+    """Describe each task that is still suspended although a task that it waits for has finished.
+
+    Returns an empty list while the state machine still has workflow notifications to process.
+    """
     if dependency_edges.has_workflow_work(txn):
         return []
-    found = []
+    problems = []
     for id, raw in scan(txn, Table.TASKS):
-        last = suspension_record.read(txn, id) if suspension_record.is_suspended(t.unpack(id, raw)) else None
-        for other in [] if last is None else last.ids:
-            if dependency_edges.read_state(txn, other)[0] in (None, *FINAL_STATES):
-                found.append(f"asleep: task {id.hex()} waits, and {other.hex()} has ended")
-    return found
+        suspension = suspension_record.read(txn, id) if suspension_record.is_suspended(t.unpack(id, raw)) else None
+        for awaited_id in [] if suspension is None else suspension.ids:
+            if dependency_edges.read_state(txn, awaited_id)[0] in (None, *FINAL_STATES):
+                problems.append(f"asleep: task {id.hex()} is still suspended, although {awaited_id.hex()} has finished")
+    return problems

@@ -1,8 +1,7 @@
-"""Clients and workers at random, on simulated brokers: they speak the protocol, and
-write down what they asked and heard.
+"""Randomized clients and workers ("actors") that use simulated brokers and record their requests and responses.
 
-Each actor has a connection that may vanish at any moment, and goes on with another one as a real client does: what
-carries ids is sent again, a claim keeps its number. Where there are several nodes, the next connection is to any of
-them, and some leave a node that answers only errors, or nothing in time. Time in the history is a count of what
-happened in the run, so "before" means before. All chance comes from the run's seed.
+An actor's connection can fail at any time. The actor then reconnects as a real client does: it resends requests that
+have IDs, and a claim keeps its sequence number. Each connection goes to a random node, and actors sometimes leave a
+node that returns errors or does not respond in time. Timestamps in the history come from an event counter, so their
+order is exact. All randomness derives from the run's seed.
 """

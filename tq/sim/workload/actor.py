@@ -1,4 +1,4 @@
-"""Whoever has a connection that comes and goes, and waits for answers."""
+"""The base class for simulated clients and workers."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from tq.protocol.connection import State
 from tq.sim.client import SimClient
 from tq.sim.workload.shared import WAIT_MS_MAX, Workload
 
-TIMEOUT_MS = 5_000  # of a call, beyond what it asked to wait
+TIMEOUT_MS = 5_000  # Added to the time that a request asks the broker to wait
 CLOSING_STATES = (State.LEAVING, State.CLOSED, State.BROKEN)
-RECONNECT_CODES = ("NOT_LEADER", "UNAVAILABLE")  # another node may do better
+RECONNECT_CODES = ("NOT_LEADER", "UNAVAILABLE")  # Errors that another node might not return
 
 ReplyHandler = Callable[[Any], None]
 
 
 class Actor:
-    """A connection that comes and goes, and answers that are waited for."""
+    """A client with an unreliable connection and pending requests. ``by`` is its name in the history."""
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        self.workload = stage
-        self.random = stage.random.fork()
+    def __init__(self, workload: Workload, by: str) -> None:
+        self.workload = workload
+        self.random = workload.random.fork()
         self.by = by
         self.peer: SimClient | None = None
         self.is_ready = False
@@ -37,12 +37,13 @@ class Actor:
         self._reads_again_ms = 0
 
     def chance(self, percent: int) -> bool:
+        """Return True with the given probability in percent."""
         return self.random.below(100) < percent
 
     # ---- the connection ----------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Hear what there is to hear, then do something."""
+        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready."""
         peer = self.peer
         if peer is None:
             if self.workload.now_ms >= self._reconnect_ms:
@@ -60,6 +61,7 @@ class Actor:
             self.act()
 
     def process_replies(self) -> None:
+        """Pass each received reply to its handler, and each push message to ``on_push``."""
         assert self.peer is not None
         for rid in [rid for rid in self._waiting if rid in self.peer.answers]:
             reply = self.peer.answers[rid]
@@ -76,17 +78,18 @@ class Actor:
             self.on_push(push)
         self.peer.pushes.clear()
 
-    def request(self, then: ReplyHandler, kind: type[m.Message], *fields: Any) -> None:
+    def request(self, on_reply: ReplyHandler, kind: type[m.Message], *fields: Any) -> None:
+        """Send a request, and call ``on_reply`` with its reply unless the connection is lost first."""
         assert self.peer is not None
-        if self.peer.protocol.state in CLOSING_STATES:  # it was told so with the answer that led to this question
+        if self.peer.protocol.state in CLOSING_STATES:  # The broker closed the connection after the previous reply.
             return
         rid = self.peer.ask(kind, *fields)
-        self._waiting[rid] = then
+        self._waiting[rid] = on_reply
         if self.workload.has_timeouts:
             self._deadlines_ms[rid] = self.workload.now_ms + TIMEOUT_MS + WAIT_MS_MAX
 
     def disrupt_connection(self) -> None:
-        """The network does what networks do."""
+        """Inject a random connection fault: close it, stop reading, shrink its buffer, or reset it."""
         if self.peer is None:
             return
         match self.random.below(4):
@@ -114,7 +117,8 @@ class Actor:
 
     def _on_hello(self, reply: Any) -> None:
         self.is_ready = isinstance(reply, m.HelloReply)
-        self._should_disconnect = self._should_disconnect or not self.is_ready  # else it would wait for ever
+        # After a rejected handshake, the actor would never become ready.
+        self._should_disconnect = self._should_disconnect or not self.is_ready
 
     def _disconnect(self) -> None:
         self.peer = None
@@ -125,14 +129,14 @@ class Actor:
         self._reconnect_ms = self.workload.now_ms + self.random.below(500)
         self.on_disconnect()
 
-    # ---- for those below ---------------------------------------------------------------------------
+    # ---- implemented by subclasses ----
 
     def act(self) -> None:
-        """One thing that it does now; each kind of actor has its own."""
+        """Perform the actor's next action."""
         raise NotImplementedError
 
     def on_disconnect(self) -> None:
-        """The connection is gone; what was asked may or may not have been done."""
+        """Handle a lost connection. Pending requests may or may not have taken effect."""
 
     def on_push(self, push: m.Message) -> None:
         pass

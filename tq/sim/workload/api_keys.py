@@ -1,4 +1,4 @@
-"""Who hands out keys, and somebody who may do less than he tries."""
+"""Actors that manage API keys, and that attempt operations which their keys do not permit."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tq.protocol import messages as m
 from tq.sim.workload.actor import Actor
 from tq.sim.workload.shared import QUEUES, TYPES, Workload
 
-REVOKED_CLIENT: Final = "x1"  # its key is revoked in the middle
-READ_ONLY_CLIENT: Final = "x2"  # may only look
+REVOKED_CLIENT: Final = "x1"  # Its key is revoked during the run.
+READ_ONLY_CLIENT: Final = "x2"
 PERMISSIONS: Final = {
     "c0": ["submit", "read", "operate"],
     "w0": ["work"],
@@ -22,10 +22,10 @@ PERMISSIONS: Final = {
 
 
 class KeyAdmin(Actor):
-    """Gives some of the crowd their keys while they work, and takes one back; asks again when it heard nothing."""
+    """An actor that creates keys for other actors and revokes one. It repeats requests that receive no reply."""
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
         self._keys = {name: api_keys.new(self.random) for name in PERMISSIONS}
         self._is_revoked = False
 
@@ -45,19 +45,21 @@ class KeyAdmin(Actor):
             if isinstance(reply, m.KeysReply):
                 self.workload.keys[name] = key
 
-        asked = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": PERMISSIONS[name]}
-        self.request(then, m.Keys, "create", asked)
+        fields = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": PERMISSIONS[name]}
+        self.request(then, m.Keys, "create", fields)
 
     def _on_revoked(self, reply: Any) -> None:
         self._is_revoked = isinstance(reply, m.KeysReply)
 
 
 class RestrictedClient(Actor):
-    """Submits and pauses as long as it has a connection, whatever its key may do. What comes of it is
-    judged by the log (``sim/checkers/permissions.py``)."""
+    """An actor that submits tasks and changes queues regardless of its permissions.
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
+    ``checkers/permissions.py`` checks which of its requests reached the log.
+    """
+
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
         self._number = 0
 
     def step(self) -> None:

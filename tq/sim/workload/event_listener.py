@@ -1,4 +1,4 @@
-"""Somebody who listens to events."""
+"""An actor that subscribes to events."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from tq.sim.workload.shared import Workload
 
 
 class EventListener(Actor):
-    """Subscribes, and goes on behind the last event it has: ids rise, and nothing is missing that was promised."""
+    """An actor that resumes its subscription after the last event received.
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
+    It checks that event IDs increase, and that no event is missing unless the broker reported a gap.
+    """
+
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
         self._is_subscribed = False
         self._after: tuple[int, int] | None = None
         self._is_gapless = False
@@ -40,7 +43,7 @@ class EventListener(Actor):
             return
         for row in push.events:
             key = (row[0], row[1])
-            assert self._after is None or key > self._after, f"event {key} comes behind {self._after}"
+            assert self._after is None or key > self._after, f"event {key} arrived out of order, after {self._after}"
             self.workload.event_log.check(row, self._after if self._is_gapless else None)
             self._after = key
             self._is_gapless = True

@@ -1,4 +1,4 @@
-"""Somebody who has nodes come and go while the cluster works."""
+"""An actor that adds and removes nodes while the cluster is working."""
 
 from __future__ import annotations
 
@@ -20,16 +20,18 @@ OPPOSITE: Final = {"add": "remove", "remove": "add"}
 
 
 class MembershipChanger(Actor):
-    """Starts and stops machines, asks any node, asks twice and for the opposite, and changes his mind. In the end he
-    gets what he wants.
+    """An actor that moves the cluster towards a target membership, which changes at random.
+
+    It starts and stops hosts, sends requests to any node, repeats them, and sometimes requests the opposite change. The
+    cluster must reach the final target during the drain.
 
     Attributes:
-        wanted: ids of nodes.
-        changes: how often that was something else.
+        target_members: The IDs of the nodes that should be members.
+        changes: How often the target has changed.
     """
 
-    def __init__(self, stage: Workload, by: str, cluster: SimCluster) -> None:
-        super().__init__(stage, by)
+    def __init__(self, workload: Workload, by: str, cluster: SimCluster) -> None:
+        super().__init__(workload, by)
         self.target_members = list(cluster.hosts)
         self.changes = 0
         self._cluster = cluster
@@ -39,6 +41,7 @@ class MembershipChanger(Actor):
 
     @property
     def has_converged(self) -> bool:
+        """Whether exactly the target nodes are running and are members, with no change in progress."""
         leader = self._cluster.leader()
         hosts = self._cluster.hosts
         if (
@@ -58,11 +61,11 @@ class MembershipChanger(Actor):
         if self.in_flight or not self.chance(20):
             return
         hosts, members = self._cluster.hosts, self._members()
-        due = [("add", name) for name in self.target_members if name not in members or hosts[name].broker is None]
-        due += [("add", name) for name in self._leaving() if name in self.target_members]
-        due += [("remove", name) for name in members if name not in self.target_members]
-        if due:
-            kind, name = due[self.random.below(len(due))]
+        changes = [("add", name) for name in self.target_members if name not in members or hosts[name].broker is None]
+        changes += [("add", name) for name in self._leaving() if name in self.target_members]
+        changes += [("remove", name) for name in members if name not in self.target_members]
+        if changes:
+            kind, name = changes[self.random.below(len(changes))]
             if not self.workload.is_draining and self.chance(10):
                 kind = OPPOSITE[kind]
             self.request(lambda _reply: None, m.ChangeCluster, kind, {"node": name})
@@ -77,11 +80,11 @@ class MembershipChanger(Actor):
 
     def _leaving(self) -> list[str]:
         leader = self._cluster.leader()
-        seats = {} if leader is None else self._cluster.broker(leader).node.membership.records
-        return [name for name, seat in seats.items() if seat.state is MemberState.LEAVING]
+        records = {} if leader is None else self._cluster.broker(leader).node.membership.records
+        return [name for name, record in records.items() if record.state is MemberState.LEAVING]
 
     def _members(self) -> list[str]:
-        """That are committed, as far as whoever leads knows."""
+        """Return the committed members according to the leader, or an empty list if there is no leader."""
         leader = self._cluster.leader()
         if leader is None:
             return []
@@ -90,7 +93,7 @@ class MembershipChanger(Actor):
         return node.membership.members if listed is None else sorted({*listed.voters, *listed.records})
 
     def _start_and_stop(self) -> None:
-        """A machine runs as long as it is wanted, or a member."""
+        """Run the target hosts and members, and stop the others. Reconfigure or rebuild nodes that cannot join."""
         hosts, members = self._cluster.hosts, self._members()
         if not members:
             return
@@ -100,7 +103,7 @@ class MembershipChanger(Actor):
             else:
                 self._cluster.add_host(name, *hosts, name).ready_ms = READY_MS
             if self.workload.is_draining:
-                self._cluster.heal()  # what ailed its machine when it was stopped, too; that starts it
+                self._cluster.heal()  # Clears the faults left from before the host was stopped, and starts it.
             else:
                 self._cluster.start(name)
         for name in sorted(set(hosts) - {*self.target_members, *members}):
@@ -109,7 +112,8 @@ class MembershipChanger(Actor):
             self._stopped[name] = hosts.pop(name)
         for name, host in hosts.items():
             listed = {entry.id for entry in host.config.cluster.peers}
-            if host.is_up and host.broker is None and not listed.intersection(members) - {name}:  # all of them left
+            # All the peers in its configuration have left the cluster.
+            if host.is_up and host.broker is None and not listed.intersection(members) - {name}:
                 self._cluster.kill(name)
                 host.configure(*(hosts[member].config.peer_entry for member in members))
                 self._cluster.start(name)
@@ -121,7 +125,8 @@ class MembershipChanger(Actor):
                 cluster_id = host.identity.cluster_id
                 self._cluster.kill(name)
                 try:
-                    rebuild.begin(host.disk, self.random.fork(), name, cluster_id)  # as a broker does when it starts
+                    # A real broker does this at startup.
+                    rebuild.begin(host.disk, self.random.fork(), name, cluster_id)
                 except PowerLoss:
                     host.lose_power()
                 self._cluster.start(name)

@@ -1,4 +1,4 @@
-"""Somebody who pauses, bounds and limits queues at random."""
+"""An actor that changes queue settings at random."""
 
 from __future__ import annotations
 
@@ -14,15 +14,17 @@ LIMITS: Final[dict[str, tuple[Any, Any, Any]]] = {
     "key_concurrency": (1, 3, None),
     "key_rate": ("20/s", "100/s", None),
 }
-"""Of queues. The first release does not know them."""
+"""The values to choose from for each queue limit. The first release does not support these limits."""
 
 
 class QueueOperator(Actor):
-    """Pauses queues for a moment, bounds and limits them; asks again with the same operation when it heard
-    nothing. In the end it takes all of it back."""
+    """An actor that briefly pauses queues and sets their limits. During the drain, it reverts all settings.
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
+    It repeats a request with the same operation ID if the outcome is unknown.
+    """
+
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
         self._paused: set[str] = set()
         self._unsure: list[tuple[bytes, str, dict[str, Any]]] = []
         self._sent: list[tuple[bytes, str, dict[str, Any]]] = []
@@ -44,8 +46,8 @@ class QueueOperator(Actor):
             self._change(self.random.bytes(16), queue, {"paused": False})
         elif self.chance(10):
             queue = QUEUES[self.random.below(2)]
-            bound = None if self.chance(40) else self.random.below(12)
-            changes = {"paused": True, "reason": "why not"} if self.chance(50) else {"max_length": bound}
+            max_length = None if self.chance(40) else self.random.below(12)
+            changes = {"paused": True, "reason": "why not"} if self.chance(50) else {"max_length": max_length}
             self._change(self.random.bytes(16), queue, changes)
         elif self.workload.has_dependencies and self.chance(25):
             name = list(LIMITS)[self.random.below(len(LIMITS))]
@@ -57,10 +59,9 @@ class QueueOperator(Actor):
         self._sent = []
 
     def _change(self, operation: bytes, queue: str, changes: dict[str, Any]) -> None:
-        """What it does not know to be done is repeated before anything else, so its
-        own view of a queue is right in the end."""
-        asked = (operation, queue, changes)
-        self._sent.append(asked)
+        """Send a settings change. Unconfirmed changes are repeated first, so the actor's view is eventually correct."""
+        change = (operation, queue, changes)
+        self._sent.append(change)
         if "paused" in changes:
             (self._paused.add if changes["paused"] else self._paused.discard)(queue)
         key = None
@@ -68,13 +69,13 @@ class QueueOperator(Actor):
             key = self.workload.recorder.call(self.by, "queue", queue=queue, paused=changes["paused"])
 
         def then(reply: Any) -> None:
-            self._sent.remove(asked)
+            self._sent.remove(change)
             if key is not None and isinstance(reply, m.SetQueueReply):
                 self.workload.recorder.answered(key, index=reply.index)
             if isinstance(reply, m.ErrorReply):
-                is_early = reply.error[0] == "UNSUPPORTED"  # not all nodes have said yet that they know limits
-                assert reply.error[2] or is_early, f"{asked} was refused: {reply.error}"
+                is_early = reply.error[0] == "UNSUPPORTED"  # Some nodes have not yet announced support for limits.
+                assert reply.error[2] or is_early, f"the queue change {change} was rejected: {reply.error}"
                 if not is_early or self.workload.is_draining:
-                    self._unsure.append(asked)
+                    self._unsure.append(change)
 
         self.request(then, m.SetQueue, operation, queue, changes, self.by)

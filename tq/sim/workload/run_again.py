@@ -1,4 +1,4 @@
-"""Somebody who runs ended tasks again, as new ones."""
+"""An actor that reruns finished tasks as new tasks."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ RECENT: Final = 100
 
 
 class Rerunner(Actor):
-    """From their beginning: nobody outside knows which of their steps can be undone. Asks again for the same new task
-    when it heard nothing."""
+    """An actor that reruns tasks from the beginning, and repeats a request with the same new ID if it gets no reply.
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
-        self._pending: tuple[bytes, bytes, tuple[str, int]] | None = None  # new, old, and where that is recorded
+    It does not reuse steps, because a client cannot tell which steps have compensations.
+    """
+
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
+        self._pending: tuple[bytes, bytes, tuple[str, int]] | None = None  # (new ID, old ID, history key)
 
     @property
     def _unsure(self) -> list[Any]:
-        """What keeps a story from its end."""
+        """The unconfirmed work that the scenario's drain must wait for."""
         return [] if self._pending is None else [self]
 
     def act(self) -> None:
@@ -34,25 +36,27 @@ class Rerunner(Actor):
             self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], 1)
 
     def _on_task(self, reply: Any) -> None:
-        """Those that take results of others would need more of a record."""
+        """Rerun the task if it has finished. Tasks with dependencies are skipped, because the history omits their
+        inputs.
+        """
         if not isinstance(reply, m.GetReply) or reply.task["state"] in LIVE or reply.task["depends_on"]:
             return
-        task, new = reply.task, self.random.bytes(16)
+        task, new_id = reply.task, self.random.bytes(16)
         content = bytes(task["payload"]).decode()
         may_end = {"expires": True, "deadline": True}
-        row = [new.hex(), content, task["type"], task["queue"], task["priority"], True, may_end]
-        self.workload.ids.append(new)
-        self._run_again(new, bytes(task["id"]), self.workload.recorder.call(self.by, "submit", tasks=[row]))
+        row = [new_id.hex(), content, task["type"], task["queue"], task["priority"], True, may_end]
+        self.workload.ids.append(new_id)
+        self._run_again(new_id, bytes(task["id"]), self.workload.recorder.call(self.by, "submit", tasks=[row]))
 
-    def _run_again(self, new: bytes, old: bytes, key: tuple[str, int]) -> None:
-        self._pending = new, old, key
+    def _run_again(self, new_id: bytes, old_id: bytes, key: tuple[str, int]) -> None:
+        self._pending = new_id, old_id, key
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.RunAgainReply):
                 self.workload.recorder.answered(key, index=reply.index, answers=["created"])
                 self._pending = None
-            elif not reply.error[2]:  # nothing was done, and never will be
+            elif not reply.error[2]:  # The error is not retryable, so the request had no effect.
                 self.workload.recorder.answered(key, error=reply.error[0])
                 self._pending = None
 
-        self.request(then, m.RunAgain, new, old, [])
+        self.request(then, m.RunAgain, new_id, old_id, [])

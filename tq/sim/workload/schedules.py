@@ -1,4 +1,4 @@
-"""Somebody who has a task submitted by the clock."""
+"""An actor that manages a periodic task."""
 
 from __future__ import annotations
 
@@ -14,21 +14,20 @@ TASK: Final = Spec(bytes(16), "work", b"tick", SCHEDULE_QUEUE)
 
 
 class ScheduleAdmin(Actor):
-    """Makes a schedule, and says it again now and then, as each new version of a
-    program does. In the end it removes it."""
+    """An actor that creates a schedule, redeclares it occasionally as a deployment would, and removes it at the end."""
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
-        self._pending: tuple[bytes, str] | None = None  # what may not be done yet
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
+        self._pending: tuple[bytes, str] | None = None  # The unconfirmed request
         self._is_set = self._is_removed = False
 
     @property
     def _unsure(self) -> list[Any]:
-        """What keeps a story from its end."""
+        """The unconfirmed work that the scenario's drain must wait for."""
         return [] if self._is_removed else [self]
 
     def act(self) -> None:
-        """What it does not know to be done is repeated before anything else: else it might be done later."""
+        """Send the next change. An unconfirmed request is repeated first, so that changes apply in order."""
         if self.in_flight:
             return
         if self._pending is not None:
@@ -39,20 +38,20 @@ class ScheduleAdmin(Actor):
         elif not self._is_set or self.chance(1):
             self._change(self.random.bytes(16), "set")
 
-    def _change(self, operation: bytes, verb: str) -> None:
-        self._pending = (operation, verb)
+    def _change(self, operation: bytes, action: str) -> None:
+        self._pending = (operation, action)
         plan = {"expression": f"@every {PERIOD_MS // 1_000}s", "task": encode(TASK), "overlap": "allow"}
 
         def then(reply: Any) -> None:
             is_gone = isinstance(reply, m.ErrorReply) and reply.error[0] == "NOT_FOUND"
             if isinstance(reply, m.SetCronReply) or is_gone:
                 self._pending = None
-                self._is_set = verb == "set"
-                self._is_removed = verb == "remove"
+                self._is_set = action == "set"
+                self._is_removed = action == "remove"
             else:
-                is_early = reply.error[0] == "UNSUPPORTED"  # not all nodes have said yet that they know schedules
-                assert reply.error[2] or is_early, f"{verb} was refused: {reply.error}"
+                is_early = reply.error[0] == "UNSUPPORTED"  # Some nodes have not yet announced support for schedules.
+                assert reply.error[2] or is_early, f"the schedule change {action!r} was rejected: {reply.error}"
                 if is_early:
                     self._pending = None
 
-        self.request(then, m.SetCron, operation, self.by, verb, {"plan": plan} if verb == "set" else {})
+        self.request(then, m.SetCron, operation, self.by, action, {"plan": plan} if action == "set" else {})

@@ -1,4 +1,4 @@
-"""What all actors share: where the brokers are, the history, and what is true."""
+"""The state and constants that all actors share."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ from tq.sim.workload.recorder import Recorder
 TYPES = ("work", "toil", "forge")
 QUEUES = ("left", "right")
 SCHEDULE_QUEUE = "clock"
-"""Queue of the tasks of schedules. Nobody pauses or bounds it."""
+"""The queue for periodic tasks and promises. It is never paused or limited."""
 REPORTED = {0: "applied", 1: "already"}
-WAIT_MS_MAX = 4_000  # of claims and waits
+WAIT_MS_MAX = 4_000  # The longest wait that a claim or wait request specifies
 LIVE = frozenset(state.name.lower() for state in (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING))
 
 
 class Connector(Protocol):
-    """Where the brokers are."""
+    """A source of broker connections and of the current time."""
 
     @property
     def now_ms(self) -> int: ...
     def open(self, random: SeededRandom) -> SimClient | None:
-        """A connection, or None: nobody is there."""
+        """Return a new connection, or None if the chosen broker is unavailable."""
         ...
 
 
 class AnyNode:
-    """A client has a list of addresses, and takes any."""
+    """A connector that chooses a random node of a cluster."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -52,7 +52,7 @@ class AnyNode:
 
 @attrs.define
 class Workload:
-    """What all actors share."""
+    """The state that all actors in a run share."""
 
     connector: Connector
     random: SeededRandom
@@ -60,12 +60,12 @@ class Workload:
     event_log: EventLog = attrs.field(factory=EventLog)
     ids: list[bytes] = attrs.field(factory=list)
     promises: list[Spec] = attrs.field(factory=list)
-    keys: dict[str, ApiKey] = attrs.field(factory=dict)  # of those who have one, by name
-    has_timeouts: bool = False  # calls that are not answered in time are given up, with their connection
+    keys: dict[str, ApiKey] = attrs.field(factory=dict)  # By actor name
+    has_timeouts: bool = False  # Actors disconnect if a request times out.
     is_draining: bool = False
     has_dependencies: bool = False
-    """And results of others, groups, limits and schedules: the first release does not know them."""
-    is_calm: bool = False  # little is submitted: claims sleep, and are woken one by one
+    """Whether to use dependencies, inputs, groups, limits and schedules, which the first release does not support."""
+    is_calm: bool = False  # Few tasks are submitted, so claims wait and are woken individually.
 
     @property
     def now_ms(self) -> int:

@@ -1,4 +1,4 @@
-"""What a worker at random has its tasks remember: the next row of one that it holds, now and then an old one again."""
+"""Workload for durable steps: a worker stores the next step of a task, and sometimes resends an old one."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from tq.sim.workload.shared import QUEUES, REPORTED, TYPES
 if TYPE_CHECKING:
     from tq.sim.workload.worker import Worker
 
-LARGE_BYTES = 150_000  # of some rows: two do not fit into a grant
+LARGE_BYTES = 150_000  # Some steps are so large that two do not fit into one grant.
 RESEND_MAX = 20
 
 
 @attrs.define
 class Row:
+    """A step that an attempt stores. ``further`` marks it as progress, and ``undo`` is its compensation task."""
+
     id: bytes
     fence: int
     number: int
@@ -32,43 +34,46 @@ class Row:
 
 
 class StepGenerator:
+    """A generator of one worker's step reads and writes."""
+
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self._last: dict[int, Row] = {}  # by fence; until it is there, it is sent again
+        self._last: dict[int, Row] = {}  # The latest step by fencing token. It is resent until acknowledged.
         self._sent: list[Row] = []
 
-    def on_grant(self, session: bytes, id: bytes, fence: int, index: int, memory: list[Any] | None) -> None:
-        if memory is None:
+    def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: list[Any] | None) -> None:
+        """Load the steps of earlier attempts, starting with the page that came with the grant."""
+        if step_page is None:
             self._begin(id, fence, 0)
         else:
-            self._fetch_steps(session, id, fence, index, [], *memory[1:])
+            self._fetch_steps(session, id, fence, index, [], *step_page[1:])
 
     def _begin(self, id: bytes, fence: int, count: int) -> None:
         self._last[fence] = Row(id, fence, count - 1, further=False, is_acknowledged=True)
 
     def _fetch_steps(
-        self, session: bytes, id: bytes, fence: int, index: int, known: list[Any], rows: list[Any], cursor: Any
+        self, session: bytes, id: bytes, fence: int, index: int, fetched: list[Any], rows: list[Any], cursor: Any
     ) -> None:
-        """What earlier attempts have done; and ask for the rest."""
-        known = known + rows
+        """Add a page of stored steps and request the next page. Record all steps after the last page."""
+        fetched = fetched + rows
         if cursor is None:
-            told = [bytes(row).decode().rstrip(".") for _time_ms, row in known]
-            self._worker.workload.recorder.call(self._worker.by, "recall", id=id.hex(), fence=fence, rows=told)
-            self._begin(id, fence, len(known))
+            recorded_rows = [bytes(row).decode().rstrip(".") for _time_ms, row in fetched]
+            self._worker.workload.recorder.call(self._worker.by, "recall", id=id.hex(), fence=fence, rows=recorded_rows)
+            self._begin(id, fence, len(fetched))
             return
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.StepsReply) and reply.rows is not None:
-                self._fetch_steps(session, id, fence, index, known, reply.rows, reply.cursor)
+                self._fetch_steps(session, id, fence, index, fetched, reply.rows, reply.cursor)
 
         self._worker.request(then, m.GetSteps, id, cursor, index)
 
     def add(self, session: bytes, held: list[int]) -> None:
-        """held: fences. The newest of them are the ones that still count."""
+        """Send a new or repeated step, usually for one of the newest attempts in ``held``, a list of fencing tokens."""
         chance, below = self._worker.chance, self._worker.random.below
-        known = self._last if chance(15) else held  # some go on when their attempt is over
-        lasts = [self._last[fence] for fence in known if fence in self._last]
-        last = lasts[-1 - below(min(3, len(lasts)))] if lasts else None
+        fences = self._last if chance(15) else held  # Sometimes write for an attempt that has already ended.
+        last_rows = [self._last[fence] for fence in fences if fence in self._last]
+        last = last_rows[-1 - below(min(3, len(last_rows)))] if last_rows else None
         if self._sent and chance(15):
             row = self._sent[-1 - below(min(5, len(self._sent)))]
         elif last is None:
@@ -83,21 +88,23 @@ class StepGenerator:
         self._send(session, row)
 
     def _new_undo(self, id: bytes) -> Spec | None:
-        """Nobody submits it, but the end of the task may."""
-        stage, random = self._worker.workload, self._worker.random
+        """Return a compensation task or None. It is recorded as a possible submission, because the broker may create
+        it.
+        """
+        workload, random = self._worker.workload, self._worker.random
         if not self._worker.chance(60):
             return None
         undo = Spec(random.bytes(16), TYPES[random.below(3)], b"undo", QUEUES[random.below(2)], retry=Retry(1))
         row = [undo.id.hex(), "", undo.type, undo.queue, undo.priority, True, {"takes": [id.hex()]}]
-        stage.recorder.call(self._worker.by, "submit", tasks=[row])
-        stage.ids.append(undo.id)
+        workload.recorder.call(self._worker.by, "submit", tasks=[row])
+        workload.ids.append(undo.id)
         return undo
 
     def _send(self, session: bytes, row: Row) -> None:
         recorder, id = self._worker.workload.recorder, row.id
         undo = None if row.undo is None else row.undo.id.hex()
-        said = {"fence": row.fence, "number": row.number, "data": row.data, "further": row.further, "undo": undo}
-        key = recorder.call(self._worker.by, "remember", id=id.hex(), **said)
+        fields = {"fence": row.fence, "number": row.number, "data": row.data, "further": row.further, "undo": undo}
+        key = recorder.call(self._worker.by, "remember", id=id.hex(), **fields)
 
         def then(reply: Any) -> None:
             if not isinstance(reply, m.RememberReply):

@@ -1,4 +1,4 @@
-"""A client at random."""
+"""An actor that behaves like a client application."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ PRIORITIES = (50, 150, 150, 220)
 RETRY = Retry(4, 100, 2_000, 1_000, 200)
 IN_FLIGHT_MAX = 8
 RATE = "40/s"
-LIMITS = FIELD_OF[Option.ORDER_KEY]  # and those behind it: fields of a Spec
+LIMITS = FIELD_OF[Option.ORDER_KEY]  # The index of the first limit field in a Spec
 _NO_LIMITS = Spec(b"", "", b"")[LIMITS:]
 
 
 class Submitter(Actor):
-    """Submits, submits again, reads, waits, cancels and retries."""
+    """An actor that submits, resubmits, reads, waits for, cancels and retries tasks at random."""
 
-    def __init__(self, stage: Workload, by: str) -> None:
-        super().__init__(stage, by)
+    def __init__(self, workload: Workload, by: str) -> None:
+        super().__init__(workload, by)
         self._number = 0
         self._tasks: list[Spec] = []
-        self._members: dict[bytes, list[bytes]] = {}  # of its groups
-        self._groups: dict[bytes, bytes] = {}  # by the first task of the batch that makes it
+        self._members: dict[bytes, list[bytes]] = {}  # Member IDs by group ID
+        self._groups: dict[bytes, bytes] = {}  # Group ID by the first task in the batch that creates the group
         self._unsure: list[list[Spec]] = []
         self._sent: list[list[Spec]] = []
         self._listing: tuple[dict[str, Any], int, bytes | None] = ({}, 1, None)  # filter, limit, cursor
-        self._listed_to: bytes | None = None  # the last task of its last page
+        self._listed_to: bytes | None = None  # The last task on the previous page
         self._is_oldest_first = False
 
     def act(self) -> None:
@@ -65,18 +65,18 @@ class Submitter(Actor):
         self._sent = []
 
     def _fan_out(self) -> None:
-        """Some tasks, and one that waits for all of them."""
+        """Submit a group of tasks, and one task that depends on the group."""
         members = [self._new_task(()) for _ in range(1 + self.random.below(10))]
         group = self.random.bytes(16)
         self._members[group] = [task.id for task in members]
         self._groups[members[0].id] = group
-        waits = self._new_task(((group, ON_SUCCESS),))
+        dependent = self._new_task(((group, ON_SUCCESS),))
         if self.chance(50):
-            waits = self._tasks[-1] = waits._replace(inputs=((group, "all"),))
-        self._submit([*members, waits], atomic=True)
+            dependent = self._tasks[-1] = dependent._replace(inputs=((group, "all"),))
+        self._submit([*members, dependent], atomic=True)
 
     def _new_task(self, after: tuple[tuple[bytes, int], ...] | None = None) -> Spec:
-        """after: None: drawn."""
+        """Create a random task. ``after`` gives its dependencies, which are chosen at random if it is None."""
         self._number += 1
         random = self.random
         spec = Spec(
@@ -98,22 +98,22 @@ class Submitter(Actor):
         return spec
 
     def _add_limits(self, spec: Spec) -> Spec:
-        """With some of the keys that a task can have; each has one number."""
-        most = 1 + self.random.below(2)
+        """Add random order, concurrency, fairness and rate keys. A given key always has the same limit."""
+        limit = 1 + self.random.below(2)
         return spec._replace(
             order_key="turn" if self.chance(20) else None,
-            concurrency_key=(f"slots {most}", most) if self.chance(60) else None,
+            concurrency_key=(f"slots {limit}", limit) if self.chance(60) else None,
             fair_key=self.by if self.chance(50) else None,
             rate_key=("rate", RATE) if self.chance(30) else None,
         )
 
     def _draw_parents(self) -> tuple[tuple[bytes, int], ...]:
-        """Some of its last tasks, perhaps of the same batch."""
+        """Choose dependencies among the recent tasks, which may be in the same batch."""
         if not self.workload.has_dependencies or not self.chance(25):
             return ()
-        ons = (ON_SUCCESS, ON_SUCCESS, ON_SUCCESS, ON_FAILURE, ON_DONE)
+        conditions = (ON_SUCCESS, ON_SUCCESS, ON_SUCCESS, ON_FAILURE, ON_DONE)
         parents = {
-            self._pick_recent().id: ons[self.random.below(len(ons))]
+            self._pick_recent().id: conditions[self.random.below(len(conditions))]
             for _ in range(1 + self.random.below(3))
             if self._tasks
         }
@@ -155,6 +155,7 @@ class Submitter(Actor):
         self.request(then, m.SubmitTask, [encode(spec) for spec in specs], atomic, *groups)
 
     def _resubmit(self) -> None:
+        """Resend an unconfirmed batch, or else a recent task, sometimes with a conflicting payload."""
         if self._unsure:
             self._submit(self._unsure.pop(self.random.below(len(self._unsure))), atomic=False)
         elif self._tasks:
@@ -193,55 +194,57 @@ class Submitter(Actor):
         self.request(then, kind, *fields)
 
     def _change(self) -> None:
+        """Cancel or retry a recent task or group."""
         if not self._tasks:
             return
         ids = [self._pick_recent().id]
-        verb = "cancel" if self.chance(70) else "retry"
+        action = "cancel" if self.chance(70) else "retry"
         if self._members and self.chance(20):
-            self._change_group(verb)
+            self._change_group(action)
             return
         if self.workload.has_dependencies and self.chance(20):
-            self._change_by_job(verb, ids[0])
+            self._change_by_job(action, ids[0])
             return
-        key = self.workload.recorder.call(self.by, verb, ids=[id.hex() for id in ids])
+        key = self.workload.recorder.call(self.by, action, ids=[id.hex() for id in ids])
 
         def then(reply: Any) -> None:
             if isinstance(reply, m.ErrorReply):
-                if reply.error[0] != "UNAVAILABLE":  # which says that it may have been done
+                if reply.error[0] != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
                     self.workload.recorder.answered(key, error=reply.error[0])
                 return
-            state, error = reply.items[0]  # of the one id
+            state, error = reply.items[0]  # The request had one ID.
             if error is not None:
                 self.workload.recorder.answered(key, index=reply.index, error=error[0])
             else:
                 self.workload.recorder.answered(key, index=reply.index, states=[State(state).name.lower()])
 
-        if verb == "cancel":
+        if action == "cancel":
             self.request(then, m.CancelTask, ids, 100 + self.random.below(1_500))
         else:
             self.request(then, m.RetryTasks, self.random.bytes(16), ids)
 
-    def _change_by_job(self, verb: str, id: bytes) -> None:
-        """Some time later; what becomes of it is left open."""
+    def _change_by_job(self, action: str, id: bytes) -> None:
+        """Cancel or retry a task with a bulk operation. It runs later, so the outcome is recorded as unknown."""
         operation = self.random.bytes(16)
-        self.workload.recorder.call(self.by, verb, ids=[id.hex()])
+        self.workload.recorder.call(self.by, action, ids=[id.hex()])
         self.request(
-            lambda reply: None, m.BeginJob, operation, verb, {"id_prefix": id.hex()}, None, self.random.below(500)
+            lambda reply: None, m.BeginJob, operation, action, {"id_prefix": id.hex()}, None, self.random.below(500)
         )
         if self.chance(20):
             self.request(lambda reply: None, m.StopJob, operation, self.by)
 
-    def _change_group(self, verb: str) -> None:
-        """What becomes of its members, and of who waits for it, is left open."""
+    def _change_group(self, action: str) -> None:
+        """Cancel or retry the latest group. The outcome for its members and dependents is recorded as unknown."""
         group = list(self._members)[-1]
-        waits = [spec.id for spec in self._tasks if (group, ON_SUCCESS) in spec.depends_on]
-        self.workload.recorder.call(self.by, verb, ids=[id.hex() for id in [*self._members[group], *waits]])
-        if verb == "cancel":
+        dependent = [spec.id for spec in self._tasks if (group, ON_SUCCESS) in spec.depends_on]
+        self.workload.recorder.call(self.by, action, ids=[id.hex() for id in [*self._members[group], *dependent]])
+        if action == "cancel":
             self.request(lambda reply: None, m.CancelTask, [group], 100 + self.random.below(1_500))
         else:
             self.request(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
 
     def _list(self) -> None:
+        """Request a page of tasks, and check it against the list model."""
         min_index = self.seen_index
         self._draw_list()
         listing, after, oldest_first = self._listing, self._listed_to, self._is_oldest_first
@@ -270,7 +273,7 @@ class Submitter(Actor):
         self.request(then, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
 
     def _draw_list(self) -> None:
-        """Another filter, or the next page of the last one."""
+        """Choose a new filter, or continue with the next page of the current one."""
         cursor = self._listing[2]
         if cursor is not None and self.chance(60):
             return
@@ -291,6 +294,7 @@ class Submitter(Actor):
         self._listed_to = None
 
     def _query(self) -> None:
+        """Send a random listing or status request."""
         if self.chance(40):
             self._list()
             return

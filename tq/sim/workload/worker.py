@@ -1,4 +1,4 @@
-"""A worker at random."""
+"""An actor that behaves like an unreliable worker."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tq.sim.workload.promises import WaitGenerator
 from tq.sim.workload.shared import QUEUES, REPORTED, SCHEDULE_QUEUE, TYPES, WAIT_MS_MAX, Workload
 from tq.sim.workload.steps import StepGenerator
 
-LARGE_BYTES = 40_000  # of some results: two do not fit into a grant
+LARGE_BYTES = 40_000  # Some results are so large that two do not fit into one grant.
 
 
 @attrs.define
 class HeldAttempt:
-    """One attempt at a worker. ``due_ms``: when its outcome is reported; None: it is forgotten."""
+    """An attempt that the worker holds. Its outcome is reported at ``due_ms``, or never if that is None."""
 
     id: bytes
     fence: int
@@ -28,7 +28,7 @@ class HeldAttempt:
 
 @attrs.frozen
 class Checkpoint:
-    """A checkpoint, which may be sent again."""
+    """A checkpoint that the worker has sent and may send again."""
 
     id: bytes
     fence: int
@@ -38,23 +38,25 @@ class Checkpoint:
 
 @attrs.define
 class PendingClaim:
+    """A claim that has no successful reply yet. It is resent with the same sequence number after a reconnect."""
+
     key: tuple[str, int]
     seq: int
     n: int
     wait_ms: int
-    slots: int | None  # None: all can begin
+    slots: int | None  # How many tasks can start immediately. None means all.
 
 
 class Worker(Actor):
-    """Opens sessions, claims, sits on tasks, reports, forgets, reports again and too late."""
+    """An actor that opens sessions, claims tasks and reports outcomes, sometimes twice, too late or not at all."""
 
-    def __init__(self, stage: Workload, by: str, slots: int) -> None:
-        super().__init__(stage, by)
+    def __init__(self, workload: Workload, by: str, slots: int) -> None:
+        super().__init__(workload, by)
         self._slots = slots
         self._sessions = 0
         self._session: bytes | None = None
         self._is_opening = False
-        self._takes_all = False  # types; in the end nobody waits for what nobody else does
+        self._takes_all = False  # Whether the session accepts all task types, as the drain requires
         self._seq = 0
         self._claim: PendingClaim | None = None
         self._is_claim_in_flight = False
@@ -63,8 +65,8 @@ class Worker(Actor):
         self._sent: list[list[tuple[bytes, int, Outcome]]] = []
         self._old: list[tuple[bytes, int, Outcome]] = []
         self._beat_ms = 0
-        self._numbers = 0  # of the last checkpoint
-        self._checkpoints: list[Checkpoint] = []  # not answered, or answered long ago
+        self._numbers = 0  # The number of the last checkpoint
+        self._checkpoints: list[Checkpoint] = []  # Recent checkpoints, for resending
         self._steps = StepGenerator(self)
         self.waits = WaitGenerator(self)
 
@@ -83,14 +85,15 @@ class Worker(Actor):
         if not self._is_claim_in_flight and (self._claim is not None or len(self._held) < self._slots):
             self._send_claim()
         if self.chance(1) if not self.workload.is_draining else not self._takes_all:
-            self._session, self._claim, self._is_claim_in_flight = None, None, False  # abandoned with all it holds
+            # Abandon the session and its leases.
+            self._session, self._claim, self._is_claim_in_flight = None, None, False
 
     def on_disconnect(self) -> None:
         self._is_opening = self._is_claim_in_flight = False
         self._unsure += [rows for rows in self._sent if self.chance(80)]
         self._sent = []
         if self._claim is not None and self.chance(10):
-            self._claim = None  # never asks for it again: what it granted has to come back by itself
+            self._claim = None  # The broker must recover any tasks that this claim was granted.
 
     def on_push(self, push: m.Message) -> None:
         if isinstance(push, m.CancelRunning):
@@ -105,10 +108,10 @@ class Worker(Actor):
         self._is_opening = True
         self._sessions += 1
         session = self.random.bytes(16)
-        everything = [*TYPES, *Feature] if self.workload.has_dependencies else [*TYPES]
-        kinds = everything if self.chance(70) else [TYPES[self.random.below(3)]]
+        all_types = [*TYPES, *Feature] if self.workload.has_dependencies else [*TYPES]
+        types = all_types if self.chance(70) else [TYPES[self.random.below(3)]]
         if self.workload.is_draining:
-            kinds = everything
+            types = all_types
         queues = list(QUEUES) if self.chance(50) else list(QUEUES[::-1])
         if self.workload.has_dependencies:
             queues.append(SCHEDULE_QUEUE)
@@ -117,12 +120,12 @@ class Worker(Actor):
             self._is_opening = False
             if isinstance(reply, m.RegisterReply):
                 self._session, self._seq, self._claim, self._is_claim_in_flight = session, 0, None, False
-                self._takes_all = kinds == everything
+                self._takes_all = types == all_types
 
-        self.request(then, m.RegisterWorker, session, f"{self.by}-{self._sessions}", kinds, queues)
+        self.request(then, m.RegisterWorker, session, f"{self.by}-{self._sessions}", types, queues)
 
     def _check_reply(self, session: bytes, reply: Any) -> bool:
-        """Whether the reply is one. A session that is lost is left."""
+        """Return whether the reply is a success. Forget the session if the broker reports that it was lost."""
         if not isinstance(reply, m.ErrorReply):
             return True
         if reply.error[0] == "SESSION_LOST" and self._session == session:
@@ -140,7 +143,7 @@ class Worker(Actor):
                 for _id, fence in reply.lost:
                     held = self._held.get(fence)
                     if held is not None and self.chance(70):
-                        del self._held[fence]  # the others are reported all the same, and are stale
+                        del self._held[fence]  # The remaining attempts are still reported, as stale outcomes.
                 for _id, fence, _grace_ms in reply.cancel:
                     self._cancel(fence)
 
@@ -167,51 +170,54 @@ class Worker(Actor):
             self._claim = PendingClaim(
                 key, self._seq, n, 0 if self.chance(20) else self.random.below(WAIT_MS_MAX), slots
             )
-        asked = self._claim
+        claim = self._claim
         self._is_claim_in_flight = True
 
         def then(reply: Any) -> None:
-            if self._claim is asked:
+            if self._claim is claim:
                 self._is_claim_in_flight = False
             if not self._check_reply(session, reply):
                 return
-            if self._claim is asked:
+            if self._claim is claim:
                 self._claim = None
             rows = []
-            slots = asked.n if asked.slots is None or self.workload.is_draining else asked.slots
-            for at, grant in enumerate(reply.grants):
+            slots = claim.n if claim.slots is None or self.workload.is_draining else claim.slots
+            for position, grant in enumerate(reply.grants):
                 spec, attempt, crashes, fence, _lease_ms, _timeout_ms, _deadline_ms, *more = grant
                 id = bytes(spec[2:18])
-                kept, inputs, memory = (*more, None, None, None)[:3]
-                brought = (kept and kept.decode(), inputs is not None, memory is not None)
-                rows.append([id.hex(), fence, attempt, crashes, *brought])
-                self._steps.on_grant(session, id, fence, reply.index, memory)
+                checkpoint, inputs, step_page = (*more, None, None, None)[:3]
+                extras = (checkpoint and checkpoint.decode(), inputs is not None, step_page is not None)
+                rows.append([id.hex(), fence, attempt, crashes, *extras])
+                self._steps.on_grant(session, id, fence, reply.index, step_page)
                 if inputs is not None:
                     self._fetch_inputs(session, id, fence, [], *inputs[1:])
                 held = self._held[fence] = self._plan_attempt(id, fence)
-                if at >= slots and self.chance(30):
+                if position >= slots and self.chance(30):
                     held.outcome, held.due_ms = Outcome.UNSTARTED, self.workload.now_ms + self.random.below(100)
-            self.workload.recorder.answered(asked.key, index=reply.index, grants=rows)
+            self.workload.recorder.answered(claim.key, index=reply.index, grants=rows)
 
-        self.request(then, m.ClaimTask, session, asked.seq, [], asked.n, asked.wait_ms, asked.slots)
+        self.request(then, m.ClaimTask, session, claim.seq, [], claim.n, claim.wait_ms, claim.slots)
 
     def _fetch_inputs(
-        self, session: bytes, id: bytes, fence: int, known: list[Any], rows: list[Any], cursor: Any
+        self, session: bytes, id: bytes, fence: int, fetched: list[Any], rows: list[Any], cursor: Any
     ) -> None:
-        """What came of the results of others; and ask for the rest."""
-        known = known + rows
+        """Add a page of input results and request the next page. Record all inputs after the last page."""
+        fetched = fetched + rows
         if cursor is None:
-            told = [[bytes(row[1]).hex(), row[2], None if row[4] is None else bytes(row[4]).decode()] for row in known]
-            self.workload.recorder.call(self.by, "take", id=id.hex(), fence=fence, rows=told)
+            recorded_rows = [
+                [bytes(row[1]).hex(), row[2], None if row[4] is None else bytes(row[4]).decode()] for row in fetched
+            ]
+            self.workload.recorder.call(self.by, "take", id=id.hex(), fence=fence, rows=recorded_rows)
             return
 
         def then(reply: Any) -> None:
             if self._check_reply(session, reply) and reply.rows is not None:
-                self._fetch_inputs(session, id, fence, known, reply.rows, reply.cursor)
+                self._fetch_inputs(session, id, fence, fetched, reply.rows, reply.cursor)
 
         self.request(then, m.GetInputs, session, id, fence, cursor)
 
     def _plan_attempt(self, id: bytes, fence: int) -> HeldAttempt:
+        """Choose a random outcome and duration for an attempt. During the drain, it completes immediately."""
         now_ms = self.workload.now_ms
         if self.workload.is_draining:
             return HeldAttempt(id, fence, now_ms, Outcome.COMPLETE)
@@ -233,7 +239,7 @@ class Worker(Actor):
         return HeldAttempt(id, fence, due_ms, outcome)
 
     def on_step_stored(self, fence: int) -> None:
-        """An attempt has left something for a later one, or to be undone: often there is one, or it is."""
+        """Often make an attempt that stored a step release or fail, to exercise replay and compensation."""
         held = self._held.get(fence)
         if held is not None and not self.workload.is_draining and self.chance(50):
             held.outcome = Outcome.RELEASE if self.chance(60) else Outcome.FAIL
@@ -241,21 +247,23 @@ class Worker(Actor):
     # ---- checkpoints -------------------------------------------------------------------------------
 
     def _send_checkpoint(self) -> None:
-        """Of the task that it has held longest, so that some have several; often one of the last again, which others
-        have overtaken, or whose attempt is over."""
+        """Send a checkpoint for the oldest held attempt, so that some attempts have several.
+
+        Often a recent checkpoint is resent instead, which may be superseded or belong to an attempt that has ended.
+        """
         session = self._session
         assert session is not None
         if self._checkpoints and self.chance(40):
-            keep = self._checkpoints[-1 - self.random.below(min(3, len(self._checkpoints)))]
+            checkpoint = self._checkpoints[-1 - self.random.below(min(3, len(self._checkpoints)))]
         elif self._held:
             held = next(iter(self._held.values()))
             self._numbers += 1
             data = None if self.chance(10) else f"{held.fence}:{self._numbers}"
-            keep = Checkpoint(held.id, held.fence, self._numbers, data)
-            self._checkpoints = [*self._checkpoints[-20:], keep]
+            checkpoint = Checkpoint(held.id, held.fence, self._numbers, data)
+            self._checkpoints = [*self._checkpoints[-20:], checkpoint]
         else:
             return
-        id, fence, number, data = attrs.astuple(keep)
+        id, fence, number, data = attrs.astuple(checkpoint)
         key = self.workload.recorder.call(self.by, "keep", id=id.hex(), fence=fence, number=number, data=data)
 
         def then(reply: Any) -> None:
@@ -272,6 +280,7 @@ class Worker(Actor):
     # ---- outcomes ----------------------------------------------------------------------------------
 
     def _report_due(self) -> None:
+        """Report the outcomes that are due, resend unconfirmed reports, and occasionally repeat an old one."""
         if self._unsure:
             self._report(self._unsure.pop())
         now_ms = self.workload.now_ms
@@ -290,7 +299,7 @@ class Worker(Actor):
     def _report(self, rows: list[tuple[bytes, int, Outcome]]) -> None:
         session = self._session
         assert session is not None
-        items, told = [], []
+        items, recorded_rows = [], []
         for id, fence, outcome in rows:
             text = f"{id.hex()}:{fence}"
             if self.workload.has_dependencies and fence % 16 == 0:
@@ -306,8 +315,8 @@ class Worker(Actor):
             elif outcome is Outcome.WAIT:
                 body = self.waits.body(fence)
             items.append([id, fence, int(outcome), body])
-            told.append([id.hex(), fence, outcome.name.lower(), text if outcome is Outcome.COMPLETE else None])
-        key = self.workload.recorder.call(self.by, "report", items=told)
+            recorded_rows.append([id.hex(), fence, outcome.name.lower(), text if outcome is Outcome.COMPLETE else None])
+        key = self.workload.recorder.call(self.by, "report", items=recorded_rows)
         self._sent.append(rows)
 
         def then(reply: Any) -> None:

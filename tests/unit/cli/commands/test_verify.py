@@ -10,7 +10,7 @@ import pytest
 import structlog
 
 from tests.unit.cli.fake import FakeClient, run
-from tests.unit.sim.fake_scenario import FakeStory
+from tests.unit.sim.fake_scenario import FakeScenario
 from tq.sim import verify
 
 
@@ -35,7 +35,7 @@ def simulated_runs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
             raise error
         if seed == 99:
             raise KeyboardInterrupt
-        return FakeStory()
+        return FakeScenario()
 
     monkeypatch.setattr(verify, "play", play)
     return seen

@@ -1,4 +1,4 @@
-"""Each rule has a good history that passes and a bad one, one line away, that is caught by that rule."""
+"""Each rule accepts a valid history, and reports a history that differs from it in one line."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def submit(
     ]
     lines: list[Line] = [{"op": op, "by": by, "t": start, "call": "submit", "tasks": [fields]}]
     if end is not None:
-        said = [answer, more["holder"]] if "holder" in more else answer
-        lines.append({"op": op, "by": by, "t": end, "index": index, "answers": [said]})
+        response = [answer, more["holder"]] if "holder" in more else answer
+        lines.append({"op": op, "by": by, "t": end, "index": index, "answers": [response]})
     return lines
 
 
@@ -96,7 +96,9 @@ def run(
 
 
 def change(verb: str, op: int, start: int, task: str = "a", **answer: Any) -> list[Line]:
-    """answer: ``states`` and ``index``, or ``error``; none: not answered."""
+    """Return the lines for a change. ``answer`` has ``states`` and ``index``, or ``error``, or is empty for no
+    response.
+    """
     lines: list[Line] = [{"op": op, "by": "x", "t": start, "call": verb, "ids": [task]}]
     return [*lines, {"op": op, "by": "x", "t": start + 1, **answer}] if answer else lines
 
@@ -127,51 +129,51 @@ GOOD = [
 def rules(*parts: list[Line], drained: bool = True, fence_floor: int = 0) -> list[str]:
     lines = [json.dumps(line) for part in parts for line in part]
     breaches = check(parse([lines]), drained=drained, fence_floor=fence_floor)
-    return sorted({breach.rule for breach in breaches})
+    return sorted({violation.rule for violation in breaches})
 
 
-def test_a_good_history_has_no_breach() -> None:
+def test_valid_history_has_no_violations() -> None:
     assert rules(GOOD) == []
 
 
-def test_an_empty_history_has_no_breach() -> None:
+def test_empty_history_has_no_violations() -> None:
     assert rules([]) == []
 
 
-# ---- each rule catches its bad history -------------------------------------------------------------
+# ---- each rule detects its violation ----
 
 
-def test_lost_when_the_end_does_not_know_an_accepted_task() -> None:
+def test_lost_when_accepted_task_is_missing() -> None:
     assert rules(submit(1, 0, 10, index=5)) == ["lost"]
     assert rules(submit(1, 0, 10, index=5, answer="duplicate")) == ["lost"]
 
 
-def test_lost_when_a_granted_task_is_gone_though_its_submission_was_never_answered() -> None:
+def test_lost_when_granted_task_is_missing_without_submit_response() -> None:
     assert rules(submit(1, 0, None), claim(1, 12, 20, f(10))) == ["lost"]
 
 
-def test_not_lost_when_the_submission_is_unknown_or_refused_or_the_task_was_purged() -> None:
+def test_not_lost_when_submission_is_unknown_or_rejected_or_purged() -> None:
     assert rules(submit(1, 0, None)) == []
     assert rules(submit(1, 0, 10, answer="queue_full")) == []
     assert rules(submit(1, 0, 10, index=5), change("purge", 2, 12)) == []
     assert rules(submit(1, 0, 10, index=5), change("purge", 2, 12, index=6, states=["cancelled"])) == []
 
 
-def test_lost_though_its_purge_was_refused() -> None:
+def test_lost_when_purge_was_rejected() -> None:
     assert rules(submit(1, 0, 10, index=5), change("purge", 2, 12, error="INVALID_STATE")) == ["lost"]
 
 
-def test_invented_when_a_purged_task_is_back() -> None:
+def test_invented_when_purged_task_reappears() -> None:
     purged = change("purge", 2, 40, index=16, states=["completed"])
     assert rules(GOOD, purged) == ["invented"]
 
 
-def test_a_duplicate_of_another_task_need_not_be_there() -> None:
+def test_deduplicated_task_need_not_exist() -> None:
     assert rules(GOOD, submit(9, 40, 50, "b", index=50, answer="duplicate", holder="a")) == []
     assert rules(GOOD, submit(9, 40, 50, "b", index=50, answer="duplicate", holder="b")) == ["lost"]
 
 
-def test_lost_when_a_task_still_waits_after_a_drain_and_only_then() -> None:
+def test_unfinished_task_is_lost_only_after_drain() -> None:
     waits = [*submit(1, 0, 10, index=5), *final(state="pending", fence=0, attempt=0)]
     assert rules(waits) == ["lost"]
     assert rules(waits, drained=False) == []
@@ -181,24 +183,24 @@ def test_lost_when_the_state_does_not_exist() -> None:
     assert rules(submit(1, 0, 10, index=5), final(state="limbo", fence=0)) == ["lost"]
 
 
-def test_invented_when_nobody_submitted_what_the_end_knows_or_a_worker_got() -> None:
+def test_invented_when_task_was_never_submitted() -> None:
     assert "invented" in rules(final(state="pending", fence=0), drained=False)
     assert "invented" in rules(claim(1, 12, 20, f(10)))
 
 
-def test_an_unknown_submission_may_have_been_done() -> None:
+def test_unknown_submission_may_have_succeeded() -> None:
     assert rules(submit(1, 0, None), *[GOOD[2:]]) == []
 
 
-def test_outcome_that_nobody_reported() -> None:
+def test_outcome_never_reported() -> None:
     assert rules(GOOD[:4], final()) == ["outcome"]
 
 
-def test_outcome_with_another_body_than_reported() -> None:
+def test_outcome_body_differs_from_report() -> None:
     assert rules(GOOD[:6], final(body="other")) == ["outcome"]
 
 
-def test_outcome_recorded_under_another_fence_than_applied() -> None:
+def test_outcome_stored_with_wrong_fence() -> None:
     other = [*claim(3, 40, 41, f(9), by="v"), *report(4, 42, None, f(9), by="v")]
     assert "outcome" in rules(GOOD[:6], other, final(fence=f(9)))
 
@@ -208,25 +210,25 @@ def test_outcome_applied_and_then_forgotten() -> None:
     assert rules(GOOD[:6], final(state="pending", attempt=0), drained=False) == ["outcome"]
 
 
-def test_outcome_refused_and_yet_recorded() -> None:
+def test_outcome_rejected_but_stored() -> None:
     assert rules(GOOD[:4], report(2, 22, 30, f(10), answer="stale"), final()) == ["outcome"]
 
 
-def test_an_outcome_whose_report_was_never_answered_may_be_recorded() -> None:
+def test_outcome_without_response_may_be_stored() -> None:
     assert rules(GOOD[:4], report(2, 22, None, f(10)), final()) == []
     assert rules(GOOD[:2], run(1, 20, 25, f(10)), final()) == []
 
 
-def test_an_outcome_refused_when_repeated_may_be_recorded() -> None:
+def test_outcome_rejected_on_repeat_may_be_stored() -> None:
     assert rules(GOOD[:4], report(2, 22, None, f(10)), report(3, 40, 50, f(10), answer="stale"), final()) == []
 
 
-def test_outcome_when_two_are_applied_under_one_fence() -> None:
+def test_two_outcomes_for_one_fence() -> None:
     twice = report(3, 40, 50, f(10), outcome="fail", body="no")
     assert rules(GOOD, twice) == ["outcome"]
 
 
-def test_outcome_that_nobody_asked_for() -> None:
+def test_final_state_without_cause() -> None:
     assert rules(submit(1, 0, 10, index=5), final(state="cancelled", fence=0)) == ["outcome"]
     assert rules(submit(1, 0, 10, index=5), change("cancel", 1, 11), final(state="cancelled", fence=0)) == []
     assert rules(submit(1, 0, 10, index=5), final(state="expired", fence=0)) == ["outcome"]
@@ -250,21 +252,21 @@ def test_fence_given_twice() -> None:
     assert "fence" in rules(GOOD, claim(5, 13, 21, f(10), by="v"))
 
 
-def test_the_same_claim_again_hands_out_the_same_fence() -> None:
+def test_repeated_claim_returns_same_fence() -> None:
     assert rules(GOOD, claim(5, 21, 22, f(10))) == []
 
 
-def test_fence_that_falls_between_grants_of_one_task() -> None:
+def test_fence_decreases_for_one_task() -> None:
     again = [*claim(6, 40, 50, f(9), by="v", index=20), *report(7, 51, None, f(9), by="v")]
     assert "fence" in rules(GOOD[:4], again, final(fence=f(9)))
 
 
-def test_fence_that_falls_over_tasks() -> None:
+def test_fence_decreases_across_tasks() -> None:
     late = [*submit(5, 21, 22, "b", index=11, by="d"), *claim(6, 23, 24, f(8), "b", by="v", index=12)]
     assert "fence" in rules(GOOD, late, final("b", "running", f(8)), drained=False)
 
 
-def test_a_claim_that_was_parked_meanwhile_may_have_a_lower_fence() -> None:
+def test_waiting_claim_may_have_lower_fence() -> None:
     parked = [*submit(5, 0, 5, "b", index=4, by="d", queue="other"), *claim(6, 1, 24, f(8), "b", by="v", index=12)]
     assert rules(GOOD, parked, final("b", "running", f(8)), drained=False) == []
 
@@ -278,15 +280,15 @@ def test_fence_not_above_an_earlier_part_of_the_run() -> None:
     assert rules(GOOD, fence_floor=f(9)) == []
 
 
-def test_fence_behind_the_reply_that_handed_it_out() -> None:
+def test_fence_later_than_its_grant_response() -> None:
     assert "fence" in rules(GOOD[:2], claim(1, 12, 20, f(10), index=9), GOOD[4:])
 
 
-def test_fence_in_a_history_that_does_not_rise() -> None:
+def test_fences_in_attempt_history_do_not_increase() -> None:
     assert rules(GOOD[:6], final(fences=[f(10), f(9)])) == ["fence"]
 
 
-def test_fence_of_the_end_below_a_granted_one() -> None:
+def test_final_fence_below_granted_fence() -> None:
     newer = [*claim(5, 13, 21, f(11), by="v"), *report(3, 22, None, f(10))]
     assert "fence" in rules(GOOD[:4], newer, final())
 
@@ -309,7 +311,7 @@ def test_stale_when_a_completed_task_is_granted_again() -> None:
 
 
 def two(first: int, second: int, **priorities: int) -> list[Line]:
-    """``a`` and ``b`` submitted one after the other; fences of their grants."""
+    """Return a history in which ``a`` and then ``b`` are submitted, and are granted with the given fences."""
     return [
         *submit(1, 0, 10, "a", index=5, priority=priorities.get("a", 150)),
         *submit(2, 11, 20, "b", index=6, priority=priorities.get("b", 150)),
@@ -322,21 +324,21 @@ def two(first: int, second: int, **priorities: int) -> list[Line]:
     ]
 
 
-def test_order_of_equal_priority_is_that_of_submission() -> None:
+def test_order_is_fifo_within_priority() -> None:
     assert rules(two(f(10, 0), f(10, 1))) == []
     assert rules(two(f(10, 1), f(10, 0))) == ["order"]
 
 
-def test_order_goes_by_priority_first() -> None:
+def test_order_is_by_priority_first() -> None:
     assert rules(two(f(11), f(10), b=200)) == []
     assert rules(two(f(10), f(11), b=200)) == ["order"]
 
 
-def test_order_says_nothing_of_a_higher_priority_that_came_later() -> None:
+def test_order_ignores_later_higher_priority() -> None:
     assert rules(two(f(6), f(11), b=200)) == []
 
 
-def test_order_says_nothing_of_submissions_that_overlap_or_tasks_that_waited() -> None:
+def test_order_ignores_overlapping_and_delayed_submissions() -> None:
     overlap = two(f(10, 1), f(10, 0))
     overlap[2]["t"] = 5
     assert rules(overlap) == []
@@ -348,7 +350,7 @@ def test_order_says_nothing_of_submissions_that_overlap_or_tasks_that_waited() -
     assert rules(crashed) == []
 
 
-def test_read_behind_its_min_index() -> None:
+def test_read_below_min_index() -> None:
     assert rules(GOOD, read(9, 33, 34, "completed", f(10), index=12, min_index=13)) == ["read"]
 
 
@@ -357,7 +359,7 @@ def test_read_that_goes_back_in_time() -> None:
     assert rules(GOOD, read(9, 33, 34, "completed", f(10), index=12, by="another")) == []
 
 
-def test_read_that_misses_what_is_at_or_before_its_index() -> None:
+def test_read_misses_earlier_change() -> None:
     assert rules(GOOD, read(9, 33, 34, None, 0, index=12)) == ["read"]
     assert rules(GOOD, read(9, 33, 34, "running", f(10), index=12)) == ["read"]
     assert rules(GOOD, read(9, 33, 34, "pending", 0, index=11, by="another")) == ["read"]
@@ -368,7 +370,7 @@ def test_duplicate_created_twice() -> None:
     assert rules(GOOD, submit(9, 40, 50, index=50)) == ["duplicate"]
 
 
-def test_duplicate_answers() -> None:
+def test_resubmission_responses() -> None:
     assert rules(GOOD, submit(9, 40, 50, index=50, answer="duplicate")) == []
     assert rules(GOOD, submit(9, 40, 50, index=50, answer="duplicate", content="z")) == ["duplicate"]
     assert rules(GOOD, submit(9, 40, 50, index=50, answer="conflict", content="z")) == []
@@ -387,7 +389,7 @@ def test_duplicate_ids_under_one_idempotency_key() -> None:
 
 
 def unique(*, second_at: int, granted_at: int, **more: Any) -> list[Line]:
-    """``a``, then ``b`` of the same unique key, created at an index before or behind the grant of ``a``."""
+    """Return a history in which ``b`` is created with the unique key of ``a``, before or after ``a`` is granted."""
     return [
         *submit(1, 0, 10, index=5, unique="u"),
         *submit(2, 11, 20, "b", index=second_at, unique="u", **more),
@@ -399,7 +401,7 @@ def unique(*, second_at: int, granted_at: int, **more: Any) -> list[Line]:
     ]
 
 
-def test_unique_when_a_second_is_created_while_the_first_lives() -> None:
+def test_unique_when_second_task_is_created_while_first_is_unfinished() -> None:
     assert rules(unique(second_at=6, granted_at=10)) == ["unique"]
     assert rules(unique(second_at=12, granted_at=10)) == []
     assert rules(unique(second_at=6, granted_at=10, answer="duplicate", holder="a")) == []
@@ -409,8 +411,8 @@ def test_unique_when_a_second_is_created_while_the_first_lives() -> None:
 # ---- counts ----------------------------------------------------------------------------------------
 
 
-def lives(*outcomes: str, attempt: int, crashes: int, **more: Any) -> list[Line]:
-    """A task whose history has these outcomes, at fences 10, 11, ..., and that was granted last as said."""
+def with_attempts(*outcomes: str, attempt: int, crashes: int, **more: Any) -> list[Line]:
+    """Return a history whose task has these outcomes at fences 10, 11, ..., and the given counts in its last grant."""
     fences = [f(10 + n) for n in range(len(outcomes))]
     last = fences[-1]
     return [
@@ -422,15 +424,15 @@ def lives(*outcomes: str, attempt: int, crashes: int, **more: Any) -> list[Line]
 
 
 def test_count_of_attempts_and_crashes() -> None:
-    assert rules(lives("failed", "completed", attempt=2, crashes=0)) == []
-    assert rules(lives("failed", "completed", attempt=1, crashes=0)) == ["count"]
-    assert rules(lives("released", "snoozed", "completed", attempt=1, crashes=0)) == []
-    assert rules(lives("released", "completed", attempt=2, crashes=0)) == ["count"]
-    assert rules(lives("crashed", "completed", attempt=2, crashes=0)) == ["count"]
+    assert rules(with_attempts("failed", "completed", attempt=2, crashes=0)) == []
+    assert rules(with_attempts("failed", "completed", attempt=1, crashes=0)) == ["count"]
+    assert rules(with_attempts("released", "snoozed", "completed", attempt=1, crashes=0)) == []
+    assert rules(with_attempts("released", "completed", attempt=2, crashes=0)) == ["count"]
+    assert rules(with_attempts("crashed", "completed", attempt=2, crashes=0)) == ["count"]
 
 
 def test_count_of_crashes_at_the_end() -> None:
-    good = lives("crashed", "completed", attempt=1, crashes=1)
+    good = with_attempts("crashed", "completed", attempt=1, crashes=1)
     good[-1]["crashes"] = 1
     assert rules(good) == []
     good[-1]["crashes"] = 2
@@ -449,7 +451,7 @@ def test_count_when_an_applied_outcome_is_not_in_the_history() -> None:
 # ---- time ------------------------------------------------------------------------------------------
 
 
-def test_what_depends_on_others() -> None:
+def test_dependency_rules() -> None:
     child = submit(4, 30, 40, "b", index=20, timed=True, after=[["a", 0]])
     ran = [*claim(5, 41, 42, f(21), "b"), *report(6, 43, 44, f(21), "b", index=22), *final("b", fence=f(21))]
     assert rules(GOOD, final(), child, ran) == []
@@ -470,7 +472,7 @@ def test_early_when_a_delayed_task_is_granted_before_its_time() -> None:
     assert rules(delayed, ends) == []
 
 
-# ---- reads of one index, ends, and linearizable reads ------------------------------------------------
+# ---- consistent reads, final states and linearizable reads ----
 
 
 def test_read_of_two_states_at_one_index() -> None:
@@ -479,13 +481,13 @@ def test_read_of_two_states_at_one_index() -> None:
     assert rules(GOOD, early, read(9, 23, 24, "scheduled", f(10), index=11, by="third")) == ["read"]
 
 
-def test_read_of_a_fence_that_falls() -> None:
+def test_read_shows_decreasing_fence() -> None:
     early = [*submit(1, 0, 10, index=5), *read(7, 21, 22, "running", f(10), index=11)]
     later = read(9, 23, 24, "pending", f(9), index=12)
     assert rules(early, later, final(state="dead", reason=None, fence=f(10))) == ["read"]
 
 
-def test_outcome_when_an_end_that_was_shown_is_not_the_end() -> None:
+def test_outcome_when_observed_final_state_changes() -> None:
     shown = [*submit(1, 0, 10, index=5), *read(7, 21, 22, "dead", f(10), index=11)]
     ended = [
         *claim(3, 12, 13, f(10)),
@@ -509,7 +511,7 @@ def test_outcome_when_a_completed_task_was_retried() -> None:
     assert rules(again, shown, retried) == ["outcome"]
 
 
-def test_read_of_a_list() -> None:
+def test_listing_is_checked_as_reads() -> None:
     asked: Line = {"op": 9, "by": "r", "t": 40, "call": "list", "min_index": 12}
     answer: Line = {"op": 9, "by": "r", "t": 41, "index": 12, "rows": [["a", "completed", f(10)]]}
     assert rules(GOOD, [asked, answer]) == []
@@ -517,7 +519,7 @@ def test_read_of_a_list() -> None:
     assert rules(GOOD, [asked, answer | {"index": 11, "rows": []}]) == ["read"]
 
 
-def test_read_that_is_linearizable_and_behind_somebody() -> None:
+def test_stale_linearizable_read() -> None:
     behind = read(9, 33, 34, "running", f(10), index=11, by="another", linear=True)
     assert rules(GOOD, behind) == ["read"]
     assert rules(GOOD, read(9, 33, 34, "running", f(10), index=11, by="another")) == []
@@ -525,10 +527,10 @@ def test_read_that_is_linearizable_and_behind_somebody() -> None:
     assert rules(GOOD, missing) == [], "an answer of no task names no index"
 
 
-# ---- the form --------------------------------------------------------------------------------------
+# ---- parsing ----
 
 
-def test_a_torn_last_line_is_passed_over_and_a_torn_middle_is_not() -> None:
+def test_only_last_line_may_be_torn() -> None:
     lines = [json.dumps(line) for line in GOOD]
     assert check(parse([lines, ['{"op": 4, "by']]), drained=True) == []
     with pytest.raises(BadHistory):

@@ -1,4 +1,4 @@
-"""The judge of results that tasks take from others."""
+"""The ``taken`` rule: a task receives exactly the results of its inputs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ GOOD = ("a", "completed", "result of a")
 BAD = ("b", "dead", None)
 
 
-def breaches(*rows: Any, came: bool = True) -> list[str]:
-    """c needs the success of a, and the end of b, which failed; it takes from both."""
+def violations(*rows: Any, came: bool = True) -> list[str]:
+    """Check the inputs received by task c, which depends on a (completed) and b (failed)."""
     history = History()
     for id, after in (("a", []), ("b", []), ("c", [["a", ON_SUCCESS], ["b", ON_DONE]])):
         takes = [parent for parent, _ in after]
@@ -27,29 +27,29 @@ def breaches(*rows: Any, came: bool = True) -> list[str]:
     ]
     history.grants.append(Grant("w1", 3, 4, 1, "c", 9, 1, 0, False, (None,), came))
     history.inputs_received += [InputsReceived("c", 9, rows)] if came else []
-    return [breach.message for breach in check_inputs(history, group_by_task(history))]
+    return [violation.message for violation in check_inputs(history, group_by_task(history))]
 
 
-def test_what_is_right() -> None:
-    assert breaches(GOOD, BAD) == []
-    assert breaches(GOOD, ("z", "cancelled", None)) == [], "b was skipped because of z"
+def test_correct_inputs_are_accepted() -> None:
+    assert violations(GOOD, BAD) == []
+    assert violations(GOOD, ("z", "cancelled", None)) == [], "b was skipped because of z"
 
 
 @pytest.mark.parametrize(
     ("rows", "what"),
     [
-        ([GOOD], "got rows of 1"),
-        ([("a", "dead", None), BAD], "needs the success of a, and was told that a is dead"),
-        ([("a", "completed", "other"), BAD], "got 'other' of a"),
-        ([GOOD, ("b", "completed", "x")], "got 'x' of b, which is dead"),
-        ([GOOD, ("a", "completed", "result of a")], "takes from b, and got the result of a"),
-        ([GOOD, ("b", "dead", "x")], "got a result of b, which is dead"),
+        ([GOOD], "2 inputs, but received 1"),
+        ([("a", "dead", None), BAD], "received a in state dead"),
+        ([("a", "completed", "other"), BAD], "'other' from a"),
+        ([GOOD, ("b", "completed", "x")], "'x' from b, which is dead"),
+        ([GOOD, ("a", "completed", "result of a")], "a instead of b"),
+        ([GOOD, ("b", "dead", "x")], "result from b, which is dead"),
     ],
 )
-def test_what_is_wrong(rows: list[Any], what: str) -> None:
-    (message,) = breaches(*rows)
+def test_incorrect_inputs_are_reported(rows: list[Any], what: str) -> None:
+    (message,) = violations(*rows)
     assert what in message
 
 
-def test_none_came() -> None:
-    assert breaches(came=False) == ["fence 9 came without results of others"]
+def test_missing_inputs_are_reported() -> None:
+    assert violations(came=False) == ["the grant with fence 9 had no inputs"]

@@ -1,4 +1,4 @@
-"""The judge of limits: it keeps still where they are kept, and speaks where one is broken."""
+"""The key limit checker accepts logs that respect the limits, and reports logs that exceed them."""
 
 from __future__ import annotations
 
@@ -31,23 +31,23 @@ class Log:
         self.promises.check_entry(applied, lambda id: Spec(id, "echo", b"")._replace(**self.limits))
 
 
-def test_slots() -> None:
+def test_concurrency_key() -> None:
     log = Log(concurrency_key=("k", 2))
     log.entry(0, (STARTED, b"a"), (STARTED, b"b"), (FAILED, b"a"), (STARTED, b"c"))
-    with pytest.raises(InvariantViolation, match="one of 3 that run with key 'k', which lets 2"):
+    with pytest.raises(InvariantViolation, match=r"3 running .* 'k', whose limit is 2"):
         log.entry(0, (STARTED, b"d"))
 
 
-def test_turns() -> None:
+def test_order_key() -> None:
     log = Log(order_key="k")
     log.entry(0, (STARTED, b"a"), (FAILED, b"a"), (STARTED, b"a"), (COMPLETED, b"a"), (STARTED, b"b"), (FAILED, b"b"))
-    with pytest.raises(InvariantViolation, match="started before 62 has ended"):
+    with pytest.raises(InvariantViolation, match="before 62 finished"):
         log.entry(0, (STARTED, b"c"))
 
 
-def test_rates() -> None:
+def test_rate_key() -> None:
     log = Log(rate_key=("k", "10/s burst 2"))
     log.entry(0, (STARTED, b"a"), (STARTED, b"b"))
     log.entry(100, (STARTED, b"c"), (EventKind.RELEASED, b"c"), (STARTED, b"d"))
-    with pytest.raises(InvariantViolation, match="number 4 with key 'k' in 199 ms, at 10/s burst 2"):
+    with pytest.raises(InvariantViolation, match=r"number 4 .* 'k' in 199 ms.* 10/s burst 2"):
         log.entry(199, (STARTED, b"e"))

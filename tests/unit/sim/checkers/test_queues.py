@@ -1,5 +1,4 @@
-"""The judges of queues, by events and from the outside: they keep still where promises
-are kept, and speak where one is broken."""
+"""The queue checkers, which use log events and client histories, report violations of queue settings."""
 
 from __future__ import annotations
 
@@ -34,8 +33,8 @@ RESUMED = of_queue(EventKind.QUEUE_RESUMED)
 STARTED = of_task(EventKind.STARTED)
 
 
-def bounded(most: int | None) -> Event:
-    return of_queue(EventKind.QUEUE_SET, {"max_length": most})
+def bounded(max_length: int | None) -> Event:
+    return of_queue(EventKind.QUEUE_SET, {"max_length": max_length})
 
 
 class Log:
@@ -58,14 +57,14 @@ def created(*ids: bytes, queue: int = 0) -> list[Event]:
     return [of_task(EventKind.CREATED, id, queue) for id in ids]
 
 
-def test_a_grant_from_a_paused_queue_is_a_breach() -> None:
+def test_grant_from_paused_queue_is_reported() -> None:
     log = Log()
     log.entry(*created(b"a"), PAUSED)
     with pytest.raises(InvariantViolation, match="'mail', which ana has paused"):
         log.entry(STARTED)
 
 
-def test_order_within_an_entry_counts() -> None:
+def test_event_order_within_entry_matters() -> None:
     log = Log()
     log.entry(*created(b"a", b"b"), STARTED, PAUSED, RESUMED, of_task(EventKind.STARTED, b"b"))
     assert log.promises.seen["pauses"] == 1
@@ -73,12 +72,12 @@ def test_order_within_an_entry_counts() -> None:
         log.entry(PAUSED, STARTED)
 
 
-def test_other_queues_go_on() -> None:
+def test_other_queues_are_unaffected() -> None:
     log = Log()
     log.entry(PAUSED, *created(b"a", queue=1), of_task(EventKind.STARTED, queue=1))
 
 
-def test_what_is_over_the_bound_is_a_breach() -> None:
+def test_exceeding_max_length_is_reported() -> None:
     log = Log()
     log.entry(bounded(2), *created(b"a", b"b"), *created(b"c", queue=1))
     with pytest.raises(InvariantViolation, match="has 2 of 2"):
@@ -88,7 +87,7 @@ def test_what_is_over_the_bound_is_a_breach() -> None:
 @pytest.mark.parametrize(
     "kind", [EventKind.STARTED, EventKind.CANCELLED, EventKind.EXPIRED, EventKind.DEAD, EventKind.COMPLETED]
 )
-def test_what_waits_no_more_makes_room(kind: EventKind) -> None:
+def test_dequeued_task_frees_capacity(kind: EventKind) -> None:
     log = Log()
     log.entry(bounded(1), *created(b"a"), of_task(kind), *created(b"b"))
     with pytest.raises(InvariantViolation):
@@ -96,14 +95,14 @@ def test_what_waits_no_more_makes_room(kind: EventKind) -> None:
 
 
 @pytest.mark.parametrize("kind", [EventKind.READY, EventKind.SCHEDULED])
-def test_what_comes_back_counts_once_and_may(kind: EventKind) -> None:
+def test_requeued_task_counts_once_and_may_exceed_limit(kind: EventKind) -> None:
     log = Log()
     log.entry(bounded(2), *created(b"a"), STARTED, *created(b"b"), of_task(kind), of_task(EventKind.READY))
     with pytest.raises(InvariantViolation, match="has 2 of 2"):
         log.entry(*created(b"c"))
 
 
-def test_a_bound_may_be_lowered_and_taken_away() -> None:
+def test_max_length_can_be_lowered_and_removed() -> None:
     log = Log()
     log.entry(*created(b"a", b"b", b"c"), bounded(1), of_task(EventKind.READY, b"a"))
     log.entry(bounded(None), *created(b"d"))
@@ -111,15 +110,15 @@ def test_a_bound_may_be_lowered_and_taken_away() -> None:
 
 
 @pytest.mark.parametrize("end", [EventKind.COMPLETED, EventKind.FAILED, EventKind.CRASHED, EventKind.RELEASED])
-def test_no_more_run_than_the_queue_lets(end: EventKind) -> None:
+def test_exceeding_concurrency_is_reported(end: EventKind) -> None:
     log = Log()
     log.entry(*created(b"a", b"b", b"c"), of_queue(EventKind.QUEUE_SET, {"concurrency": 1}), STARTED)
     log.entry(of_task(end), of_task(EventKind.STARTED, b"b"))
-    with pytest.raises(InvariantViolation, match="1 of 1 run"):
+    with pytest.raises(InvariantViolation, match="1 of 1 slots"):
         log.entry(of_task(EventKind.STARTED, b"c"))
 
 
-def test_an_entry_is_judged_once_whoever_applies_it() -> None:
+def test_entry_is_checked_once() -> None:
     log = Log()
     log.entry(bounded(1), *created(b"a"))
     log.again(1, bounded(1), *created(b"a"))
@@ -127,7 +126,7 @@ def test_an_entry_is_judged_once_whoever_applies_it() -> None:
     assert log.promises.seen == {"bounds": 1, "created under a bound": 2}
 
 
-# ---- from the outside ---------------------------------------------------------------------------------
+# ---- client histories ----
 
 
 def queue_set(
@@ -138,7 +137,7 @@ def queue_set(
 
 
 def granted(index: int, start: int = 500, end: int = 600) -> list[dict[str, Any]]:
-    """One task in queue ``q``, granted in that entry."""
+    """Return a history in which one task in queue ``q`` is granted in the entry at ``index``."""
     task = ["a", "a", "t", "q", 150, False]
     return [
         {"op": 90, "by": "c", "t": 1, "call": "submit", "tasks": [task]},
@@ -148,51 +147,50 @@ def granted(index: int, start: int = 500, end: int = 600) -> list[dict[str, Any]
     ]
 
 
-def told(*lines: list[dict[str, Any]]) -> list[str]:
+def violations(*lines: list[dict[str, Any]]) -> list[str]:
     history = parse([[json.dumps(line) for part in lines for line in part]])
-    return [str(breach) for breach in check(history, drained=False) if breach.rule == "paused"]
+    return [str(violation) for violation in check(history, drained=False) if violation.rule == "paused"]
 
 
 PAUSE = queue_set(1, 10, 20, 5, paused=True)
 
 
-def test_what_is_granted_behind_a_pause_is_a_breach() -> None:
-    (breach,) = told(PAUSE, granted(6))
-    assert "granted in entry 6 from 'q', paused by c at 5 or before" in breach
+def test_grant_after_pause_is_reported() -> None:
+    (violation,) = violations(PAUSE, granted(6))
+    assert "index 6 from 'q', which c had paused by index 5" in violation
 
 
-def test_the_entry_of_the_pause_and_those_before_it_may_grant() -> None:
-    assert told(PAUSE, granted(5)) == told(PAUSE, granted(4)) == []
+def test_grant_up_to_pause_entry_is_accepted() -> None:
+    assert violations(PAUSE, granted(5)) == violations(PAUSE, granted(4)) == []
 
 
-def test_behind_a_resumption_all_is_well_and_before_it_nothing() -> None:
-    """The resumption was asked for when 5 had been told, so it may be entry 6; when 8
-    had been told, it cannot be before 9."""
+def test_grant_is_accepted_only_after_resume() -> None:
+    """A resume sent after index 5 was seen may be entry 6. One sent after index 8 was seen cannot precede entry 9."""
     resume = queue_set(2, 30, 40, 9, paused=False)
-    assert told(PAUSE, resume, granted(6)) == []
+    assert violations(PAUSE, resume, granted(6)) == []
     look = [
         {"op": 3, "by": "d", "t": 21, "call": "list", "min_index": 0},
         {"op": 3, "by": "d", "t": 22, "index": 8, "rows": []},
     ]
-    assert told(PAUSE, look, resume, granted(9)) == []
-    assert len(told(PAUSE, look, resume, granted(8))) == 1
+    assert violations(PAUSE, look, resume, granted(9)) == []
+    assert len(violations(PAUSE, look, resume, granted(8))) == 1
 
 
-def test_a_resumption_that_was_never_answered_may_have_been_done_at_any_time_behind() -> None:
+def test_resume_without_response_may_apply_any_time_later() -> None:
     resume = queue_set(2, 30, None, paused=False)
-    assert told(PAUSE, resume, granted(600)) == []
-    assert told(PAUSE, resume, granted(6)) == [], "and at once"
+    assert violations(PAUSE, resume, granted(600)) == []
+    assert violations(PAUSE, resume, granted(6)) == [], "and at once"
 
 
-def test_a_pause_that_was_never_answered_may_not_have_been_done() -> None:
-    assert told(queue_set(1, 10, None, paused=True), granted(6)) == []
+def test_pause_without_response_may_not_have_applied() -> None:
+    assert violations(queue_set(1, 10, None, paused=True), granted(6)) == []
 
 
-def test_a_resumption_that_was_over_before_does_not_count() -> None:
+def test_earlier_resume_is_ignored() -> None:
     resume = queue_set(2, 3, 4, 2, paused=False)
-    assert len(told(resume, PAUSE, granted(6))) == 1
+    assert len(violations(resume, PAUSE, granted(6))) == 1
 
 
-def test_one_that_was_under_way_at_the_same_time_may_have_come_later() -> None:
+def test_concurrent_resume_may_apply_after_pause() -> None:
     resume = queue_set(2, 15, 18, 4, paused=False, by="d")
-    assert told(PAUSE, resume, granted(6)) == []
+    assert violations(PAUSE, resume, granted(6)) == []

@@ -1,4 +1,4 @@
-"""Each checker is silent about what is right, and speaks when a promise is broken."""
+"""Each Raft checker accepts correct behaviour and reports a violation."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ def journal_of(*entries: tuple[int, bytes]) -> Journal:
     return journal
 
 
-def test_one_leader_a_term():
+def test_one_leader_per_term():
     leaders = ElectionChecker()
     assert leaders.record_leader("a", 1)
     assert not leaders.record_leader("a", 1)
     assert leaders.record_leader("b", 2)
-    with pytest.raises(InvariantViolation, match="a and b both lead term 1"):
+    with pytest.raises(InvariantViolation, match=r"a and b .* term 1"):
         leaders.record_leader("b", 1)
 
 
@@ -48,7 +48,7 @@ def test_logs_match():
         logs.check_log("e", journal_of((1, b"x"), (2, b"other"), (3, b"z")))
 
 
-def test_logs_are_looked_at_again_behind_a_cut():
+def test_log_is_rechecked_after_truncation():
     logs = LogMatchingChecker()
     journal = journal_of((1, b"x"), (1, b"y"))
     logs.check_log("a", journal)
@@ -64,13 +64,13 @@ def test_committed_entries_are_the_same_everywhere_and_without_gaps():
     assert committed.record_commit("a", Entry(1, 0, b""))
     assert committed.record_commit("a", Entry(2, 1, b"x"))
     assert not committed.record_commit("b", Entry(2, 1, b"x"))
-    with pytest.raises(InvariantViolation, match="before that it was"):
+    with pytest.raises(InvariantViolation, match="conflicts with"):
         committed.record_commit("b", Entry(2, 2, b"x"))
-    with pytest.raises(InvariantViolation, match="3 never was"):
+    with pytest.raises(InvariantViolation, match="entry 3 was never committed"):
         committed.record_commit("b", Entry(4, 2, b"x"))
 
 
-def test_a_leader_has_all_that_is_committed():
+def test_leader_has_all_committed_entries():
     committed = CommitChecker()
     for entry in (Entry(1, 0, b""), Entry(2, 1, b"x"), Entry(3, 2, b"y")):
         committed.record_commit("a", entry)
@@ -81,8 +81,8 @@ def test_a_leader_has_all_that_is_committed():
         committed.check_new_leader("b", 3, journal_of((1, b"x"), (1, b"y")))
 
 
-def test_an_old_leader_that_is_seen_late_need_not_have_what_was_committed_since():
-    """It won its votes, and hears of it when another one leads already."""
+def test_late_observed_leader_may_lack_later_commits():
+    """The node won its election, but only learns that after another node has become the leader."""
     committed = CommitChecker()
     for entry in (Entry(1, 0, b""), Entry(2, 1, b"x"), Entry(3, 4, b"y")):
         committed.record_commit("a", entry)
@@ -92,15 +92,15 @@ def test_an_old_leader_that_is_seen_late_need_not_have_what_was_committed_since(
 
 
 @pytest.mark.parametrize("voters", [1, 2, 3, 5, 7])
-def test_committed_means_synced_on_a_majority(voters):
+def test_commit_requires_synced_quorum(voters):
     committed = CommitChecker()
     names = [str(number) for number in range(voters)]
     committed.check_quorum(Entry(2, 1, b"x"), names[: voters // 2 + 1], voters)
-    with pytest.raises(InvariantViolation, match="have it synced"):
+    with pytest.raises(InvariantViolation, match="without a quorum"):
         committed.check_quorum(Entry(2, 1, b"x"), names[: voters // 2], voters)
 
 
-def test_a_proposal_stands_where_it_was_promised_or_nowhere():
+def test_proposal_commits_at_its_assigned_index_or_not_at_all():
     promises = RaftPromises()
     for index in (2, 3):
         promises.proposed(1, index, b"%d" % index)
@@ -111,7 +111,7 @@ def test_a_proposal_stands_where_it_was_promised_or_nowhere():
         promises.check({2: Entry(2, 1, b"2"), 3: Entry(3, 1, b"other")}, set())
 
 
-def test_reads_are_not_behind():
+def test_reads_are_not_stale():
     promises = RaftPromises()
     promises.read_began("a/1", 1, 7)
     promises.read_ended("a/1", ReadResult(1, 7))
@@ -124,7 +124,7 @@ def test_reads_are_not_behind():
 
 
 def lists_of(*entries: tuple[int, bytes], committed: int) -> Callable[[], None]:
-    """Looks at a leader whose log has these."""
+    """Return a function that checks a leader whose log has these entries."""
     logs, journal = LogMatchingChecker(), open_journal(SimDisk(), SeededRandom(1), applied_index=0)
     for index, (term, payload) in enumerate(entries, 2):
         journal.append(payload, index, term)
@@ -133,16 +133,16 @@ def lists_of(*entries: tuple[int, bytes], committed: int) -> Callable[[], None]:
     return lambda: lists.check_log("a", journal, leads_term=journal.last_term, committed_index=committed)
 
 
-def test_a_list_of_members_follows_from_the_one_before():
+def test_membership_changes_one_step_at_a_time():
     one, two, three = encode(["a"]), encode(["a", "b"]), encode(["a", "b", "c"])
     lists_of((1, one), (1, three), (1, three), (1, two), committed=4)()
-    with pytest.raises(InvariantViolation, match="that of entry 2 is not committed"):
+    with pytest.raises(InvariantViolation, match="before the change in entry 2"):
         lists_of((1, one), (1, two), committed=1)()
-    with pytest.raises(InvariantViolation, match="entry 3 makes"):
+    with pytest.raises(InvariantViolation, match="entry 3 changes more than one voter"):
         lists_of((1, three), (1, one), committed=2)()
 
 
-def test_the_list_of_members_that_counts_is_the_last_in_the_log():
+def test_active_membership_is_last_in_log():
     logs, journal = LogMatchingChecker(), journal_of((1, b"x"))
     lists = MembershipChecker(logs, CommitChecker())
     journal.append(encode(["a", "b"]), 3, 1)
@@ -150,6 +150,6 @@ def test_the_list_of_members_that_counts_is_the_last_in_the_log():
     lists.check_log("a", journal, leads_term=1, committed_index=2)
     journal.truncate_from(3)
     lists.check_log("a", journal, leads_term=0, committed_index=2)
-    journal.membership.on_append(3, encode(["a", "b"]))  # as if the cut had left it
-    with pytest.raises(InvariantViolation, match="of entry 3, but its log has entry 0"):
+    journal.membership.on_append(3, encode(["a", "b"]))  # Simulate a membership list that survived truncation.
+    with pytest.raises(InvariantViolation, match=r"from entry 3, .* is entry 0"):
         lists.check_log("a", journal, leads_term=0, committed_index=2)

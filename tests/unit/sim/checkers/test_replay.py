@@ -1,4 +1,4 @@
-"""The replay of a log: it agrees with what nodes show, and condemns what they do not have."""
+"""The replay checker accepts reads and digests that match the log, and reports those that do not."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tq.store.digest import state_digest
 
 
 @pytest.fixture
-def world() -> BrokerRig:
-    """One task, completed; another one pending."""
+def rig() -> BrokerRig:
+    """A broker with one completed task and one pending task."""
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -36,16 +36,16 @@ def read(world: BrokerRig, number: int, state: str | None, fence: int, index: in
     return Read("c1", 1, 2, 0, at, task_id(number).hex(), state, fence)
 
 
-def judge(world: BrokerRig, *reads: Read, digests: dict[int, bytes] | None = None) -> list[str]:
+def violations(world: BrokerRig, *reads: Read, digests: dict[int, bytes] | None = None) -> list[str]:
     settings = world.broker.replica.applier.machine.settings
-    return [str(breach) for breach in check_replay(entries(world), settings, reads, digests or {})]
+    return [str(violation) for violation in check_replay(entries(world), settings, reads, digests or {})]
 
 
-def test_what_the_node_shows_is_what_the_log_makes(world):
-    shown = world.connect().get(task_id(1))
-    digest = {world.broker.applied_index: state_digest(world.broker.txn)}
-    right = read(world, 1, "completed", shown["fence"]), read(world, 2, "pending", 0), read(world, 3, None, 0)
-    assert judge(world, *right, digests=digest) == []
+def test_correct_reads_match_replay(rig):
+    shown = rig.connect().get(task_id(1))
+    digest = {rig.broker.applied_index: state_digest(rig.broker.txn)}
+    right = read(rig, 1, "completed", shown["fence"]), read(rig, 2, "pending", 0), read(rig, 3, None, 0)
+    assert violations(rig, *right, digests=digest) == []
 
 
 @pytest.mark.parametrize(
@@ -58,10 +58,10 @@ def test_what_the_node_shows_is_what_the_log_makes(world):
         (1, "completed", 0, -1),
     ],
 )
-def test_a_read_of_what_never_was_is_condemned(world, number, state, fence, back):
-    assert len(judge(world, read(world, number, state, fence, world.broker.applied_index - back))) == 1
+def test_incorrect_read_is_reported(rig, number, state, fence, back):
+    assert len(violations(rig, read(rig, number, state, fence, rig.broker.applied_index - back))) == 1
 
 
-def test_another_state_is_condemned(world):
-    (breach,) = judge(world, digests={world.broker.applied_index: b"another"})
-    assert "another state" in breach
+def test_different_digest_is_reported(rig):
+    (violation,) = violations(rig, digests={rig.broker.applied_index: b"another"})
+    assert "state after entry" in violation

@@ -1,5 +1,4 @@
-"""The judge of schedules: it keeps still where each time runs once, and speaks where one runs
-twice, is left out, or comes too early."""
+"""The schedule checker reports runs that are duplicated, missed or early."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ class Log:
         self.promises = ScheduleChecker(1_000, self.ran.append)
 
     def run(self, index: int, time_ms: int, *, late_ms: int = 0) -> None:
-        """A node applies the entry that submits the task for this time."""
+        """Apply the entry that creates the task for the scheduled time ``time_ms``."""
         headers = ((CRON_HEADER, "beat"), (CRON_TIME_HEADER, str(time_ms)))
         id = index.to_bytes(16, "big")
         happened = EventBatch()
@@ -28,22 +27,22 @@ class Log:
         self.promises.check_entry(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
 
 
-def test_each_time_once() -> None:
+def test_one_run_per_time_is_accepted() -> None:
     log = Log()
-    for index in (1, 2, 2, 1, 3):  # by all nodes, and by one that has started anew
+    for index in (1, 2, 2, 1, 3):  # Several nodes apply each entry, and one restarts.
         log.run(index, 1_000 * index, late_ms=700)
     assert (log.promises.runs, len(log.ran)) == (3, 3)
 
 
 @pytest.mark.parametrize("time_ms", [1_000, 2_000, 4_000])
-def test_what_is_wrong(time_ms: int) -> None:
+def test_duplicate_or_missed_run_is_reported(time_ms: int) -> None:
     log = Log()
     log.run(1, 1_000)
     log.run(2, 2_000)
-    with pytest.raises(InvariantViolation, match=f"runs for {time_ms}, and ran for 2000 before"):
+    with pytest.raises(InvariantViolation, match=f"time {time_ms}, but its previous run was for 2000"):
         log.run(3, time_ms)
 
 
-def test_before_its_time() -> None:
-    with pytest.raises(InvariantViolation, match="runs for 1000, at 999"):
+def test_early_run_is_reported() -> None:
+    with pytest.raises(InvariantViolation, match="time 1000, but the log time is only 999"):
         Log().run(1, 1_000, late_ms=-1)

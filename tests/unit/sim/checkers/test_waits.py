@@ -15,10 +15,14 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def answer(op: int, start: int, text: str, said: str | None) -> list[Line]:
-    """said None: not answered."""
+def answer(op: int, start: int, text: str, response: str | None) -> list[Line]:
+    """Return the lines for completing a promise. If ``response`` is None, the request has no response."""
     lines: list[Line] = [{"op": op, "by": "a", "t": start, "call": "report", "items": [["a", 0, "complete", text]]}]
-    return lines if said is None else [*lines, {"op": op, "by": "a", "t": start + 1, "index": 11, "answers": [said]}]
+    return (
+        lines
+        if response is None
+        else [*lines, {"op": op, "by": "a", "t": start + 1, "index": 11, "answers": [response]}]
+    )
 
 
 @pytest.mark.parametrize(
@@ -31,13 +35,13 @@ def answer(op: int, start: int, text: str, said: str | None) -> list[Line]:
         (("yes", "applied", "no", "already"), False),
     ],
 )
-def test_a_promise_has_one_answer(said: tuple[Any, ...], is_kept: bool) -> None:
+def test_promise_has_one_result(said: tuple[Any, ...], is_kept: bool) -> None:
     first, one, second, two = said
     found = rules(submit(1, 0, 5, index=5), answer(2, 10, first, one), answer(3, 20, second, two), drained=False)
     assert ("answer" not in found) == is_kept
 
 
-def test_a_task_that_waits_for_what_has_ended_is_found() -> None:
+def test_missed_wakeup_is_reported() -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -49,4 +53,6 @@ def test_a_task_that_waits_for_what_has_ended_is_found() -> None:
     for row, _ in d.txn.scan(Table.KEYS, line, keys.prefix_end(line), 9):
         d.txn.delete(Table.KEYS, row)
     d.execute(c.Cancel([id_of(2)], 0))
-    assert find_missed_wakeups(d.txn) == [f"asleep: task {id_of(1).hex()} waits, and {id_of(2).hex()} has ended"]
+    assert find_missed_wakeups(d.txn) == [
+        f"asleep: task {id_of(1).hex()} is still suspended, although {id_of(2).hex()} has finished"
+    ]
