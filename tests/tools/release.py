@@ -1,8 +1,8 @@
-"""``make release``: build what others install into dist/, and try it where nothing else is.
+"""Builds the release archives into dist/ and tests them in clean environments. Run it with ``make release``.
 
-A release has a commit that it can name, and a version that the changelog names with its day. What is built is installed
-from the wheel and from the source archive by each Python that is there, into an environment of its own, and runs a task
-that tq-client submits from another one. SHA256SUMS is written last: without it, something failed.
+A release needs a clean working tree and a dated changelog entry. Each archive is installed into a new virtual
+environment for every available Python version, and runs a task that tq-client submits from another environment.
+SHA256SUMS is written last, so its absence means that something failed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ USE = "from tasks import add; print(add.submit(20, 22).result(timeout=60))"
 
 
 def refusal(version: str, changelog: str, changed: str) -> str | None:
-    """Why this cannot be released now. changed: what git says of the tree."""
+    """Return the reason why the release must be rejected, or None. ``changed`` is the output of ``git status``."""
     if changed:
         return f"the tree is changed; commit first:\n{changed.rstrip()}"
     if not re.search(rf"^## {re.escape(version)} - \d{{4}}-\d\d-\d\d$", changelog, re.MULTILINE):
@@ -48,7 +48,7 @@ def refusal(version: str, changelog: str, changed: str) -> str | None:
 
 
 def pythons() -> Iterator[Path]:
-    """One of each version, as shells and pyenv have them."""
+    """Yield one interpreter for each supported Python version found on ``PATH`` or in pyenv."""
     folders = [*map(Path, os.environ["PATH"].split(os.pathsep)), *Path.home().glob(".pyenv/versions/*/bin")]
     for minor in range(PYTHON_MIN, 100):
         for python in (folder / f"python3.{minor}" for folder in folders):
@@ -58,14 +58,14 @@ def pythons() -> Iterator[Path]:
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environ: str) -> str:
-    done = subprocess.run(
+    process = subprocess.run(
         command, cwd=cwd, env={**os.environ, **environ}, stdout=subprocess.PIPE, text=True, timeout=600, check=True
     )
-    return done.stdout
+    return process.stdout
 
 
 def install(python: Path, archive: Path, folder: Path) -> Path:
-    """Whatever this Python has beside its own library stays out of it. Returns where its programs are."""
+    """Install an archive into a new, isolated virtual environment, and return its ``bin`` directory."""
     run(python, "-m", "venv", folder)
     run(folder / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check", archive, cwd=folder)
     return folder / "bin"
@@ -74,18 +74,18 @@ def install(python: Path, archive: Path, folder: Path) -> Path:
 def try_out(python: Path, archive: Path, client: Path, version: str) -> None:
     with tempfile.TemporaryDirectory(prefix="tq-release-") as name:
         folder = Path(name)
-        here, there = install(python, archive, folder / "env"), install(python, client, folder / "client")
-        said = run(here / "tq", "--version", cwd=folder).strip()
-        assert said == f"tq {version} ({revision()})", said
+        server_bin, client_bin = install(python, archive, folder / "env"), install(python, client, folder / "client")
+        output = run(server_bin / "tq", "--version", cwd=folder).strip()
+        assert output == f"tq {version} ({revision()})", output
         (folder / "tasks.py").write_text(TASKS)
         addresses = [f"127.0.0.1:{port}" for port in find_free_ports(3)]
         options = [
             f"--{name}={address}" for name, address in zip(("listen", "metrics", "http"), addresses, strict=True)
         ]
         with (folder / "log").open("w+") as log:
-            dev = subprocess.Popen([here / "tq", "dev", "tasks", *options], cwd=folder, stdout=log, stderr=log)
+            dev = subprocess.Popen([server_bin / "tq", "dev", "tasks", *options], cwd=folder, stdout=log, stderr=log)
             try:
-                assert run(there / "python", "-c", USE, cwd=folder, TQ_BROKERS=addresses[0]) == "42\n"
+                assert run(client_bin / "python", "-c", USE, cwd=folder, TQ_BROKERS=addresses[0]) == "42\n"
             except BaseException:
                 log.seek(0)
                 print(log.read(), file=sys.stderr)
@@ -98,9 +98,9 @@ def try_out(python: Path, archive: Path, client: Path, version: str) -> None:
 def main() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
     changelog = (ROOT / "docs" / "changelog.md").read_text("utf-8")
-    why_not = refusal(version, changelog, run("git", "status", "--porcelain"))
-    if why_not:
-        sys.exit(f"no release: {why_not}")
+    reason = refusal(version, changelog, run("git", "status", "--porcelain"))
+    if reason:
+        sys.exit(f"no release: {reason}")
     shutil.rmtree(DIST, ignore_errors=True)
     run(sys.executable, "-m", "hatchling", "build", "-d", DIST)
     archives = sorted(DIST.iterdir())

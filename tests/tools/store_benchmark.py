@@ -1,7 +1,7 @@
-"""What the store costs when it is large: ``python -m tests.tools.store_benchmark [tasks] [--directory PATH]``.
+"""Measures a large store: ``python -m tests.tools.store_benchmark [tasks] [--directory PATH]``.
 
-Submits that many tasks, then claims and completes a tenth of them, with a checkpoint every CHECKPOINT_MS as in a
-broker; prints how long checkpoints took, how large the file is, and what digest and opening cost.
+It submits the tasks, then claims and completes a tenth of them, with checkpoints as frequent as a broker's. It prints
+the checkpoint durations, the file size, and the time to compute the digest and to open the store.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ START_MS = 1_700_000_000_000
 
 
 class _Run:
-    """One store, and how long its checkpoints took, in ms."""
+    """Applies commands to one store and records its checkpoint durations."""
 
     def __init__(self, store: LmdbStore, monotonic_s: Callable[[], float]) -> None:
         self._store = store
@@ -63,16 +63,16 @@ class _Run:
 
     def _apply(self, command: c.Command) -> object:
         self._index += 1
-        answer = self._machine.apply(self._index, encode_entry(START_MS + self._index, [command])).responses[0]
+        response = self._machine.apply(self._index, encode_entry(START_MS + self._index, [command])).responses[0]
         if self._monotonic_s() >= self._due_s or self._store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
             self.checkpoint()
-        return answer
+        return response
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("tasks", type=int, nargs="?", default=TASKS_DEFAULT)
-    parser.add_argument("--directory", help="on the disk to be measured; a temporary one if not given")
+    parser.add_argument("--directory", help="a directory on the disk to measure; defaults to a temporary one")
     options = parser.parse_args()
     clock = RealClock()
     monotonic_s = clock.monotonic_s
@@ -93,19 +93,19 @@ def main() -> None:
         _show("open", monotonic_s, lambda: StateMachine(LmdbStore.open(disk, "store", clock).txn))
 
 
-def _show_checkpoints(took_ms: list[float]) -> None:
-    took_ms = sorted(took_ms)
-    middle, high = took_ms[len(took_ms) // 2], took_ms[len(took_ms) * 99 // 100]
+def _show_checkpoints(durations_ms: list[float]) -> None:
+    durations_ms = sorted(durations_ms)
+    median, p99 = durations_ms[len(durations_ms) // 2], durations_ms[len(durations_ms) * 99 // 100]
     print(
-        f"  {len(took_ms)} checkpoints, ms: median {middle:.1f}, p99 {high:.1f}, most {took_ms[-1]:.1f},"
-        f" together {sum(took_ms) / 1000:.1f} s"
+        f"  {len(durations_ms)} checkpoints, ms: median {median:.1f}, p99 {p99:.1f}, max {durations_ms[-1]:.1f},"
+        f" total {sum(durations_ms) / 1000:.1f} s"
     )
 
 
 def _show(name: str, monotonic_s: Callable[[], float], call: Callable[[], object]) -> None:
     began_s, cpu_s = monotonic_s(), time.process_time()
     call()
-    print(f"{name}: {monotonic_s() - began_s:.2f} s, of processor {time.process_time() - cpu_s:.2f} s")
+    print(f"{name}: {monotonic_s() - began_s:.2f} s, CPU {time.process_time() - cpu_s:.2f} s")
 
 
 if __name__ == "__main__":

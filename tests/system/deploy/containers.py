@@ -1,7 +1,7 @@
-"""Containers for tests: images made of deploy/, and podman in a network of its own.
+"""Builds the images in deploy/ and runs them with podman in a separate network namespace.
 
-The base comes from a registry where TQ_BASE names it; else debootstrap makes one of
-Debian's packages, once: podman keeps it.
+``TQ_BASE`` can name a base image in a registry. Otherwise, debootstrap builds one from Debian packages, and podman
+caches it.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from tests.system.hosts.network import Space
+from tests.system.hosts.network import Namespace
 
 ROOT = Path(__file__).parents[3]
-NEEDED = ("podman", "debootstrap", "unshare", "nsenter", "curl", "iptables")
+REQUIRED_COMMANDS = ("podman", "debootstrap", "unshare", "nsenter", "curl", "iptables")
 SUITE, PACKAGES = "bookworm", "python3,python3-venv,ca-certificates"
 BASE, TQ = "localhost/tq-test-base", "localhost/tq-test"
-CERTIFICATES = "/etc/ssl/certs"  # of this machine, so that pip trusts what it trusts
+CERTIFICATES = "/etc/ssl/certs"  # Mounted from the host, so that pip trusts the same certificates.
 BUILD_SECONDS_MAX = 1_200
-LIMITS = ["nofile=20000:20000", "nproc=20000:20000"]  # podman's own are above what some machines let anybody have
+LIMITS = ["nofile=20000:20000", "nproc=20000:20000"]  # Podman's defaults exceed the hard limits of some hosts.
 PROMETHEUS = """
 FROM {base}
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus && install -d -o nobody /prometheus
@@ -33,16 +33,16 @@ USER nobody
 ENTRYPOINT ["prometheus"]
 CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]
 """
-"""As the image that its makers publish."""
+"""A Dockerfile that behaves like the official Prometheus image."""
 
 
 def why_not() -> str | None:
-    """Why no container is started here, or None."""
+    """Return the reason why container tests cannot run here, or None."""
     if not os.environ.get("TQ_CONTAINERS"):
         return "takes minutes: make containers"
     if os.geteuid() != 0:
         return "containers in a network of their own need root"
-    missing = [name for name in NEEDED if shutil.which(name) is None]
+    missing = [name for name in REQUIRED_COMMANDS if shutil.which(name) is None]
     return (
         f"needs {', '.join(missing)} (Debian: podman, runc, netavark, aardvark-dns, debootstrap, curl, iptables)"
         if missing
@@ -51,11 +51,13 @@ def why_not() -> str | None:
 
 
 class Podman:
-    """Its networks are in a namespace, so that nothing is left of them. Leaving the
-    ``with`` block removes the containers."""
+    """Runs podman in a network namespace, so that its networks leave nothing behind on the host.
+
+    Leaving the ``with`` block removes the containers.
+    """
 
     def __init__(self) -> None:
-        self._space = Space("podman")
+        self._space = Namespace("podman")
         self._folder = tempfile.TemporaryDirectory(prefix="tq-podman-")
         settings = Path(self._folder.name, "containers.conf")
         settings.write_text(f"[containers]\ndefault_ulimits = {LIMITS}\n")
@@ -65,12 +67,12 @@ class Podman:
     def __call__(self, *arguments: str, **options: Any) -> str:
         return self._space.run("podman", *arguments, env=self.environ, **options)
 
-    def beside(self, *argv: str) -> str:
-        """What a command prints on the machine that has the containers."""
+    def run_on_host(self, *argv: str) -> str:
+        """Run a command on the containers' host and return its output."""
         return self._space.run(*argv)
 
     def follow(self, *arguments: str) -> subprocess.Popen[str]:
-        """While it runs. What it prints can be read."""
+        """Start a podman command and return the process, so that the caller can read its output."""
         command = [*self._space.into, "podman", *arguments]
         return subprocess.Popen(command, env=self.environ, stdout=subprocess.PIPE, text=True)
 
@@ -79,16 +81,16 @@ class Podman:
         self("run", "--detach", "--name", name, *arguments)
 
     def build(self, tag: str, dockerfile: str | Path, *arguments: str) -> str:
-        """From the root of the repository, with the network of this machine. dockerfile: a path, or the text itself."""
+        """Build an image from the repository root with the host's network. ``dockerfile`` is a path or its text."""
         file, text = ("-", dockerfile) if isinstance(dockerfile, str) else (str(dockerfile), "")
         options = ["--network=host", f"--volume={CERTIFICATES}:{CERTIFICATES}:ro", f"--tag={tag}", f"--file={file}"]
         run(["podman", "build", *options, *arguments, str(ROOT)], self.environ, text)
         return tag
 
     def base(self) -> str:
-        """An image with Python."""
-        if given := os.environ.get("TQ_BASE"):
-            return given
+        """Return the name of a base image that has Python, building it if necessary."""
+        if override := os.environ.get("TQ_BASE"):
+            return override
         if subprocess.run(["podman", "image", "exists", BASE], check=False).returncode != 0:
             with tempfile.TemporaryDirectory(prefix="tq-base-") as folder:
                 root, packed = Path(folder, "root"), Path(folder, "root.tar")
@@ -98,16 +100,16 @@ class Podman:
         return BASE
 
     def tq(self) -> str:
-        """The image of deploy/Dockerfile, or the one that TQ_IMAGE names."""
-        if given := os.environ.get("TQ_IMAGE"):
-            return given
+        """Return the image named by ``TQ_IMAGE``, or build deploy/Dockerfile."""
+        if override := os.environ.get("TQ_IMAGE"):
+            return override
         return self.build(TQ, ROOT / "deploy" / "Dockerfile", f"--build-arg=BASE={self.base()}", "--format=docker")
 
     def prometheus(self) -> str:
         return self.build("localhost/tq-test-prometheus", PROMETHEUS.format(base=self.base()))
 
     def compose(self, *arguments: str, **environ: str) -> str:
-        """With deploy/compose.yaml."""
+        """Run podman-compose with deploy/compose.yaml."""
         command = [sys.executable, "-m", "podman_compose", "--file", str(ROOT / "deploy" / "compose.yaml")]
         return self._space.run(*command, *arguments, env={**self.environ, **environ}, timeout=300)
 
@@ -123,22 +125,24 @@ class Podman:
         self._folder.cleanup()
 
 
-def eventually(what: str, look: Callable[[], bool], logs: Callable[[], str], timeout: float = 60.0) -> None:
-    """Wait until it is so. What fails meanwhile (a container that does not answer yet) is looked at again."""
-    end = time.monotonic() + timeout
+def eventually(description: str, condition: Callable[[], bool], logs: Callable[[], str], timeout: float = 60.0) -> None:
+    """Poll until the condition is true. Assertion errors, such as from a starting container, are retried."""
+    deadline = time.monotonic() + timeout
     while True:
         try:
-            if look():
+            if condition():
                 return
         except AssertionError:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise
-        assert time.monotonic() < end, f"not within {timeout:g} s: {what}\n{logs()[-8_000:]}"
+        assert time.monotonic() < deadline, f"not within {timeout:g} s: {description}\n{logs()[-8_000:]}"
         time.sleep(0.2)
 
 
 def run(argv: Sequence[str], environ: dict[str, str], text: str = "") -> None:
-    done = subprocess.run(
+    process = subprocess.run(
         argv, input=text, env=environ, capture_output=True, text=True, timeout=BUILD_SECONDS_MAX, check=False
     )
-    assert done.returncode == 0, f"{' '.join(argv)}: {done.returncode}\n{done.stdout[-4_000:]}{done.stderr[-4_000:]}"
+    assert process.returncode == 0, (
+        f"{' '.join(argv)}: {process.returncode}\n{process.stdout[-4_000:]}{process.stderr[-4_000:]}"
+    )

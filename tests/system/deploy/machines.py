@@ -1,5 +1,4 @@
-"""Machines with systemd and a clone of the repository, on which the commands of
-docs/deployment.md are run to the letter."""
+"""Containers with systemd and a clone of the repository, which run the exact commands in docs/deployment.md."""
 
 from __future__ import annotations
 
@@ -29,14 +28,14 @@ CMD ["/lib/systemd/systemd"]
 
 
 def blocks(heading: str) -> list[tuple[str, str]]:
-    """Each block of shell in a section of the page, and the words right before it."""
+    """Return each shell block in a section of the page, as ``(preceding paragraph, script)``."""
     section = re.split(r"^## ", PAGE.partition(f"\n## {heading}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
     return re.findall(r"((?:[^\n]+\n)*)\n?```sh\n(.*?)```", section, re.DOTALL)
 
 
 @contextmanager
 def machines(*names: str) -> Iterator[Machines]:
-    """Installed as for one node, and started."""
+    """Start machines on which tq is installed as the "Single node" section describes."""
     install = json.dumps(["sh", "-exc", blocks("Single node")[0][1]])
     with Podman() as podman:
         image = podman.build("localhost/tq-test-machine", IMAGE.format(base=podman.base(), install=install))
@@ -44,8 +43,8 @@ def machines(*names: str) -> Iterator[Machines]:
         started = Machines(podman, names)
         try:
             for name in names:
-                place = [f"--network={NETWORK}", f"--hostname={name}", f"--network-alias={name}"]
-                podman.start(f"{PREFIX}{name}", "--privileged", "--systemd=always", *place, image)
+                network_options = [f"--network={NETWORK}", f"--hostname={name}", f"--network-alias={name}"]
+                podman.start(f"{PREFIX}{name}", "--privileged", "--systemd=always", *network_options, image)
             started.eventually(
                 "systemd runs on all", lambda: started.run(RUNS, *names).split() == ["running"] * len(names)
             )
@@ -58,33 +57,33 @@ class Machines:
     def __init__(self, podman: Podman, names: Sequence[str]) -> None:
         self.names = list(names)
         self._podman = podman
-        self._exports = ""  # of the shell in which a reader goes on
+        self._exports = ""  # Exports from earlier blocks, which persist in a reader's shell.
 
     def run(self, script: str, *names: str) -> str:
-        """In a clone of the repository, on these machines or the first."""
+        """Run a script in the repository clone on the named machines, or on the first machine."""
         return "".join(
             self._podman("exec", f"{PREFIX}{name}", "sh", "-ec", self._exports + script, timeout=120)
             for name in names or self.names[:1]
         )
 
     def follow(self, heading: str, *, first: int = 0) -> None:
-        """The blocks of a section, each where the words before it say: "On each machine", "On `broker1`"."""
-        for words, script in blocks(heading)[first:]:
-            place = re.match(r"On `(\w+)`", words)
+        """Run a section's blocks on the machines that their introductions name: "On each machine" or "On `broker1`"."""
+        for intro, script in blocks(heading)[first:]:
+            host_match = re.match(r"On `(\w+)`", intro)
             self._exports += "".join(re.findall(r"^export .*\n", script, re.MULTILINE))
-            self.run(script, *(self.names if words.startswith("On each") else [place[1]] if place else ()))
+            self.run(script, *(self.names if intro.startswith("On each") else [host_match[1]] if host_match else ()))
 
     def lose(self, name: str) -> None:
         self.names.remove(name)
         self._podman("kill", "--signal=KILL", f"{PREFIX}{name}")
 
     def status(self) -> str:
-        """What tq cluster-status says, also where that is no good news."""
+        """Return the output of ``tq cluster-status``, even if the cluster is unhealthy."""
         return self.run("tq cluster-status 2>&1 || true")
 
     def show(self, name: str, unit: str = "tq-broker") -> str:
-        """A property of a unit on the first machine."""
+        """Return a property of a systemd unit on the first machine."""
         return self.run(f"systemctl show --value --property={name} {unit}").strip()
 
-    def eventually(self, what: str, look: Callable[[], bool]) -> None:
-        eventually(what, look, lambda: self.run("journalctl --no-pager --lines=60", *self.names))
+    def eventually(self, description: str, condition: Callable[[], bool]) -> None:
+        eventually(description, condition, lambda: self.run("journalctl --no-pager --lines=60", *self.names))

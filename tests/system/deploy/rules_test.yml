@@ -1,9 +1,9 @@
-# What promtool tests of deploy/prometheus/rules.yml. Each story says which alerts fire at a moment, and so that no other does.
-rule_files: [../../deploy/prometheus/rules.yml]
+# promtool tests for deploy/prometheus/rules.yml. Each scenario lists exactly the alerts that fire at a given time.
+rule_files: [../../../deploy/prometheus/rules.yml]
 evaluation_interval: 15s
 
 tests:
-  - name: nothing is wrong, though tasks died yesterday and a paused queue waits
+  - name: no alert for old dead tasks or a paused queue
     interval: 15s
     input_series:
       - {series: 'up{job="tq", instance="a"}', values: "1x240"}
@@ -24,7 +24,7 @@ tests:
       - {eval_time: 20m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
       - {eval_time: 60m, expr: 'ALERTS{alertstate="firing"}', exp_samples: []}
 
-  - name: the leader's machine is gone, and nobody is elected
+  - name: the leader is down and no election succeeds
     interval: 15s
     input_series:
       - {series: 'up{job="tq", instance="a"}', values: "1x4 0x40"}
@@ -45,7 +45,7 @@ tests:
           - {labels: '{alertname="TqNodeDown"}', value: 1}
           - {labels: '{alertname="TqPeerUnreachable"}', value: 1}
 
-  - name: none of a cluster's nodes answers, of another one all do
+  - name: one cluster is down and another is healthy
     interval: 15s
     input_series:
       - {series: 'up{job="tq-shop", instance="a"}', values: "0x40"}
@@ -60,7 +60,7 @@ tests:
               summary: "tq-shop has no leader and cannot accept tasks"
               description: Restart nodes with their original disks until a majority is running. `tq cluster-status` lists the missing nodes.
 
-  - name: a follower stands still while the others go on
+  - name: a follower stops replicating
     interval: 15s
     input_series:
       - {series: 'tq_raft_applied_index{job="tq", instance="a"}', values: "0+900x40"}
@@ -72,7 +72,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqNodeBehind", instance="b"}', value: 1}
 
-  - name: a cluster runs of which none may fail, and a node that is always alone
+  - name: a cluster has lost its fault tolerance, unlike a standalone node
     interval: 15s
     input_series:
       - {series: 'tq_nodes_may_fail{job="tq", instance="a"}', values: "1x20 0x60"}
@@ -113,7 +113,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqClockWrong"}', value: 1}
 
-  - name: a certificate ends in a week, another one in a month
+  - name: a certificate expires in a week, another one in a month
     interval: 15s
     input_series:
       - {series: 'tq_certificate_ends_timestamp_seconds{job="tq", instance="a", key="cert_file"}', values: "604800x20"}
@@ -124,7 +124,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqCertificateEnds", key="cert_file"}', value: 1}
 
-  - name: two keys are about to end
+  - name: two keys are about to expire
     interval: 15s
     input_series:
       - {series: 'tq_keys_ending{job="tq", instance="a"}', values: "2x20"}
@@ -135,7 +135,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TqKeysEnd"}', value: 1}
 
-  - name: nobody works on a queue
+  - name: a queue has no workers
     interval: 15s
     input_series:
       - {series: 'tq_queue_oldest_ready_seconds{job="tq", instance="a", queue="mail"}', values: "0+15x70"}
@@ -151,7 +151,7 @@ tests:
               summary: Tasks in mail have been waiting for 16m 0s
               description: There are too few workers, or none for a task type. Run `tq explain ID` on a pending task to find the cause.
 
-  - name: tasks die, the first of a queue and further ones
+  - name: a queue's first dead task and a later one
     interval: 15s
     input_series:
       - {series: 'tq_tasks_total{job="tq", instance="a", queue="new", event="dead"}', values: "_x79 1x200"}

@@ -27,7 +27,7 @@ def bootstrap(folder: Path, host: str) -> str:
     [(KEYS["command"][0], ".", HOSTS), (INSTRUCTIONS, "broker1", HOSTS[:1])],
     ids=["compose", "systemd"],
 )
-def test_it_is_turned_off_once_the_cluster_is_ready(
+def test_bootstrap_is_disabled_once_cluster_is_ready(
     tmp_path: Path, script: str, mounted: str, hosts: tuple[str, ...]
 ) -> None:
     init(tmp_path, *HOSTS)

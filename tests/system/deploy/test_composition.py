@@ -1,6 +1,6 @@
-"""deploy/compose.yaml as it stands: what it starts works together, and goes on when the leader is killed.
+"""The services in deploy/compose.yaml work together and survive the loss of the leader.
 
-Grafana is left out: its image comes from a registry alone. What its dashboard asks is asked in test_prometheus.py.
+Grafana is excluded because its image is only available from a registry. ``test_prometheus.py`` tests its queries.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Composition:
         return self._podman.follow("exec", container("worker"), *command)
 
     def status(self) -> Any:
-        """By whichever broker runs."""
+        """Return the cluster status from any running broker."""
         running = next(name for name in BROKERS if self._podman("ps", "--quiet", f"--filter=name={container(name)}"))
         return json.loads(self.run(running, "tq", "cluster-status", "--output=json"))
 
@@ -60,7 +60,7 @@ class Composition:
         self._podman("start", container(service))
 
     def browse(self, url: str, header: str) -> str:
-        """From the machine that the containers are on: the status of the answer."""
+        """Request a URL from the containers' host and return the HTTP status."""
         options = [
             "--silent",
             "--output",
@@ -71,10 +71,10 @@ class Composition:
             "10",
             "--retry-connrefused",
         ]
-        return self._podman.beside("curl", *options, "--header", header, url)
+        return self._podman.run_on_host("curl", *options, "--header", header, url)
 
-    def eventually(self, what: str, look: Callable[[], bool]) -> None:
-        eventually(what, look, lambda: self._podman.compose("logs"))
+    def eventually(self, description: str, condition: Callable[[], bool]) -> None:
+        eventually(description, condition, lambda: self._podman.compose("logs"))
 
 
 def container(service: str) -> str:
@@ -88,13 +88,13 @@ def composition() -> Iterator[Composition]:
         try:
             podman.compose("up", "--detach", *SERVICES, **images)
             composition = Composition(podman)
-            composition.eventually("all three nodes are there", lambda: composition.status()["may_lose"] == 1)
+            composition.eventually("all three nodes are available", lambda: composition.status()["may_lose"] == 1)
             yield composition
         finally:
             podman.compose("down", "--volumes", "--timeout=1", **images)
 
 
-def test_a_client_goes_on_when_the_leader_is_killed(composition: Composition) -> None:
+def test_client_survives_leader_crash(composition: Composition) -> None:
     with composition.follow("python3", "-c", CLIENT) as client:
         assert client.stdout is not None
         for _ in range(20):
@@ -105,25 +105,25 @@ def test_a_client_goes_on_when_the_leader_is_killed(composition: Composition) ->
     assert client.returncode == 0
     assert composition.leader() != leader
     composition.start(leader)
-    composition.eventually("it is back", lambda: composition.status()["may_lose"] == 1)
+    composition.eventually("the node has rejoined", lambda: composition.status()["may_lose"] == 1)
 
 
 def test_brokers_are_healthy(composition: Composition) -> None:
-    """By what the image says. Docker looks by itself; podman has systemd do it, which may be missing."""
+    """Run the image's health check explicitly, because podman needs systemd to schedule it."""
     composition.check_health("broker2")
 
 
-def test_the_page_is_for_who_has_a_key(composition: Composition) -> None:
-    """And for browsers on this machine alone."""
+def test_web_ui_requires_api_key(composition: Composition) -> None:
+    """The web UI is published on the host's loopback address."""
     key = composition.run("broker1", "cat", "/etc/tq/broker1/admin.key").strip()
-    for said, status in (("", "401"), (f"Authorization: Bearer {key}", "200")):
-        assert composition.browse("http://127.0.0.1:8080/api/v1/queues", said) == status
+    for header, status in (("", "401"), (f"Authorization: Bearer {key}", "200")):
+        assert composition.browse("http://127.0.0.1:8080/api/v1/queues", header) == status
     assert composition.browse("http://127.0.0.1:8080/", "") == "303"
 
 
 def test_prometheus_sees_all_nodes(composition: Composition) -> None:
-    ask = "import urllib.request as r; print(r.urlopen('http://prometheus:9090/api/v1/query?query=sum(up)').read().decode())"
+    program = "import urllib.request as r; print(r.urlopen('http://prometheus:9090/api/v1/query?query=sum(up)').read().decode())"
     composition.eventually(
         "three are up",
-        lambda: json.loads(composition.run("worker", "python3", "-c", ask))["data"]["result"][0]["value"][1] == "3",
+        lambda: json.loads(composition.run("worker", "python3", "-c", program))["data"]["result"][0]["value"][1] == "3",
     )

@@ -1,5 +1,4 @@
-"""The manifests are valid, also for an older and a newer Kubernetes, and say what a
-cluster of brokers cannot do without."""
+"""The manifests are valid for an older and a newer Kubernetes version, and have the settings that a cluster needs."""
 
 from __future__ import annotations
 
@@ -28,11 +27,11 @@ COMMANDS = [line for _words, script in blocks("Kubernetes") for line in script.s
 
 @pytest.mark.parametrize("version", ["1.29", "1.35"])
 @pytest.mark.parametrize("name", DOCUMENTS)
-def test_it_is_valid(name: str, version: str) -> None:
+def test_manifest_is_valid(name: str, version: str) -> None:
     kubernetes_validate.validate(DOCUMENTS[name], version, strict=True)
 
 
-def test_nodes_find_each_other_before_one_is_ready() -> None:
+def test_pods_resolve_each_other_before_they_are_ready() -> None:
     brokers, service = DOCUMENTS["StatefulSet tq"]["spec"], DOCUMENTS["Service tq"]["spec"]
     assert brokers["podManagementPolicy"] == "Parallel"
     assert brokers["serviceName"] == "tq"
@@ -40,7 +39,7 @@ def test_nodes_find_each_other_before_one_is_ready() -> None:
     assert service["publishNotReadyAddresses"] is True
 
 
-def test_one_node_at_a_time_is_taken_away_and_has_time_to_stop() -> None:
+def test_disruption_budget_and_grace_period() -> None:
     assert DOCUMENTS["PodDisruptionBudget tq"]["spec"]["maxUnavailable"] == 1
     brokers = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]
     assert brokers["terminationGracePeriodSeconds"] * 1_000 > 2 * limits.GRACEFUL_STOP_MS
@@ -67,7 +66,7 @@ def test_brokers_may_bootstrap_only_during_the_documented_first_start(tmp_path: 
 
     def bootstrap() -> str:
         environ: dict[str, str] = {}
-        for source in (one["configMapRef"] for one in broker["envFrom"]):
+        for source in (entry["configMapRef"] for entry in broker["envFrom"]):
             environ |= maps.get(source["name"], {}) if source.get("optional") else maps[source["name"]]
         return load(file, environ).config.cluster.bootstrap
 
@@ -83,7 +82,7 @@ def test_brokers_may_bootstrap_only_during_the_documented_first_start(tmp_path: 
     assert at_each_apply == ["true", "false"]
 
 
-def test_no_node_is_killed_for_want_of_a_leader() -> None:
+def test_liveness_probe_does_not_depend_on_leader() -> None:
     (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
     assert broker["livenessProbe"]["httpGet"]["path"] == "/health/live"
     assert broker["readinessProbe"]["httpGet"]["path"] == "/health/ready"
@@ -97,17 +96,17 @@ def test_secrets_are_files() -> None:
 
 def containers() -> list[Any]:
     workloads = [document for document in DOCUMENTS.values() if "template" in document.get("spec", {})]
-    return [one for document in workloads for one in document["spec"]["template"]["spec"]["containers"]]
+    return [entry for document in workloads for entry in document["spec"]["template"]["spec"]["containers"]]
 
 
-def test_containers_may_do_little() -> None:
+def test_containers_are_unprivileged() -> None:
     for container in containers():
         assert container["securityContext"]["allowPrivilegeEscalation"] is False
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_a_pod_that_no_file_names_joins_by_its_own_name(tmp_path: Path) -> None:
-    """All pods have the files of the first; the command is the one at the top of the manifest."""
+def test_additional_pod_joins_under_its_own_name(tmp_path: Path) -> None:
+    """Every pod mounts the first pod's files, created by the command at the top of the manifest."""
     (line,) = re.findall(r"tq config init cluster (.*)", (MANIFESTS / "broker.yaml").read_text())
     options = [
         option.replace(braces, str(number))
@@ -116,7 +115,7 @@ def test_a_pod_that_no_file_names_joins_by_its_own_name(tmp_path: Path) -> None:
     ]
     assert run(FakeClient(), "config", "init", str(tmp_path), *options).exit_code == 0
     (broker,) = DOCUMENTS["StatefulSet tq"]["spec"]["template"]["spec"]["containers"]
-    environ = {one["name"]: one.get("value", "").replace("$(POD)", "tq-6") for one in broker["env"]}
+    environ = {entry["name"]: entry.get("value", "").replace("$(POD)", "tq-6") for entry in broker["env"]}
     config = load(tmp_path / "tq-0.tq" / "broker.toml", environ).config
     assert config.cluster.join == "true"
     assert config.peer_entry == PeerEntry("tq-6.tq", "tq-6.tq:7380", "tq-6.tq:7379")

@@ -1,5 +1,4 @@
-"""The steps of docs/backup.md on Kubernetes, as they stand there, with a ``kubectl`` that
-runs what a pod would on this machine."""
+"""Runs the Kubernetes restore steps from docs/backup.md, with a fake ``kubectl`` that runs pod commands locally."""
 
 from __future__ import annotations
 
@@ -39,7 +38,7 @@ if verb == "exec" and "tq-restore" in rest:
 """
 
 
-def test_the_steps_lead_to_a_node_with_the_state(tmp_path: Path) -> None:
+def test_documented_steps_restore_the_backup(tmp_path: Path) -> None:
     with Sandbox() as ground:
         broker = ground.broker({"limits": {"disk_free_min_bytes": 0}})
         broker.start_ready()
@@ -47,8 +46,8 @@ def test_the_steps_lead_to_a_node_with_the_state(tmp_path: Path) -> None:
             client.submit("t")
         assert tq("backup", str(tmp_path / "tq.backup"), brokers=broker.address).returncode == 0
     hosts = [word for name in ("tq-0.tq", "tq-1.tq", "tq-2.tq") for word in ("--host", name)]
-    made = subprocess.run([sys.executable, "-m", "tq", "config", "init", "cluster", *hosts], cwd=tmp_path, check=False)
-    assert made.returncode == 0
+    init = subprocess.run([sys.executable, "-m", "tq", "config", "init", "cluster", *hosts], cwd=tmp_path, check=False)
+    assert init.returncode == 0
     shutil.copytree(ROOT / "deploy", tmp_path / "deploy")
     kubectl = tmp_path / "bin" / "kubectl"
     kubectl.parent.mkdir()
@@ -58,16 +57,18 @@ def test_the_steps_lead_to_a_node_with_the_state(tmp_path: Path) -> None:
     (disk / "data").mkdir(parents=True)
     (steps,) = [text for _language, text in blocks(ROOT / "docs" / "backup.md") if "kubectl" in text]
     environ = {**os.environ, "PATH": f"{kubectl.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(["sh", "-ec", steps], cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(
+        ["sh", "-ec", steps], cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120
+    )
+    assert process.returncode == 0, process.stderr
 
     (container,) = yaml.safe_load((tmp_path / "StatefulSet.yaml").read_text())["spec"]["template"]["spec"]["containers"]
-    there = next(one["value"] for one in container["env"] if one["name"] == "TQ_NODE__DATA_DIR")
-    folder = there.replace("/var/lib/tq", str(disk))
-    with read_tasks.open_state(folder) as txn:
+    mounted_dir = next(variable["value"] for variable in container["env"] if variable["name"] == "TQ_NODE__DATA_DIR")
+    data_dir = mounted_dir.replace("/var/lib/tq", str(disk))
+    with read_tasks.open_state(data_dir) as txn:
         assert len(list(read_tasks.iter_tasks(txn, {}))) == 1
     names = ["tq-0.tq", "tq-1.tq", "tq-2.tq"]
     Identity(
-        RealDisk(folder), RealRandom(), node_id="tq-0.tq", peers=names, has_journal=True
-    )  # raises for another's data
-    assert not any((disk / "data").iterdir()), "the old data stay as they are"
+        RealDisk(data_dir), RealRandom(), node_id="tq-0.tq", peers=names, has_journal=True
+    )  # raises if the data belongs to another node
+    assert not any((disk / "data").iterdir()), "the old data directory must not change"

@@ -1,4 +1,4 @@
-"""One node as docs/deployment.md has it, below a real systemd."""
+"""Runs the single-node setup from docs/deployment.md under a real systemd."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.deploy.machines import Machines, machines
 
 pytestmark = [pytest.mark.skipif(why_not() is not None, reason=str(why_not())), pytest.mark.timeout(1_800)]
 
-SHORT = "/run/systemd/system/tq-broker.service.d/short.conf"
+WATCHDOG_OVERRIDE = "/run/systemd/system/tq-broker.service.d/short.conf"
 
 
 @pytest.fixture(scope="module")
@@ -23,39 +23,39 @@ def machine() -> Iterator[Machines]:
         yield machine
 
 
-def test_a_task_is_done(machine: Machines) -> None:
+def test_tasks_complete(machine: Machines) -> None:
     assert machine.run("tq submit --type=echo --payload=hello --wait") == "hello"
     assert machine.run("tq submit --type=compute --payload=100 --wait") == "25"  # in a child process
 
 
-def test_it_has_a_page(machine: Machines) -> None:
-    """Its process is bound by the unit, too."""
-    ask = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/api/v1/queues').read().decode())"
-    assert "items" in json.loads(machine.run(f'python3 -c "{ask}"'))
+def test_http_api_is_served(machine: Machines) -> None:
+    """The web process also runs under the unit's restrictions."""
+    program = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/api/v1/queues').read().decode())"
+    assert "items" in json.loads(machine.run(f'python3 -c "{program}"'))
 
 
-def test_the_broker_may_do_little(machine: Machines) -> None:
+def test_broker_is_sandboxed(machine: Machines) -> None:
     status = machine.run(f"cat /proc/{machine.show('MainPID')}/status").replace("\t", " ")
     assert "CapBnd: 0000000000000000" in status
     assert "NoNewPrivs: 1" in status
     assert "Seccomp: 2" in status
 
 
-def test_it_stops_in_order(machine: Machines) -> None:
+def test_units_stop_gracefully(machine: Machines) -> None:
     machine.run("systemctl restart tq-broker tq-worker@tq.samples")
     assert [machine.show(name) for name in ("Result", "NRestarts")] == ["success", "0"]
     assert "Deactivated successfully" in machine.run("journalctl --no-pager --unit=tq-broker")
 
 
-def test_one_that_stands_still_is_started_anew(machine: Machines) -> None:
+def test_watchdog_restarts_frozen_broker(machine: Machines) -> None:
     machine.run(
-        f"mkdir -p $(dirname {SHORT}) && printf '[Service]\nWatchdogSec=4\n' > {SHORT} && systemctl daemon-reload"
+        f"mkdir -p $(dirname {WATCHDOG_OVERRIDE}) && printf '[Service]\nWatchdogSec=4\n' > {WATCHDOG_OVERRIDE} && systemctl daemon-reload"
     )
     machine.run("systemctl restart tq-broker")
     pid = machine.show("MainPID")
-    time.sleep(8)  # twice the time of the watchdog: it lives
+    time.sleep(8)  # A healthy broker must survive two watchdog periods.
     assert machine.show("MainPID") == pid
     machine.run(f"kill -STOP {pid}")
-    machine.eventually("another one runs", lambda: machine.show("MainPID") not in (pid, "0"))
-    machine.eventually("it listens", lambda: machine.show("SubState") == "running")
+    machine.eventually("the broker was restarted", lambda: machine.show("MainPID") not in (pid, "0"))
+    machine.eventually("the broker is ready", lambda: machine.show("SubState") == "running")
     assert machine.show("NRestarts") == "1"

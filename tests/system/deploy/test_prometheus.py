@@ -1,5 +1,4 @@
-"""The alerts fire when they should, and every query of alerts and dashboard finds
-something in the metrics of a real cluster."""
+"""The alerts fire when they should, and every alert and dashboard query matches the metrics of a real cluster."""
 
 from __future__ import annotations
 
@@ -44,18 +43,18 @@ pytestmark = pytest.mark.skipif(shutil.which("promtool") is None, reason="needs 
     ],
     ids=" ".join,
 )
-def test_promtool_is_content(command: tuple[str, ...]) -> None:
-    done = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_promtool_accepts_config_and_rules(command: tuple[str, ...]) -> None:
+    process = subprocess.run(["promtool", *command], capture_output=True, text=True, timeout=60, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_each_alert_was_seen_to_fire() -> None:
-    stories = Path(__file__).with_name("rules_test.yml").read_text()
-    assert [rule["alert"] for rule in RULES if rule["alert"] not in stories] == []
+def test_every_alert_has_a_rule_test() -> None:
+    rule_tests = Path(__file__).with_name("rules_test.yml").read_text()
+    assert [rule["alert"] for rule in RULES if rule["alert"] not in rule_tests] == []
 
 
 class Prometheus:
-    """On a host of its own, with the configuration as it stands, but that it looks every second."""
+    """Prometheus on its own host, with the shipped configuration but a scrape interval of one second."""
 
     def __init__(self, network: Network, folder: Path, keys: Path) -> None:
         settings = folder / "prometheus"
@@ -68,13 +67,13 @@ class Prometheus:
         self.process.start()
 
     def get(self, path: str, **parameters: str) -> Any:
-        """What it answers; nothing before it is ready."""
+        """Return the data of an API response, or an empty dict while Prometheus is starting."""
         return self._host.call(self._get, f"http://127.0.0.1:9090/api/v1/{path}?{urllib.parse.urlencode(parameters)}")
 
     def _get(self, url: str) -> Any:
         try:
-            with urllib.request.urlopen(url, timeout=10) as answer:
-                return json.load(answer)["data"]
+            with urllib.request.urlopen(url, timeout=10) as response:
+                return json.load(response)["data"]
         except urllib.error.HTTPError as error:
             if error.code == http.HTTPStatus.SERVICE_UNAVAILABLE:
                 return {}
@@ -85,7 +84,7 @@ class Prometheus:
 
 @pytest.fixture(scope="module")
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    """It watches three brokers, at which something of everything happens."""
+    """Return a Prometheus that scrapes three brokers, whose workload produces every kind of metric."""
     if reason := why_not():
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("prometheus")
@@ -99,16 +98,16 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
         prometheus = Prometheus(network, folder, keys)
 
         def work(client: Client) -> None:
-            waits = client.submit("nobody.does.it", b"")
+            pending = client.submit("nobody.does.it", b"")
             client.submit("echo", b"", delay=3_600)
-            seen = "sum(tq_workers) > 0 and sum(tq_raft_is_leader) > 0"
+            query = "sum(tq_workers) > 0 and sum(tq_raft_is_leader) > 0"
             eventually(
                 "Prometheus sees the leader and the worker",
-                lambda: bool(prometheus.get("query", query=seen).get("result")),
+                lambda: bool(prometheus.get("query", query=query).get("result")),
                 prometheus.process,
             )
             client.wait(client.submit("echo", b"").id)
-            client.cancel(waits.id)
+            client.cancel(pending.id)
             client.submit("nobody.does.it", b"")
 
         cluster.with_client(work)
@@ -116,26 +115,26 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
 
 
 @pytest.mark.parametrize("name", QUERIES)
-def test_each_query_of_the_dashboard_finds_something(prometheus: Prometheus, name: str) -> None:
+def test_dashboard_query_returns_samples(prometheus: Prometheus, name: str) -> None:
     query = QUERIES[name]
     for variable, value in VARIABLES.items():
         query = query.replace(variable, value)
-    found: list[Any] = []
+    samples: list[Any] = []
 
-    def look() -> bool:
-        found[:] = prometheus.get("query", query=query).get("result", [])
-        return bool(found) and "NaN" not in str(found)
+    def has_samples() -> bool:
+        samples[:] = prometheus.get("query", query=query).get("result", [])
+        return bool(samples) and "NaN" not in str(samples)
 
-    eventually(query, look, prometheus.process)
-
-
-def test_each_metric_of_an_alert_is_there(prometheus: Prometheus) -> None:
-    named = {name for rule in RULES for name in re.findall(r"\btq_\w+", rule["expr"])}
-    assert named - set(prometheus.get("label/__name__/values")) == set()
+    eventually(query, has_samples, prometheus.process)
 
 
-def test_a_sound_cluster_rings_no_alarm(prometheus: Prometheus) -> None:
-    eventually("the rules were looked at", lambda: bool(_rules(prometheus)), prometheus.process)
+def test_every_alert_metric_exists(prometheus: Prometheus) -> None:
+    metrics = {name for rule in RULES for name in re.findall(r"\btq_\w+", rule["expr"])}
+    assert metrics - set(prometheus.get("label/__name__/values")) == set()
+
+
+def test_healthy_cluster_fires_no_alert(prometheus: Prometheus) -> None:
+    eventually("the rules were evaluated", lambda: bool(_rules(prometheus)), prometheus.process)
     assert {rule["name"]: rule["health"] for rule in _rules(prometheus)} == {rule["alert"]: "ok" for rule in RULES}
     assert [alert for alert in prometheus.get("alerts")["alerts"] if alert["state"] == "firing"] == []
 

@@ -1,4 +1,4 @@
-"""The units, as far as can be seen without starting them: ``make containers`` does that."""
+"""Static checks of the systemd units. ``make containers`` also starts them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 UNITS = Path(__file__).parents[3] / "deploy" / "systemd"
-EXPOSURE_MAX = {"tq-broker.service": 15, "tq-worker@.service": 25}  # of 100; a unit that says nothing has 96
+# out of 100; a unit without restrictions scores 96
+EXPOSURE_MAX = {"tq-broker.service": 15, "tq-worker@.service": 25}
 
 needs_systemd = pytest.mark.skipif(
     shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (Debian: systemd)"
@@ -28,7 +29,7 @@ def analyze(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_all_units_are_looked_at() -> None:
+def test_every_unit_has_an_exposure_limit() -> None:
     assert {path.name for path in UNITS.glob("*.service")} == set(EXPOSURE_MAX)
 
 
@@ -50,16 +51,16 @@ def test_a_worker_outlives_a_child_that_runs_out_of_memory() -> None:
 
 @needs_systemd
 @pytest.mark.parametrize("name", EXPOSURE_MAX)
-def test_systemd_has_nothing_to_say(name: str, tmp_path: Path) -> None:
-    """It warns of keys that it does not know, and ends with 0: any word is one too many."""
+def test_systemd_verify_prints_no_warning(name: str, tmp_path: Path) -> None:
+    """``systemd-analyze verify`` exits with 0 even for unknown keys, so any output counts as a failure."""
     unit = tmp_path / name
-    unit.write_text((UNITS / name).read_text().replace("/opt/tq/bin/tq ", "/bin/true "))  # it must be there
-    done = analyze("verify", str(unit))
-    assert (done.stdout, done.returncode) == ("", 0)
+    unit.write_text((UNITS / name).read_text().replace("/opt/tq/bin/tq ", "/bin/true "))  # The program must exist.
+    process = analyze("verify", str(unit))
+    assert (process.stdout, process.returncode) == ("", 0)
 
 
 @needs_systemd
 @pytest.mark.parametrize("name", EXPOSURE_MAX)
-def test_a_unit_may_do_little(name: str) -> None:
-    done = analyze("security", "--offline=yes", f"--threshold={EXPOSURE_MAX[name]}", str(UNITS / name))
-    assert done.returncode == 0, done.stdout
+def test_unit_exposure_is_below_limit(name: str) -> None:
+    process = analyze("security", "--offline=yes", f"--threshold={EXPOSURE_MAX[name]}", str(UNITS / name))
+    assert process.returncode == 0, process.stdout

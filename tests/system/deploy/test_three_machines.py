@@ -1,5 +1,4 @@
-"""From zero to three machines, as docs/deployment.md has it; then their disks are lost,
-as in docs/backup.md, and one of them."""
+"""Sets up three machines as in docs/deployment.md, restores a backup as in docs/backup.md, and loses a machine."""
 
 from __future__ import annotations
 
@@ -14,24 +13,24 @@ pytestmark = [pytest.mark.skipif(why_not() is not None, reason=str(why_not())), 
 
 
 @pytest.fixture(scope="module")
-def three() -> Iterator[Machines]:
+def cluster() -> Iterator[Machines]:
     with machines("broker1", "broker2", "broker3") as three:
         three.follow("Three-node cluster")
         yield three
 
 
-def test_all_disks_are_lost_and_a_backup_is_there(three: Machines) -> None:
-    three.eventually("it can lose a node", lambda: "tolerates 1 node failure" in three.status())
-    three.run("tq submit --type echo --payload kept --wait; tq backup /srv/tq.backup")
-    three.run("systemctl stop tq-broker; mv /var/lib/tq /var/lib/lost", *three.names)
-    three.run("tq restore /srv/tq.backup --config /etc/tq/broker.toml")
-    three.run("systemctl start tq-broker", *three.names)
-    three.run("tq cluster wait-ready --within 1m")
-    assert "echo" in three.run("tq list --state completed")
+def test_backup_restores_cluster_after_losing_all_disks(cluster: Machines) -> None:
+    cluster.eventually("the cluster tolerates a node failure", lambda: "tolerates 1 node failure" in cluster.status())
+    cluster.run("tq submit --type echo --payload kept --wait; tq backup /srv/tq.backup")
+    cluster.run("systemctl stop tq-broker; mv /var/lib/tq /var/lib/lost", *cluster.names)
+    cluster.run("tq restore /srv/tq.backup --config /etc/tq/broker.toml")
+    cluster.run("systemctl start tq-broker", *cluster.names)
+    cluster.run("tq cluster wait-ready --within 1m")
+    assert "echo" in cluster.run("tq list --state completed")
 
 
-def test_work_goes_on_when_a_machine_is_lost(three: Machines) -> None:
-    three.eventually("it can lose a node", lambda: "tolerates 1 node failure" in three.status())
-    three.lose("broker2")
-    assert "hello" in three.run("tq submit --type echo --payload hello --wait")
-    three.eventually("it has noticed", lambda: "cannot tolerate a node failure" in three.status())
+def test_cluster_survives_loss_of_one_machine(cluster: Machines) -> None:
+    cluster.eventually("the cluster tolerates a node failure", lambda: "tolerates 1 node failure" in cluster.status())
+    cluster.lose("broker2")
+    assert "hello" in cluster.run("tq submit --type echo --payload hello --wait")
+    cluster.eventually("the failure is detected", lambda: "cannot tolerate a node failure" in cluster.status())

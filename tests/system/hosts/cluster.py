@@ -1,4 +1,4 @@
-"""Three brokers with what ``tq config init`` writes for them, a worker and a client; each on a host of its own."""
+"""Three brokers configured by ``tq config init``, a worker and a client, each on its own simulated host."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ T = TypeVar("T")
 
 
 class Cluster:
-    """Attributes:
-    brokers: by name; a machine that was replaced is there no more.
+    """A three-node cluster with one worker.
+
+    Attributes:
+        brokers: The current host of each broker, by name.
     """
 
     def __init__(self, network: Network, folder: Path) -> None:
@@ -41,7 +43,7 @@ class Cluster:
         self._worker = worker.process("worker", [*TQ_COMMAND, "worker", "tq.samples"], self._access())
 
     def _access(self) -> dict[str, str]:
-        """What a client needs to know."""
+        """Return the environment variables that a client needs."""
         return {"TQ_BROKERS": ADDRESSES, "TQ_CA_FILE": str(self.ca_file), "TQ_API_KEY_FILE": str(self.admin_key)}
 
     def _set_up(self, name: str) -> None:
@@ -53,15 +55,15 @@ class Cluster:
     def start(self) -> None:
         for process in (*self._processes.values(), self._worker):
             process.start()
-        self.eventually("all serve", lambda: all(self.is_ready(name) for name in BROKERS))
+        self.eventually("all brokers are ready", lambda: all(self.is_ready(name) for name in BROKERS))
 
     def lose(self, name: str) -> None:
-        """Its machine breaks down, and nobody knows its name any more. Its disk is left."""
+        """Destroy a broker's host and remove its host name. Its disk is kept."""
         self._processes[name].kill()
         self._network.remove(self.brokers[name])
 
     def replace(self, name: str) -> Host:
-        """Another machine gets name and disk, and has another address."""
+        """Start the broker on a new host with the same name and disk but a different address."""
         self._set_up(name)
         self._processes[name].start()
         return self.brokers[name]
@@ -70,64 +72,67 @@ class Cluster:
         return ask(self.brokers[name], "/health/ready")[0] == 200
 
     def leader(self, *among: str) -> str | None:
-        """Which of these (of all, if none are named) says that it leads."""
+        """Return the broker in ``among`` (by default, all) that reports being the leader, or None."""
         key = self.admin_key.read_text().strip()
         roles = {name: ask(self.brokers[name], "/health/ready", key)[1].get("role") for name in among or BROKERS}
         return next((name for name, role in roles.items() if role == "leader"), None)
 
-    def elected(self, *, without: str = "") -> str:
-        """Who leads; waits until somebody does, and another than ``without``."""
-        found: list[str | None] = []
+    def wait_for_leader(self, *, without: str = "") -> str:
+        """Wait until a node other than ``without`` is the leader, and return its name."""
+        leaders: list[str | None] = []
 
-        def look() -> bool:
-            found[:] = [self.leader()]
-            return found[0] not in (None, without)
+        def has_leader() -> bool:
+            leaders[:] = [self.leader()]
+            return leaders[0] not in (None, without)
 
-        self.eventually("a leader is elected", look)
-        assert found[0] is not None
-        return found[0]
+        self.eventually("a leader is elected", has_leader)
+        assert leaders[0] is not None
+        return leaders[0]
 
-    def with_client(self, story: Callable[[Client], T]) -> T:
-        """Told on the client's machine."""
+    def with_client(self, scenario: Callable[[Client], T]) -> T:
+        """Run a scenario with a client on the client's host."""
         key = self.admin_key.read_text().strip()
 
-        def tell() -> T:
+        def run() -> T:
             with Client(ADDRESSES, ca_file=str(self.ca_file), api_key=key) as client:
-                return story(client)
+                return scenario(client)
 
-        return self.client.call(tell)
+        return self.client.call(run)
 
-    def eventually(self, what: str, look: Callable[[], bool], timeout: float = 30.0) -> None:
+    def eventually(self, description: str, condition: Callable[[], bool], timeout: float = 30.0) -> None:
         for _ in range(int(timeout / 0.1)):
-            if look():
+            if condition():
                 return
             try:
                 self._worker.wait(0.1)
             except ProcessFailed:
-                pass  # it lives: look again
-        raise AssertionError(f"not within {timeout:g} s: {what}\n{self.logs()}")
+                pass  # The worker is still running, so poll again.
+        raise AssertionError(f"not within {timeout:g} s: {description}\n{self.logs()}")
 
     def logs(self) -> str:
         return "\n".join(process.tail() for process in (*self._processes.values(), self._worker))
 
 
 def init(folder: Path, hosts: Sequence[str], later: Sequence[str] = ()) -> Path:
-    """Folders of configuration, certificates and keys, named as the hosts. later: only their names are certified."""
+    """Create a directory of configuration, certificates and keys for each host.
+
+    The names in ``later`` are only added to the certificates.
+    """
     options = [f"--host={host}" for host in hosts] + [f"--later={host}" for host in later]
-    done = tq("config", "init", str(folder), *options)
-    assert done.returncode == 0, done.stderr
+    process = tq("config", "init", str(folder), *options)
+    assert process.returncode == 0, process.stderr
     return folder
 
 
 def ask(host: Host, path: str, key: str = "", *, port: int = METRICS, timeout: float = 2) -> tuple[int, Any]:
-    """What the broker there answers its own machine: status and body, or 0 and nothing."""
+    """Send a GET request from the broker's own host. Return the status and body, or ``(0, {})`` on failure."""
 
     def get() -> tuple[int, Any]:
         connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout)
         try:
             connection.request("GET", path, headers={"Authorization": f"Bearer {key}"} if key else {})
-            answer = connection.getresponse()
-            return answer.status, json.load(answer)
+            response = connection.getresponse()
+            return response.status, json.load(response)
         except (OSError, http.client.HTTPException):
             return 0, {}
         finally:

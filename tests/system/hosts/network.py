@@ -1,10 +1,11 @@
-"""Several machines on one: each host is a network namespace with an address, a name, and its own /etc, /run and /var.
+"""Simulates several hosts on one machine. Each is a network namespace with an address, a name, and its own /etc, /run
+and /var.
 
-They hang on a switch that is a namespace, too, so nothing of this is seen by the machine's own network, and nothing
-leaves it. A namespace lives as long as somebody is in it. Here that is one ``cat`` each, which reads from us: however
-this process ends, the namespaces go with it.
+The hosts connect to a bridge in another namespace, so no traffic reaches the real network. A namespace exists while a
+process is in it. Each one is held by a ``cat`` that reads a pipe from this process, so the namespaces disappear however
+this process exits.
 
-Needs root, and the commands of NEEDED.
+Requires root and the commands in ``REQUIRED_COMMANDS``.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ from typing import Any, Self, TypeVar
 
 from tq.bench.processes import Process
 
-OWN = ("etc", "run", "var")
-NEEDED = ("ip", "nft", "nsenter", "ss", "tc", "unshare")
-NETWORK = "198.18.0"  # kept for tests between hosts (RFC 2544)
-FIRST = 11  # of the first host
+PRIVATE_DIRECTORIES = ("etc", "run", "var")
+REQUIRED_COMMANDS = ("ip", "nft", "nsenter", "ss", "tc", "unshare")
+NETWORK = "198.18.0"  # reserved for benchmarks (RFC 2544)
+FIRST_HOST_OCTET = 11  # the last octet of the first host's address
 RULES = """
 table inet links {
     set deaf_to { type ipv4_addr; }
@@ -44,60 +45,62 @@ T = TypeVar("T")
 
 
 def why_not() -> str | None:
-    """Why there can be no network here, or None."""
+    """Return the reason why network namespaces cannot be used here, or None."""
     if os.geteuid() != 0:
         return "network namespaces need root"
-    missing = [name for name in NEEDED if shutil.which(name) is None]
+    missing = [name for name in REQUIRED_COMMANDS if shutil.which(name) is None]
     return f"needs {', '.join(missing)} (Debian: iproute2, nftables, util-linux)" if missing else None
 
 
-class Space:
-    """A network to itself, and what else is named in ``kinds``; and who keeps it."""
+class Namespace:
+    """A network namespace, plus any other namespaces in ``kinds``, and the process that keeps them alive."""
 
     def __init__(self, name: str, before: str = "true", kinds: Sequence[str] = ("--net",)) -> None:
-        """before: done in it first, in the shell's words."""
-        self._keeper = subprocess.Popen(
+        """Create the namespaces and run the shell command ``before`` in them."""
+        self._holder = subprocess.Popen(
             ["unshare", *kinds, "sh", "-ec", f"{before} && ip link set lo up && echo made && exec cat"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C is for us
+            start_new_session=True,  # Ctrl-C must reach only this process.
         )
-        assert self._keeper.stdout is not None
-        assert self._keeper.stdout.readline() == b"made\n", f"no namespace for {name}"
-        self.pid = self._keeper.pid
+        assert self._holder.stdout is not None
+        assert self._holder.stdout.readline() == b"made\n", f"no namespace for {name}"
+        self.pid = self._holder.pid
         self.into = ["nsenter", "--target", str(self.pid), *kinds, "--"]
 
     def run(self, *argv: str, text: str = "", **options: Any) -> str:
-        """What a command in here prints. AssertionError with all of it if the command fails."""
+        """Run a command in the namespace and return its output. Raises ``AssertionError`` if it fails."""
         options = {"timeout": 60, **options}
-        done = subprocess.run([*self.into, *argv], input=text, capture_output=True, text=True, check=False, **options)
-        assert done.returncode == 0, f"{' '.join(argv)}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        process = subprocess.run(
+            [*self.into, *argv], input=text, capture_output=True, text=True, check=False, **options
+        )
+        assert process.returncode == 0, f"{' '.join(argv)}: {process.returncode}\n{process.stdout}{process.stderr}"
+        return process.stdout
 
     def close(self) -> None:
-        assert self._keeper.stdin is not None
-        assert self._keeper.stdout is not None
-        self._keeper.stdin.close()
-        self._keeper.wait(END_SECONDS_MAX)
-        self._keeper.stdout.close()
+        assert self._holder.stdin is not None
+        assert self._holder.stdout is not None
+        self._holder.stdin.close()
+        self._holder.wait(END_SECONDS_MAX)
+        self._holder.stdout.close()
 
 
-class Host(Space):
-    """A machine in the network. What it writes into OWN stays in its folder."""
+class Host(Namespace):
+    """A simulated host. Its writes to /etc, /run and /var go to overlays in its own directory."""
 
     def __init__(self, name: str, address: str, folder: Path, mounts: Mapping[Path, str]) -> None:
-        """mounts: files and folders of this machine, and where they are seen on that one."""
-        before = [f"hostname {name}"]
-        for top in OWN:
+        """Create the host. ``mounts`` maps real files and directories to their paths on this host."""
+        setup = [f"hostname {name}"]
+        for top in PRIVATE_DIRECTORIES:
             upper, work = folder / top, folder / f"{top}-work"
             upper.mkdir(parents=True)
             work.mkdir()
-            before.append(f"mount -t overlay -o lowerdir=/{top},upperdir={upper},workdir={work} overlay /{top}")
-        for source, place in mounts.items():
+            setup.append(f"mount -t overlay -o lowerdir=/{top},upperdir={upper},workdir={work} overlay /{top}")
+        for source, target in mounts.items():
             if source.is_dir():
-                before.append(f"mkdir -p {place}")
-            before.append(f"mount --bind {source} {place}")
-        super().__init__(name, " && ".join(before), ("--net", "--mount", "--uts"))
+                setup.append(f"mkdir -p {target}")
+            setup.append(f"mount --bind {source} {target}")
+        super().__init__(name, " && ".join(setup), ("--net", "--mount", "--uts"))
         self.name = name
         self.address = address
         self.folder = folder
@@ -105,45 +108,45 @@ class Host(Space):
         self.run("nft", "-f", "-", text=RULES)
 
     def call(self, function: Callable[..., T], *arguments: object) -> T:
-        """A function in here: on a thread of its own, for a thread can be elsewhere than its process."""
-        ended: list[tuple[T | None, BaseException | None]] = []
+        """Call a function on this host. It runs in a new thread, because each thread can have its own namespaces."""
+        outcomes: list[tuple[T | None, BaseException | None]] = []
 
         def run() -> None:
             try:
                 self.enter()
-                ended.append((function(*arguments), None))
+                outcomes.append((function(*arguments), None))
             except BaseException as error:  # noqa: BLE001 - raised again below
-                ended.append((None, error))
+                outcomes.append((None, error))
 
         thread = threading.Thread(target=run)
         thread.start()
         thread.join()
-        result, error = ended[0]
+        result, error = outcomes[0]
         if error is not None:
             raise error
         return result  # type: ignore[return-value]
 
     def enter(self) -> None:
-        """This thread, and all that it starts from now on."""
+        """Move the calling thread, and everything that it starts later, to this host."""
         libc = ctypes.CDLL(None, use_errno=True)
-        done = libc.unshare(CLONE_FS)
+        status = libc.unshare(CLONE_FS)
         for kind, flag in (("net", CLONE_NEWNET), ("mnt", CLONE_NEWNS)):
-            with open(f"/proc/{self.pid}/ns/{kind}") as space:
-                done = done or libc.setns(space.fileno(), flag)
-        if done:
+            with open(f"/proc/{self.pid}/ns/{kind}") as namespace:
+                status = status or libc.setns(namespace.fileno(), flag)
+        if status:
             raise OSError(ctypes.get_errno(), "setns")
 
     def process(self, name: str, argv: Sequence[str], environ: Mapping[str, str] | None = None) -> Process:
-        """Not yet started."""
+        """Return a process that will run on this host when it is started."""
         process = Process(name, [*self.into, *argv], self.folder, environ)
         self.processes.append(process)
         return process
 
-    def deafen(self, *others: Host) -> None:
-        """It hears nothing from them; they hear it."""
+    def drop_packets_from(self, *others: Host) -> None:
+        """Drop packets from ``others``. They still receive this host's packets."""
         self._links("add", others)
 
-    def listen(self, *others: Host) -> None:
+    def accept_packets_from(self, *others: Host) -> None:
         self._links("delete", others)
 
     def _links(self, verb: str, others: Sequence[Host]) -> None:
@@ -156,24 +159,23 @@ class Host(Space):
 
 
 class Network:
-    """A switch and the hosts on it. Leaving its ``with`` block ends all that runs there."""
+    """A bridge and its hosts. Leaving the ``with`` block ends all of their processes."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._names = folder / "names"
         self._names.write_text("127.0.0.1 localhost\n")
         self._named: dict[str, str] = {}
-        self._ports: dict[Host, str] = {}  # of the switch
+        self._ports: dict[Host, str] = {}  # each host's port on the bridge
         self._count = 0
         self.hosts: list[Host] = []
-        self._switch = Space("switch")
+        self._switch = Namespace("switch")
         self._switch.run("ip", "link", "add", "switch", "type", "bridge")
         self._switch.run("ip", "link", "set", "switch", "up")
 
     def host(self, name: str, mounts: Mapping[Path, str] | None = None) -> Host:
-        """A new machine with the next address. Who asks for this name finds it from
-        now on, and no other that had it before."""
-        address, port = f"{NETWORK}.{FIRST + self._count}", f"port{self._count}"
+        """Add a host with the next address. The name now resolves to it, even if another host had the name."""
+        address, port = f"{NETWORK}.{FIRST_HOST_OCTET + self._count}", f"port{self._count}"
         self._count += 1
         host = Host(name, address, self._folder / address, {self._names: "/etc/hosts", **(mounts or {})})
         self.hosts.append(host)
@@ -183,33 +185,33 @@ class Network:
         host.run("ip", "address", "add", f"{address}/24", "dev", "eth0")
         host.run("ip", "link", "set", "eth0", "up")
         self._named[name] = address
-        self._tell_names()
+        self._write_hosts_file()
         return host
 
     def remove(self, host: Host) -> None:
-        """The machine is gone, with all that ran on it, and its name."""
+        """Remove a host, its processes and its name."""
         self.hosts.remove(host)
         host.close()
         del self._named[host.name]
-        self._tell_names()
+        self._write_hosts_file()
 
-    def _tell_names(self) -> None:
-        lines = ["127.0.0.1 localhost", *(f"{where} {who}" for who, where in self._named.items())]
-        self._names.write_text("\n".join(lines) + "\n")  # in place: it is mounted
+    def _write_hosts_file(self) -> None:
+        lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in self._named.items())]
+        self._names.write_text("\n".join(lines) + "\n")  # Write in place, because the file is bind-mounted.
 
     def cut(self, host: Host, *others: Host) -> None:
-        """Nothing passes between it and the others (all, if none are named), in neither direction."""
+        """Partition a host from ``others`` (by default, all hosts) in both directions."""
         for other in self._others(host, others):
-            host.deafen(other)
-            other.deafen(host)
+            host.drop_packets_from(other)
+            other.drop_packets_from(host)
 
     def heal(self, host: Host, *others: Host) -> None:
         for other in self._others(host, others):
-            host.listen(other)
-            other.listen(host)
+            host.accept_packets_from(other)
+            other.accept_packets_from(host)
 
     def pause(self, host: Host) -> None:
-        """As a machine that stands still: its kernel answers nobody either."""
+        """Freeze a host: stop its processes and drop its packets, so that its kernel does not respond either."""
         for process in host.processes:
             if process.alive:
                 os.killpg(process.pid, signal.SIGSTOP)
@@ -222,19 +224,19 @@ class Network:
                 os.killpg(process.pid, signal.SIGCONT)
 
     def restore(self) -> None:
-        """Whatever was cut or paused."""
+        """Undo all partitions and pauses."""
         for host in self.hosts:
             host.run("nft", "flush set inet links deaf_to")
             for process in host.processes:
                 if process.alive:
                     os.killpg(process.pid, signal.SIGCONT)
 
-    def slow(self, host: Host, bytes_per_s: int, lost_of_100: int = 0) -> None:
-        """No more arrives there, and so many packets of a hundred do not. AssertionError: this kernel cannot do it."""
+    def slow(self, host: Host, bytes_per_s: int, loss_percent: int = 0) -> None:
+        """Limit a host's inbound bandwidth and drop some packets. Raises ``AssertionError`` if the kernel cannot."""
         port = self._ports[host]
         shape = ("rate", f"{bytes_per_s}bps", "burst", "32kb", "latency", "100ms")
         self._switch.run("tc", "qdisc", "add", "dev", port, "root", "tbf", *shape)
-        host.run("nft", f"add rule inet links lossy numgen random mod 100 < {lost_of_100} drop")
+        host.run("nft", f"add rule inet links lossy numgen random mod 100 < {loss_percent} drop")
 
     def _others(self, host: Host, others: Sequence[Host]) -> Sequence[Host]:
         return others or [other for other in self.hosts if other is not host]

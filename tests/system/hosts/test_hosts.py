@@ -1,4 +1,4 @@
-"""A cluster over a real network: what its machines and the links between them do to those who use it."""
+"""A cluster on a real network stack keeps serving clients when hosts and links fail."""
 
 from __future__ import annotations
 
@@ -28,73 +28,73 @@ def started(network: Network, tmp_path_factory: pytest.TempPathFactory) -> Clust
 
 @pytest.fixture
 def cluster(started: Cluster, network: Network, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Sound before each test."""
+    """Return the cluster once all of its nodes are ready."""
     failed_before = request.session.testsfailed
-    started.eventually("all serve", lambda: all(started.is_ready(name) for name in BROKERS))
+    started.eventually("all brokers are ready", lambda: all(started.is_ready(name) for name in BROKERS))
     yield started
     if request.session.testsfailed > failed_before:
         print(started.logs())
         network.restore()
 
 
-def works(client: Client) -> None:
-    """A task goes from the client's machine to the worker's, and its result comes back."""
+def check_round_trip(client: Client) -> None:
+    """Submit a task from the client's host and check the result from the worker's host."""
     task = client.submit("echo", b"over the network")
     assert client.wait(task.id, timeout=30).result == b"over the network"
 
 
-def may_lose(cluster: Cluster) -> int:
+def tolerated_failures(cluster: Cluster) -> int:
     return int(cluster.with_client(lambda client: client.cluster_status())["may_lose"])
 
 
-def test_work_is_done_on_another_machine(cluster: Cluster) -> None:
-    cluster.with_client(works)
+def test_task_runs_on_another_host(cluster: Cluster) -> None:
+    cluster.with_client(check_round_trip)
 
 
-def test_a_leader_that_is_cut_off_leads_no_more(cluster: Cluster, network: Network) -> None:
-    leader = cluster.elected()
+def test_partitioned_leader_steps_down(cluster: Cluster, network: Network) -> None:
+    leader = cluster.wait_for_leader()
 
-    def story(client: Client) -> None:
-        works(client)
+    def scenario(client: Client) -> None:
+        check_round_trip(client)
         network.cut(cluster.brokers[leader])
-        works(client)
-        cluster.eventually("it has noticed", lambda: cluster.leader(leader) is None)
-        assert cluster.elected(without=leader)
+        check_round_trip(client)
+        cluster.eventually("the failure is detected", lambda: cluster.leader(leader) is None)
+        assert cluster.wait_for_leader(without=leader)
         network.heal(cluster.brokers[leader])
-        works(client)
+        check_round_trip(client)
 
-    cluster.with_client(story)
+    cluster.with_client(scenario)
 
 
-def test_a_machine_stands_still(cluster: Cluster, network: Network) -> None:
-    leader = cluster.elected()
+def test_cluster_survives_frozen_leader(cluster: Cluster, network: Network) -> None:
+    leader = cluster.wait_for_leader()
 
-    def story(client: Client) -> None:
-        works(client)
+    def scenario(client: Client) -> None:
+        check_round_trip(client)
         network.pause(cluster.brokers[leader])
-        works(client)
+        check_round_trip(client)
         network.resume(cluster.brokers[leader])
-        works(client)
+        check_round_trip(client)
 
-    cluster.with_client(story)
-
-
-def test_a_leader_that_hears_nobody_is_replaced(cluster: Cluster, network: Network) -> None:
-    """The others hear it all the time."""
-    leader = cluster.elected()
-    others = [host for name, host in cluster.brokers.items() if name != leader]
-    cluster.brokers[leader].deafen(*others)
-    assert cluster.elected(without=leader)
-    cluster.with_client(works)
-    cluster.brokers[leader].listen(*others)
+    cluster.with_client(scenario)
 
 
-def test_a_broker_is_lost_and_comes_back_under_another_address(cluster: Cluster) -> None:
+def test_leader_that_receives_nothing_is_replaced(cluster: Cluster, network: Network) -> None:
+    """The followers keep receiving the leader's packets."""
+    leader = cluster.wait_for_leader()
+    followers = [host for name, host in cluster.brokers.items() if name != leader]
+    cluster.brokers[leader].drop_packets_from(*followers)
+    assert cluster.wait_for_leader(without=leader)
+    cluster.with_client(check_round_trip)
+    cluster.brokers[leader].accept_packets_from(*followers)
+
+
+def test_broker_rejoins_with_new_address(cluster: Cluster) -> None:
     before = cluster.brokers["broker2"].address
     cluster.lose("broker2")
-    cluster.with_client(works)
-    cluster.eventually("it is missed", lambda: may_lose(cluster) == 0)
+    cluster.with_client(check_round_trip)
+    cluster.eventually("the node is reported as unavailable", lambda: tolerated_failures(cluster) == 0)
     assert cluster.replace("broker2").address != before
-    cluster.eventually("it follows", lambda: cluster.is_ready("broker2"))
-    cluster.with_client(works)
-    cluster.eventually("all are there", lambda: may_lose(cluster) == 1)
+    cluster.eventually("the node has rejoined", lambda: cluster.is_ready("broker2"))
+    cluster.with_client(check_round_trip)
+    cluster.eventually("all nodes are available", lambda: tolerated_failures(cluster) == 1)

@@ -25,19 +25,19 @@ pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 SECTION = (ROOT / "docs" / "deployment.md").read_text().partition("\n## Adding and removing nodes\n")[2]
 
 
-def lines(heading: str) -> list[str]:
-    """What is typed there."""
+def documented_commands(heading: str) -> list[str]:
+    """Return the commands below a heading."""
     part = re.split(r"^##+ ", SECTION.partition(f"\n### {heading}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
-    found = "".join(re.findall(r"```sh\n(.*?)```", part, re.DOTALL)).splitlines()
-    assert found, f"the page has no commands below {heading}"
-    return found
+    commands = "".join(re.findall(r"```sh\n(.*?)```", part, re.DOTALL)).splitlines()
+    assert commands, f"the page has no commands below {heading}"
+    return commands
 
 
 class Machines:
-    """With brokers, by name. All is typed on the first one, in a folder that all see."""
+    """Broker hosts, by name. By default, commands run on the first host, in a directory that all hosts share."""
 
     def __init__(self, network: Network, folder: Path, count: int = 6, settings: Mapping[str, str] = SHORT) -> None:
-        """settings: of all brokers."""
+        """Create the hosts. ``settings`` is the environment of every broker."""
         self._settings = settings
         self.folder = folder / "desk"
         self.folder.mkdir()
@@ -49,19 +49,19 @@ class Machines:
             self.hosts[name] = network.host(name, {disk: "/var/lib/tq"})
 
     def follow(self, heading: str) -> None:
-        for line in lines(heading):
+        for line in documented_commands(heading):
             self.type(line)
 
     def type(self, line: str, on: str = "broker1") -> None:
-        """Here tq is no service, and has no user of its own."""
+        """Run a documented command line, emulating ssh, scp, chown and systemctl."""
         host = self.hosts[on]
         match shlex.split(line):
             case ["ssh", name, commands]:
                 for command in commands.split(" && "):
                     self.type(command, name)
             case ["scp", "-r", source, target]:
-                name, _, place = target.partition(":")
-                self.hosts[name].run("cp", "-r", str(self.folder / source), place)
+                name, _, destination = target.partition(":")
+                self.hosts[name].run("cp", "-r", str(self.folder / source), destination)
             case ["chown", "-R", "tq:", _]:
                 pass
             case ["systemctl", *_, "tq-broker"]:
@@ -72,8 +72,8 @@ class Machines:
                 host.processes[0].start()
                 eventually(f"{on} runs", lambda: ask(host, "/health/live")[0] == 200, host.processes[0])
             case ["tq", *arguments]:
-                is_asked = arguments[:2] in (["cluster", "add"], ["cluster", "remove"])
-                self._run(host, *TQ_COMMAND, *arguments, *(["--yes"] if is_asked else []))
+                needs_confirmation = arguments[:2] in (["cluster", "add"], ["cluster", "remove"])
+                self._run(host, *TQ_COMMAND, *arguments, *(["--yes"] if needs_confirmation else []))
             case command:
                 self._run(host, *command)
 
@@ -90,7 +90,7 @@ class Machines:
         return {"TQ_CA_FILE": str(cluster / "ca.pem"), "TQ_API_KEY_FILE": str(cluster / "broker1" / "admin.key")}
 
     def client(self, name: str) -> Client:
-        """That was given one address."""
+        """Return a client that is configured with only one broker's address."""
         key = Path(self.access["TQ_API_KEY_FILE"]).read_text().strip()
         return Client(f"{name}:7379", ca_file=self.access["TQ_CA_FILE"], api_key=key)
 
@@ -100,13 +100,13 @@ class Machines:
 
 
 @pytest.mark.timeout(600)
-def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
-    """All accepted tasks are done, and a client and a worker keep the address of a machine that has died."""
+def test_cluster_grows_shrinks_and_replaces_all_nodes(tmp_path: Path) -> None:
+    """All accepted tasks complete, although a client and a worker are configured with only a host that dies."""
     accepted: list[str] = []
     stop = threading.Event()
     with Network(tmp_path) as network:
         machines = Machines(network, tmp_path)
-        first, desk = machines.hosts["broker1"], network.host("client")
+        first, client_host = machines.hosts["broker1"], network.host("client")
         first.run("install", "-D", str(ROOT / "deploy" / "config" / "one.toml"), "/etc/tq/broker.toml")
         machines.type("systemctl enable --now tq-broker")
 
@@ -120,7 +120,7 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
                     try:
                         accepted.append(client.submit("echo", b"x").id)
                     except TqError:
-                        continue  # not accepted, or nobody knows: then it is not counted
+                        continue  # The task was rejected or its outcome is unknown, so it is not counted.
 
         def nodes(at: str = "broker3") -> dict[str, str]:
             with machines.client(at) as client:
@@ -128,53 +128,53 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
                     node["address"].partition(":")[0]: node["standing"] for node in client.cluster_status()["nodes"]
                 }
 
-        def vote(*numbers: int) -> dict[str, str]:
+        def voters(*numbers: int) -> dict[str, str]:
             return {f"broker{number}": "votes" for number in numbers}
 
         first.call(submit_alone)
         first.processes[0].stop()
-        image = shutil.copytree(
+        vm_snapshot = shutil.copytree(
             tmp_path / "broker1", tmp_path / "image", ignore=shutil.ignore_patterns(UNIX_SOCKET_NAME)
         )
         machines.type("systemctl start tq-broker")
         machines.follow("From one node to three")
-        assert desk.call(nodes) == vote(1, 2, 3)
-        worker = desk.process(
+        assert client_host.call(nodes) == voters(1, 2, 3)
+        worker = client_host.process(
             "worker", [*TQ_COMMAND, "worker", "tq.samples", "--brokers", "broker2:7379"], machines.access
         )
         worker.start()
-        loading = threading.Thread(target=desk.call, args=(load,))
+        loading = threading.Thread(target=client_host.call, args=(load,))
         loading.start()
         try:
             machines.follow("Add nodes")
-            assert desk.call(nodes) == vote(1, 2, 3, 4, 5)
+            assert client_host.call(nodes) == voters(1, 2, 3, 4, 5)
             machines.follow("Remove nodes")
             for name in ("broker4", "broker5"):
                 machines.hosts[name].processes[0].stop()
-            *lines_before, remove = lines("Replace a machine")
+            *lines_before, remove = documented_commands("Replace a machine")
             for line in lines_before:
                 machines.type(line)
             machines.lose("broker2")
             machines.type(remove)
-            assert desk.call(nodes) == vote(1, 3, 6)
+            assert client_host.call(nodes) == voters(1, 3, 6)
 
             first.processes[0].kill()
-            first.run("sh", "-ec", f"rm -r /var/lib/tq/* && cp -a {image}/. /var/lib/tq")
+            first.run("sh", "-ec", f"rm -r /var/lib/tq/* && cp -a {vm_snapshot}/. /var/lib/tq")
             first.processes[0].start()
-            assert first.processes[0].wait(60) != 0, "an image from when it was alone leads beside the others"
+            assert first.processes[0].wait(60) != 0, "a copy of the node from before it joined must not start"
             assert "older copy of its data directory" in first.processes[0].tail()
 
-            for old, back in (("n1", "broker4"), ("broker3", "broker5")):
-                machines.type("systemctl start tq-broker", back)
-                machines.type(f"tq cluster add {back}")
-                assert (tmp_path / back / "lost-1").is_dir()
-                if back == "broker5":
-                    machines.type("tq cluster wait-ready")  # with a spare
+            for old, returning in (("n1", "broker4"), ("broker3", "broker5")):
+                machines.type("systemctl start tq-broker", returning)
+                machines.type(f"tq cluster add {returning}")
+                assert (tmp_path / returning / "lost-1").is_dir()
+                if returning == "broker5":
+                    machines.type("tq cluster wait-ready")  # with a non-voting standby
                 machines.type(f"tq cluster remove {old}")
             machines.lose("broker1", "broker3")
-            assert desk.call(nodes, "broker6") == vote(4, 5, 6)
+            assert client_host.call(nodes, "broker6") == voters(4, 5, 6)
             count = len(accepted)
-            eventually("the load goes on", lambda: len(accepted) > count, worker)
+            eventually("submissions continue", lambda: len(accepted) > count, worker)
         finally:
             stop.set()
             loading.join()
@@ -183,5 +183,5 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
             with machines.client("broker6") as client:
                 return {client.wait(id, 60).result for id in accepted}
 
-        assert desk.call(results) == {b"x"}
+        assert client_host.call(results) == {b"x"}
     assert len(accepted) > 10

@@ -1,4 +1,4 @@
-"""The machines themselves: they reach each other, can be cut off, and leave nothing behind."""
+"""Tests of the simulated hosts: connectivity, partitions, name resolution and cleanup."""
 
 from __future__ import annotations
 
@@ -13,44 +13,49 @@ pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 PORT = 7379
 
 
-def hears(host: Host, other: Host) -> bool:
-    """Whether what the other sends arrives."""
-    with host.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as heard:
-        heard.bind((host.address, PORT))
-        heard.settimeout(0.2)
+def receives_from(host: Host, other: Host) -> bool:
+    """Return whether a packet from ``other`` reaches ``host``."""
+    with host.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as receiver:
+        receiver.bind((host.address, PORT))
+        receiver.settimeout(0.2)
         with other.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(b"x", (host.address, PORT))
         try:
-            return heard.recv(1) == b"x"
+            return receiver.recv(1) == b"x"
         except TimeoutError:
             return False
 
 
-def test_links_are_cut_one_way_and_both(tmp_path: Path) -> None:
+def test_one_way_and_two_way_partitions(tmp_path: Path) -> None:
     with Network(tmp_path) as network:
         one, two, three = (network.host(name) for name in ("one", "two", "three"))
-        assert hears(one, two)
-        assert hears(two, one)
-        one.deafen(two)
-        assert not hears(one, two)
-        assert hears(two, one)
-        one.listen(two)
+        assert receives_from(one, two)
+        assert receives_from(two, one)
+        one.drop_packets_from(two)
+        assert not receives_from(one, two)
+        assert receives_from(two, one)
+        one.accept_packets_from(two)
         network.cut(one)
-        assert [hears(one, two), hears(two, one), hears(one, three), hears(two, three)] == [False, False, False, True]
+        assert [
+            receives_from(one, two),
+            receives_from(two, one),
+            receives_from(one, three),
+            receives_from(two, three),
+        ] == [False, False, False, True]
         network.heal(one)
-        assert hears(one, two)
+        assert receives_from(one, two)
 
 
 def test_a_name_moves_to_another_machine(tmp_path: Path) -> None:
     with Network(tmp_path) as network:
-        first, asker = network.host("broker"), network.host("asker")
-        assert asker.call(socket.gethostbyname, "broker") == first.address
+        first, resolver = network.host("broker"), network.host("asker")
+        assert resolver.call(socket.gethostbyname, "broker") == first.address
         second = network.host("broker")
-        assert asker.call(socket.gethostbyname, "broker") == second.address != first.address
+        assert resolver.call(socket.gethostbyname, "broker") == second.address != first.address
         assert second.run("hostname") == "broker\n"
 
 
-def test_nothing_is_left_on_this_machine(tmp_path: Path) -> None:
+def test_network_leaves_nothing_on_real_host(tmp_path: Path) -> None:
     interfaces, name = socket.if_nameindex(), socket.gethostname()
     with Network(tmp_path) as network:
         host = network.host("one")

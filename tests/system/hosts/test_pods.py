@@ -1,5 +1,6 @@
-"""The pods of deploy/kubernetes/broker.yaml, started as a kubelet would: the same
-command, environment, files and probes."""
+"""Starts the pods of deploy/kubernetes/broker.yaml as a kubelet would, with the same command, environment, files and
+probes.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ PODS = [f"tq-{number}" for number in range(3)]
 
 
 def template(file: str) -> Any:
-    """Of the pods that the file has, with their one container."""
+    """Return the pod spec in a manifest."""
     documents = yaml.safe_load_all((DEPLOY / "kubernetes" / file).read_text())
     return next(
         document["spec"]["template"]["spec"] for document in documents if "template" in document.get("spec", {})
@@ -34,7 +35,7 @@ def template(file: str) -> Any:
 
 
 class Pods:
-    """What ``kubectl`` has of them."""
+    """The broker pods, with the operations that ``kubectl`` offers."""
 
     def __init__(self, network: Network, folder: Path) -> None:
         pod = template("broker.yaml")
@@ -46,7 +47,7 @@ class Pods:
         self._hosts: dict[str, Host] = {}
 
     def start(self, *names: str) -> None:
-        """On machines of their own, with the disks that they had, until they are ready."""
+        """Start pods on their own hosts, with their previous disks, and wait until they are ready."""
         for name in names:
             disk = self._folder / name
             disk.mkdir(exist_ok=True)
@@ -61,11 +62,11 @@ class Pods:
             self._network.remove(self._hosts.pop(name))
 
     def run(self, *arguments: str) -> str:
-        """kubectl exec tq-0 -- tq ..."""
+        """Run ``tq`` in the first pod, like ``kubectl exec tq-0 -- tq ...``."""
         return self._hosts["tq-0"].run(*TQ_COMMAND, *arguments, env={**os.environ, **_environ(self.container, "tq-0")})
 
     def ask(self, key: str) -> int:
-        """By kubectl port-forward."""
+        """Request the HTTP API as if through ``kubectl port-forward``, and return the status."""
         return ask(self._hosts["tq-0"], "/api/v1/queues", key, port=limits.PORT_HTTP, timeout=30)[0]
 
     def standings(self) -> dict[str, str]:
@@ -78,18 +79,20 @@ class Pods:
 
         return self._hosts["tq-0"].call(ask)
 
-    def eventually(self, name: str, look: Callable[[], bool]) -> None:
+    def eventually(self, name: str, condition: Callable[[], bool]) -> None:
         (process,) = self._hosts[name].processes
-        while not look():
+        while not condition():
             for other in self._hosts.values():
                 assert other.processes[0].alive, other.processes[0].tail()
             pause_while_alive(process)
 
     def _is_ready(self, name: str) -> bool:
-        return all(_answers(self._hosts[name], self.container[probe]) for probe in ("livenessProbe", "readinessProbe"))
+        return all(
+            _probe_succeeds(self._hosts[name], self.container[probe]) for probe in ("livenessProbe", "readinessProbe")
+        )
 
 
-def test_the_pods_form_a_cluster_do_a_task_and_are_scaled(tmp_path: Path) -> None:
+def test_pods_form_cluster_run_task_and_scale(tmp_path: Path) -> None:
     worker_pod = template("worker.yaml")
     (worker,) = worker_pod["containers"]
     votes = dict.fromkeys(PODS, "votes")
@@ -120,37 +123,37 @@ def test_the_pods_form_a_cluster_do_a_task_and_are_scaled(tmp_path: Path) -> Non
 
 
 def _secret(folder: Path, pod: Any) -> Path:
-    """Its files as a kubelet writes them."""
+    """Give the files the permissions that a kubelet gives to a mounted secret."""
     for file in folder.iterdir():
         file.chmod(pod["volumes"][0]["secret"]["defaultMode"])
     return folder
 
 
 def _mounts(container: Any, **volumes: Path) -> dict[Path, str]:
-    places = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
-    assert places.keys() == volumes.keys()
-    return {folder: places[name] for name, folder in volumes.items()}
+    mount_paths = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+    assert mount_paths.keys() == volumes.keys()
+    return {folder: mount_paths[name] for name, folder in volumes.items()}
 
 
 def _arguments() -> list[str]:
-    """Of the image, which the pod does not replace."""
-    found = re.search(r"^CMD (.*)$", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
-    assert found is not None
-    return list(json.loads(found[1]))
+    """Return the image's default arguments, which the pod does not override."""
+    cmd_match = re.search(r"^CMD (.*)$", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
+    assert cmd_match is not None
+    return list(json.loads(cmd_match[1]))
 
 
 def _environ(container: Any, pod: str) -> dict[str, str]:
     environ: dict[str, str] = {}
-    for one in container["env"]:
-        if "valueFrom" in one:
-            assert one["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
-        value = one.get("value", pod)
-        for name, known in environ.items():
-            value = value.replace(f"$({name})", known)
-        environ[one["name"]] = value
+    for variable in container["env"]:
+        if "valueFrom" in variable:
+            assert variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
+        value = variable.get("value", pod)
+        for name, earlier_value in environ.items():
+            value = value.replace(f"$({name})", earlier_value)
+        environ[variable["name"]] = value
     return environ
 
 
-def _answers(host: Host, probe: Any) -> bool:
+def _probe_succeeds(host: Host, probe: Any) -> bool:
     assert probe["httpGet"]["port"] == "metrics"
     return ask(host, probe["httpGet"]["path"])[0] == 200

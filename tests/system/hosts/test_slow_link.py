@@ -1,4 +1,4 @@
-"""A new node is far away: the state of the cluster goes there over a slow link that loses packets."""
+"""A new node receives its snapshot over a slow, lossy link."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 MIB = limits.MIB
 STATE_MIB = 60 if "TQ_LONG" in os.environ else 4
 BYTES_PER_S = 1_000_000
-LOST_OF_100 = 1
-KEEP_LITTLE = {"TQ_STORAGE__LOG_KEEP_BYTES": str(MIB)}
+LOSS_PERCENT = 1
+SHORT_LOG = {"TQ_STORAGE__LOG_KEEP_BYTES": str(MIB)}
 FROM_ONE_TO_TWO = """
 tq config init cluster --from /etc/tq/broker.toml --host broker1 --host broker2 --host broker3
 cp -r cluster/broker1/. /etc/tq
@@ -35,16 +35,16 @@ tq cluster add broker2
 
 
 @pytest.mark.timeout(600)
-def test_the_copy_arrives_though_the_log_grows_and_the_link_is_cut(tmp_path: Path) -> None:
-    """It goes on where it stopped, and the status says how far it is."""
+def test_snapshot_transfer_survives_log_growth_and_partition(tmp_path: Path) -> None:
+    """The transfer resumes where it stopped, and the cluster status reports its progress."""
     stop = threading.Event()
     with Network(tmp_path) as network:
-        machines = Machines(network, tmp_path, 2, KEEP_LITTLE)
-        (first, second), desk = machines.hosts.values(), network.host("client")
+        machines = Machines(network, tmp_path, 2, SHORT_LOG)
+        (first, second), client_host = machines.hosts.values(), network.host("client")
         try:
-            network.slow(second, BYTES_PER_S, LOST_OF_100)
+            network.slow(second, BYTES_PER_S, LOSS_PERCENT)
         except AssertionError as error:
-            pytest.skip(f"this kernel has no slow links: {error}")
+            pytest.skip(f"this kernel cannot shape traffic: {error}")
         first.run("install", "-D", str(ROOT / "deploy" / "config" / "one.toml"), "/etc/tq/broker.toml")
         machines.type("systemctl enable --now tq-broker")
 
@@ -54,7 +54,7 @@ def test_the_copy_arrives_though_the_log_grows_and_the_link_is_cut(tmp_path: Pat
                     client.submit_many([TaskSpec("echo", os.urandom(MIB))])
 
         def load() -> None:
-            """A quarter of what the link carries."""
+            """Submit tasks at a quarter of the link's bandwidth."""
             with machines.client("broker1") as client:
                 while not stop.wait(LOAD_PAUSE_S):
                     try:
@@ -63,40 +63,49 @@ def test_the_copy_arrives_though_the_log_grows_and_the_link_is_cut(tmp_path: Pat
                         continue
 
         def state(id: str = "broker2") -> dict[str, Any]:
-            """As the first node knows it."""
+            """Return a node's status as the first node reports it."""
             with machines.client("broker1") as client:
                 return next(node for node in client.cluster_status()["nodes"] if node["id"] == id)
 
-        def arrived() -> int:
-            node = desk.call(state)
+        def bytes_received() -> int:
+            node = client_host.call(state)
             if node["copy"]:
-                shown.append(describe_copy_progress(node))
-                seen.append(node["copy"]["bytes"])
-            return seen[-1]
+                progress_texts.append(describe_copy_progress(node))
+                byte_counts.append(node["copy"]["bytes"])
+            return byte_counts[-1]
 
-        def has_all() -> bool:
-            arrived()
-            return (desk.call(state)["applied"] or 0) >= index
+        def is_caught_up() -> bool:
+            bytes_received()
+            return (client_host.call(state)["applied"] or 0) >= index
 
-        shown, seen = [], [0]
+        progress_texts, byte_counts = [], [0]
         first.call(fill)
         for line in FROM_ONE_TO_TWO.strip().splitlines():
             machines.type(line)
-        loading = threading.Thread(target=desk.call, args=(load,))
+        loading = threading.Thread(target=client_host.call, args=(load,))
         loading.start()
         try:
-            eventually("a part is there", lambda: arrived() > STATE_MIB * MIB // 3, first.processes[0], 120)
+            eventually(
+                "part of the snapshot has arrived",
+                lambda: bytes_received() > STATE_MIB * MIB // 3,
+                first.processes[0],
+                120,
+            )
             network.cut(second)
-            for here, there in ((first, second), (second, first)):
-                here.run("ss", "--kill", "--tcp", "dst", there.address)
-            eventually("it is missed", lambda: not desk.call(state)["reachable"], first.processes[0])
-            index = desk.call(state, "n1")["applied"]
+            for source, target in ((first, second), (second, first)):
+                source.run("ss", "--kill", "--tcp", "dst", target.address)
+            eventually(
+                "the node is reported as unavailable",
+                lambda: not client_host.call(state)["reachable"],
+                first.processes[0],
+            )
+            index = client_host.call(state, "n1")["applied"]
             network.heal(second)
-            eventually("it has all", has_all, first.processes[0], 120)
+            eventually("the node has caught up", is_caught_up, first.processes[0], 120)
         finally:
             stop.set()
             loading.join()
         log = first.processes[0].log.read_text()
     assert log.count("snapshot ready to send") == 1, log
-    assert sorted(seen) == seen, "it began again"
-    assert re.fullmatch(r"has [\d.]+ of [\d.]+ MiB.*", shown[-1])
+    assert sorted(byte_counts) == byte_counts, "the transfer restarted"
+    assert re.fullmatch(r"has [\d.]+ of [\d.]+ MiB.*", progress_texts[-1])

@@ -1,6 +1,6 @@
-"""``python -m tests.system.powerloss [--runs N] [--seed N]``: the power goes at every call of each run, in every way.
+"""Simulates every kind of power loss at every recorded call: ``python -m tests.system.powerloss``.
 
-Then the process is killed at some of its calls instead, and the power goes at every call of the one that follows it.
+It then kills the process at a few calls, and simulates power loss at every call of the restarted process.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.system.powerloss import run
 LIVES = 3
 STEPS = 30
 KILLS = 3
-STEPS_AGAIN = 10
+STEPS_AFTER_KILL = 10
 
 
 def main() -> int:
@@ -25,7 +25,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 32))
     options = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(40))
-    if (reason := run.why_none()) is not None:
+    if (reason := run.skip_reason()) is not None:
         print(f"nothing can be recorded: {reason}", file=sys.stderr)
         return 2
     for number in range(options.runs):
@@ -40,13 +40,13 @@ def main() -> int:
         print("\n".join(f"  {line}" for line in report.lines()), flush=True)
         report = run.Report()
         for kill in range(KILLS):
-            at = random.Random(f"{seed} {kill}").randrange(len(recordings[0]))
-            killed = run.Killed.at(recordings[0], at)
-            print(f"  killed behind call {at}", flush=True)
-            again = run.record(run.recorders()[0], seed, 1, STEPS_AGAIN, killed)
-            run.lose_power(again, seed, run.everywhere, report, killed)
+            call_index = random.Random(f"{seed} {kill}").randrange(len(recordings[0]))
+            killed = run.Killed.at(recordings[0], call_index)
+            print(f"  killed after call {call_index}", flush=True)
+            second_recording = run.record(run.recorders()[0], seed, 1, STEPS_AFTER_KILL, killed)
+            run.lose_power(second_recording, seed, run.everywhere, report, killed)
         print("\n".join(f"  {line}" for line in report.lines()), flush=True)
-    print("nothing that was told is lost")
+    print("nothing acknowledged was lost")
     return 0
 
 

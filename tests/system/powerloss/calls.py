@@ -1,7 +1,7 @@
-"""What was recorded: the calls that change files below one directory, in order, each when it was begun.
+"""The recorded calls that change files in one directory, ordered by their start.
 
-Paths are relative to that directory. ``Mark`` is a line that the process wrote into its diary, which stands outside of
-the directory: it says what was told to whom at this place in the order.
+Paths are relative to that directory. A ``Mark`` is a line that the process wrote to its acknowledgement log (the
+diary), which is outside the directory. It records what had been acknowledged at that point.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import attrs
 
 @attrs.frozen
 class Create:
-    """A file that was not there."""
+    """The creation of a new file."""
 
     path: str
 
@@ -26,7 +26,7 @@ class MakeDirectory:
 
 @attrs.frozen
 class Write:
-    """``offset`` None: at the end. ``is_synced``: durable when the call returns (O_DSYNC), as far as it goes."""
+    """A write at ``offset``, or an append if that is None. With ``is_synced`` (O_DSYNC), it is durable on return."""
 
     path: str
     offset: int | None
@@ -42,7 +42,7 @@ class Truncate:
 
 @attrs.frozen
 class Sync:
-    """Of a file or a directory."""
+    """An fsync of a file or a directory."""
 
     path: str
 
@@ -67,21 +67,23 @@ Call = Create | MakeDirectory | Write | Truncate | Sync | Rename | Remove | Mark
 
 
 class RecordingFailed(Exception):
-    """The process failed, or did something that these calls cannot tell."""
+    """The process failed, or made a call that the recording cannot represent."""
 
 
 class Translator:
-    """From what a recorder saw of system calls that succeeded to the calls above. Paths are absolute.
+    """Converts successful system calls, with absolute paths, into ``Call`` objects.
 
-    To be made before the process begins: files that are there by then are not created.
+    Create it before the process starts, so that existing files are not recorded as created.
     """
 
     def __init__(self, root: str, diary: str) -> None:
         self.calls: list[Call] = []
         self._root = root
         self._diary = diary
-        above = Path(root)
-        self._names = {str(path.relative_to(above)) for path in above.rglob("*")} if above.exists() else set()
+        directory = Path(root)
+        self._names = (
+            {str(path.relative_to(directory)) for path in directory.rglob("*")} if directory.exists() else set()
+        )
         self._flags: dict[int, int] = {}
 
     def opened(self, descriptor: int, path: str, flags: int) -> None:
@@ -96,7 +98,7 @@ class Translator:
             self.calls.append(Truncate(name, 0))
 
     def wrote(self, descriptor: int, path: str, offset: int, data: bytes) -> None:
-        """``offset``: where it went, unless the file was opened to append."""
+        """Record a write. ``offset`` is ignored if the file was opened for appending."""
         flags = self._flags.get(descriptor, 0)
         if path == self._diary:
             self.calls += [Mark(line) for line in data.decode().splitlines()]
@@ -115,12 +117,12 @@ class Translator:
     def renamed(self, old: str, new: str) -> None:
         if (name := self._relative(old)) is not None:
             self.calls.append(Rename(name, self._inside(new)))
-            moved = {known for known in self._names if known == name or known.startswith(name + "/")}
+            moved = {path_name for path_name in self._names if path_name == name or path_name.startswith(name + "/")}
             self._names -= moved
-            self._names |= {self._inside(new) + known[len(name) :] for known in moved}
+            self._names |= {self._inside(new) + path_name[len(name) :] for path_name in moved}
 
     def made_directory(self, path: str) -> None:
-        if (name := self._relative(path)) is not None and name:  # the root itself is there
+        if (name := self._relative(path)) is not None and name:  # The root always exists.
             self.calls.append(MakeDirectory(name))
 
     def removed(self, path: str) -> None:
@@ -128,10 +130,10 @@ class Translator:
             self._names.discard(name)
             self.calls.append(Remove(name))
 
-    def did(self, what: str, path: str) -> None:
-        """Something that cannot be told, if it was done to one of the files."""
+    def reject_unsupported(self, operation: str, path: str) -> None:
+        """Raise ``RecordingFailed`` if an unsupported operation affects a recorded file."""
         if self._relative(path) is not None:
-            raise RecordingFailed(f"{what} of {path}: the recorder does not know it")
+            raise RecordingFailed(f"{operation} of {path}: the recorder does not support this operation")
 
     def _relative(self, path: str) -> str | None:
         if path == self._root:

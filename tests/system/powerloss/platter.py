@@ -1,16 +1,16 @@
-"""What a disk may hold when the power goes: the calls before it are played, those not synced are kept in part.
+"""Models a disk after power loss. Earlier calls are replayed, and unsynced changes survive only in part.
 
-Each file has its durable bytes and a queue of writes since its last sync; each directory its durable names and a queue
-of changes. ``lose`` decides what of the queues reached the platter:
+Each file has its durable bytes and a queue of writes since its last sync. Each directory has its durable names and a
+queue of changes. The loss mode decides which queued changes reached the disk:
 
-    nothing        only what was synced
-    everything     all of it (the kernel wrote it out by itself)
-    prefix         some writes, in order; the last one torn between two sectors
-    last           of each file only the last write: the others were still to come
+    nothing        none of them
+    everything     all of them, as if the kernel had flushed its cache
+    prefix         the first writes, with the last of them torn at a sector boundary
+    last           only the last write to each file
     sectors        any subset of the sectors, in any order
 
-A sector of 512 bytes is written whole or not at all, as disks have it; the store relies on that for its meta pages.
-Where a file has grown and its bytes have not come, it shows zeros, or has not grown.
+A 512-byte sector is written atomically, as on real disks. The store relies on that for its meta pages. If a file has
+grown but its new bytes were lost, it either contains zeros or keeps its old size.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tq.system import Random
 SECTOR_BYTES = 512
 LOSSES = ("nothing", "everything", "prefix", "last", "sectors")
 
-Piece = tuple[int, bytes | None]  # a write, or a cut to a size
+Piece = tuple[int, bytes | None]  # a write, or a truncation if the data is None
 
 
 class _File:
@@ -58,28 +58,28 @@ class _File:
         self.durable.extend(bytes(size - len(self.durable)))
 
     def copy(self) -> _File:
-        twin = _File()
-        twin.durable, twin.size, twin.queue = bytearray(self.durable), self.size, list(self.queue)
-        return twin
+        duplicate = _File()
+        duplicate.durable, duplicate.size, duplicate.queue = bytearray(self.durable), self.size, list(self.queue)
+        return duplicate
 
-    def lose(self, how: str, random: Random) -> None:
+    def lose(self, mode: str, random: Random) -> None:
         queue, self.queue = self.queue, []
-        if how == "everything":
-            kept = queue
-        elif how == "prefix":
-            kept = queue[: random.below(len(queue) + 1)]
-            if kept and kept[-1][1] is not None:
-                at, data = kept[-1]
-                whole = len(data) // SECTOR_BYTES + 1 if data else 1
-                kept = [*kept[:-1], (at, (data or b"")[: random.below(whole) * SECTOR_BYTES])]
-        elif how == "last":
-            kept = queue[-1:]
-        elif how == "sectors":
-            kept = [piece for write in queue for piece in _sectors(write) if random.below(2)]
-            kept.sort(key=lambda _: random.below(1 << 30))
+        if mode == "everything":
+            surviving = queue
+        elif mode == "prefix":
+            surviving = queue[: random.below(len(queue) + 1)]
+            if surviving and surviving[-1][1] is not None:
+                at, data = surviving[-1]
+                sector_count = len(data) // SECTOR_BYTES + 1 if data else 1
+                surviving = [*surviving[:-1], (at, (data or b"")[: random.below(sector_count) * SECTOR_BYTES])]
+        elif mode == "last":
+            surviving = queue[-1:]
+        elif mode == "sectors":
+            surviving = [piece for write in queue for piece in _sectors(write) if random.below(2)]
+            surviving.sort(key=lambda _: random.below(1 << 30))
         else:
-            kept = []
-        for piece in kept:
+            surviving = []
+        for piece in surviving:
             self.play(piece)
 
 
@@ -103,39 +103,39 @@ class _Directory:
         self.queue.append(list(step))
         _apply(self.live, step)
 
-    def copy(self, known: dict[int, _Node]) -> _Directory:
-        twin = _Directory()
-        known[id(self)] = twin
-        twin.live = {name: _copied(node, known) for name, node in self.live.items()}
-        twin.durable = {name: _copied(node, known) for name, node in self.durable.items()}
-        twin.queue = [
-            [(name, None if node is None else _copied(node, known)) for name, node in step] for step in self.queue
+    def copy(self, copies: dict[int, _Node]) -> _Directory:
+        duplicate = _Directory()
+        copies[id(self)] = duplicate
+        duplicate.live = {name: _copied(node, copies) for name, node in self.live.items()}
+        duplicate.durable = {name: _copied(node, copies) for name, node in self.durable.items()}
+        duplicate.queue = [
+            [(name, None if node is None else _copied(node, copies)) for name, node in step] for step in self.queue
         ]
-        return twin
+        return duplicate
 
-    def lose(self, how: str, random: Random) -> None:
-        if how in ("everything", "last"):
-            kept = self.queue
-        elif how == "prefix":
-            kept = self.queue[: random.below(len(self.queue) + 1)]
-        elif how == "sectors":
-            kept = [step for step in self.queue if random.below(2)]
+    def lose(self, mode: str, random: Random) -> None:
+        if mode in ("everything", "last"):
+            surviving = self.queue
+        elif mode == "prefix":
+            surviving = self.queue[: random.below(len(self.queue) + 1)]
+        elif mode == "sectors":
+            surviving = [step for step in self.queue if random.below(2)]
         else:
-            kept = []
-        for step in kept:
+            surviving = []
+        for step in surviving:
             _apply(self.durable, step)
         self.queue = []
         for name in sorted(self.durable):
-            self.durable[name].lose(how, random)
+            self.durable[name].lose(mode, random)
 
 
 _Node = _File | _Directory
 
 
-def _copied(node: _Node, known: dict[int, _Node]) -> _Node:
-    if id(node) not in known:
-        known[id(node)] = node.copy() if isinstance(node, _File) else node.copy(known)
-    return known[id(node)]
+def _copied(node: _Node, copies: dict[int, _Node]) -> _Node:
+    if id(node) not in copies:
+        copies[id(node)] = node.copy() if isinstance(node, _File) else node.copy(copies)
+    return copies[id(node)]
 
 
 def _apply(names: dict[str, _Node], step: Iterable[tuple[str, _Node | None]]) -> None:
@@ -147,13 +147,13 @@ def _apply(names: dict[str, _Node], step: Iterable[tuple[str, _Node | None]]) ->
 
 
 class Platter:
-    """Feed it calls with ``begin`` and ``end``; what is between them is a call that the power loss interrupts."""
+    """A simulated disk. Call ``begin`` and ``end`` for each call. A power loss between them interrupts the call."""
 
     def __init__(self) -> None:
         self._root = _Directory()
 
     def begin(self, call: Call) -> None:
-        """The call may have been done in part: it is queued; a sync has done nothing yet."""
+        """Queue the call's change, which may now be partly written. A sync has no effect until ``end``."""
         match call:
             case Create(path):
                 parent, name = self._parent(path)
@@ -186,18 +186,18 @@ class Platter:
             file.play(file.queue.pop())
 
     def copy(self) -> Platter:
-        twin = Platter()
-        twin._root = self._root.copy({})
-        return twin
+        duplicate = Platter()
+        duplicate._root = self._root.copy({})
+        return duplicate
 
-    def lost(self, how: str, random: Random) -> Platter:
-        """A copy, after the power was lost in this way."""
-        twin = self.copy()
-        twin._root.lose(how, random)
-        return twin
+    def lost(self, mode: str, random: Random) -> Platter:
+        """Return a copy of the disk after a power loss in the given mode."""
+        duplicate = self.copy()
+        duplicate._root.lose(mode, random)
+        return duplicate
 
     def write_to(self, root: Path) -> None:
-        """Make real files of what is durable."""
+        """Write the durable state to real files."""
         _write(self._root, root)
 
     def _sync(self, node: _Node) -> None:
@@ -218,8 +218,8 @@ class Platter:
         old_parent.change((old_name, None), (new_name, node))
 
     def _parent(self, path: str) -> tuple[_Directory, str]:
-        above, _, name = path.rpartition("/")
-        parent = self._node(above)
+        parent_path, _, name = path.rpartition("/")
+        parent = self._node(parent_path)
         assert isinstance(parent, _Directory)
         return parent, name
 

@@ -1,7 +1,7 @@
-"""Records with a library that stands before libc (preload.c): where strace is missing and a C compiler is not.
+"""Records calls with an LD_PRELOAD library (preload.c), for machines that have a C compiler but no strace.
 
-It sees what the process asks libc for. A call that goes past libc, or through a function that preload.c does not have,
-is not seen; ``run.py`` compares the two recorders where both can be used.
+It misses calls that bypass libc or use a function that preload.c does not wrap. The tests compare both recorders where
+both are available.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ _HEAD = struct.Struct("=ciqII")
 
 
 def why_not() -> str | None:
-    """Why it cannot be used here; None: it can."""
+    """Return the reason why this recorder cannot be used here, or None."""
     if not sys.platform.startswith("linux"):
         return "LD_PRELOAD is for Linux"
     return None if compiler() else "no C compiler (cc, gcc, clang) is installed"
 
 
 def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]:
-    """Run ``argv`` to its end. Raises RecordingFailed."""
+    """Run ``argv`` to completion and return its calls. Raises ``RecordingFailed``."""
     library, journal = folder / "preload.so", folder / "recorded"
     built = subprocess.run(
         [compiler(), "-shared", "-fPIC", "-O1", "-o", str(library), str(SOURCE), "-ldl"],
@@ -40,40 +40,40 @@ def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]
         raise RecordingFailed(built.stderr.decode())
     translator = Translator(str(root), str(diary))
     environ = {**os.environ, "LD_PRELOAD": str(library), "TQ_RECORD_TO": str(journal)}
-    done = subprocess.run(argv, env=environ, capture_output=True, check=False)
-    if done.returncode != 0:
-        raise RecordingFailed(done.stderr.decode())
+    process = subprocess.run(argv, env=environ, capture_output=True, check=False)
+    if process.returncode != 0:
+        raise RecordingFailed(process.stderr.decode())
     _read(journal.read_bytes(), translator)
     return translator.calls
 
 
 def compiler() -> str:
-    """Of C; empty if there is none."""
-    return next((found for name in COMPILERS if (found := shutil.which(name))), "")
+    """Return the path of a C compiler, or an empty string."""
+    return next((path for name in COMPILERS if (path := shutil.which(name))), "")
 
 
-def _read(data: bytes, to: Translator) -> None:
-    at = 0
-    while at < len(data):
-        kind, descriptor, number, first_bytes, second_bytes = _HEAD.unpack_from(data, at)
-        at += _HEAD.size
-        first = data[at : at + first_bytes].decode()
-        second = data[at + first_bytes : at + first_bytes + second_bytes]
-        at += first_bytes + second_bytes
+def _read(data: bytes, translator: Translator) -> None:
+    position = 0
+    while position < len(data):
+        kind, descriptor, number, first_bytes, second_bytes = _HEAD.unpack_from(data, position)
+        position += _HEAD.size
+        first = data[position : position + first_bytes].decode()
+        second = data[position + first_bytes : position + first_bytes + second_bytes]
+        position += first_bytes + second_bytes
         match kind:
             case b"o":
-                to.opened(descriptor, first, number)
+                translator.opened(descriptor, first, number)
             case b"w":
-                to.wrote(descriptor, first, number, second)
+                translator.wrote(descriptor, first, number, second)
             case b"t":
-                to.truncated(first, number)
+                translator.truncated(first, number)
             case b"s":
-                to.synced(first)
+                translator.synced(first)
             case b"r":
-                to.renamed(first, second.decode())
+                translator.renamed(first, second.decode())
             case b"m":
-                to.made_directory(first)
+                translator.made_directory(first)
             case b"d":
-                to.removed(first)
+                translator.removed(first)
             case _:
-                raise RecordingFailed(f"record {kind!r} before byte {at} is not understood")
+                raise RecordingFailed(f"record {kind!r} before byte {position} is not understood")

@@ -1,9 +1,8 @@
-"""The process that is recorded: ``python -m tests.system.powerloss.recorded ROOT DIARY SEED LIVES STEPS``.
+"""The recorded process: ``python -m tests.system.powerloss.recorded ROOT DIARY SEED LIVES STEPS``.
 
-It is the node of ``tests/simulation/cluster/one_node.py`` on a real disk. What that promises goes into the diary as
-lines of JSON, one write each, before anything later is written to the disk: committed entries, terms led, the lines of
-the history, and the time when it has moved. With a diary that is not empty it goes on where the process before was
-killed.
+It runs the node of ``tests/simulation/cluster/one_node.py`` on a real disk. Before any later disk write, it appends
+each acknowledgement to the diary as one line of JSON: committed entries, terms as leader, history records and clock
+changes. If the diary is not empty, it continues where the previous process was killed.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class RealWorld(World):
         self._open()
 
     def close(self) -> None:
-        if self._node is not None:  # it got so far
+        if self._node is not None:  # None if the node never started.
             self._node.close()
         self.store.close()
         self.disk.unlock()

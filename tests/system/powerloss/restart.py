@@ -1,4 +1,4 @@
-"""Start a node from what a disk held, tell it to end all work, and judge whether all that was told before is kept."""
+"""Starts a node from a disk image, finishes all tasks, and checks that nothing acknowledged was lost."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from tests.system.powerloss.recorded import RealWorld
 
 
 def restart(root: Path, diary: Iterable[str], seed: int) -> None:
-    """Raises AssertionError where a promise is broken, DataDamaged where the node does not start.
+    """Check a disk against ``diary``, the lines written before the power loss.
 
-    diary: the lines that had been written when the power went.
+    Raises ``AssertionError`` if a guarantee is violated, or ``DataDamaged`` if the node cannot start.
     """
     world = RealWorld(str(root), seed, None)
     try:

@@ -1,4 +1,4 @@
-"""Record a node, take its power away at calls of the recording, start it from each disk that may be left."""
+"""Records a node, simulates power loss at the recorded calls, and restarts the node from each resulting disk."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MEMORY = Path("/dev/shm")
 
 @attrs.define
 class Report:
-    """calls: recorded, by kind. points: where the power went. starts: by the way in which it went."""
+    """The number of recorded calls by kind, of power-loss points, and of restarts by loss mode."""
 
     calls: Counter[str] = attrs.field(factory=Counter)
     points: int = 0
@@ -39,14 +39,14 @@ class Report:
 
 @attrs.frozen
 class Killed:
-    """A process that was killed, not stopped: what it had written and not synced is in the kernel's cache still."""
+    """The disk of a killed process, whose unsynced writes are still in the kernel's page cache."""
 
     platter: Platter
     diary: list[str]
 
     @staticmethod
     def at(calls: list[Call], number: int) -> Killed:
-        """Behind that call."""
+        """Return the state after the call with this index."""
         platter = Platter()
         for call in calls[: number + 1]:
             platter.begin(call)
@@ -54,8 +54,8 @@ class Killed:
         return Killed(platter, [call.line for call in calls[: number + 1] if isinstance(call, Mark)])
 
 
-def why_none() -> str | None:
-    """Why nothing can be recorded here; None: it can."""
+def skip_reason() -> str | None:
+    """Return the reason why no recorder can be used here, or None."""
     reasons = [recorder.why_not() for recorder in RECORDERS]
     return None if None in reasons else "; ".join(map(str, reasons))
 
@@ -65,7 +65,7 @@ def recorders() -> list[ModuleType]:
 
 
 def record(recorder: ModuleType, seed: int, lives: int, steps: int, killed: Killed | None = None) -> list[Call]:
-    """The calls of one run of recorded.py, on an empty disk or behind a process that was killed."""
+    """Record one run of recorded.py, on an empty disk or on the disk of a killed process."""
     with scratch() as folder:
         root, diary = folder / "data", folder / "diary"
         if killed is not None:
@@ -83,18 +83,21 @@ def record(recorder: ModuleType, seed: int, lives: int, steps: int, killed: Kill
         ]
         calls: list[Call] = recorder.record(argv, root, diary, folder)
     if not any(isinstance(call, Mark) for call in calls):
-        raise RecordingFailed("nothing was told to anybody: the recording proves nothing")
+        raise RecordingFailed("the process acknowledged nothing, so the recording proves nothing")
     return calls
 
 
 def lose_power(
-    calls: list[Call], seed: int, wanted: Callable[[int], tuple[str, ...]], report: Report, killed: Killed | None = None
+    calls: list[Call],
+    seed: int,
+    modes_at: Callable[[int], tuple[str, ...]],
+    report: Report,
+    killed: Killed | None = None,
 ) -> None:
-    """At each call, in each of the ways that ``wanted`` gives for its number.
+    """Lose power at each call, in each mode that ``modes_at`` returns for the call's index.
 
-    killed: who wrote to this disk before, if anybody did.
-
-    Raises AssertionError or DataDamaged with a note of where it was.
+    ``killed`` is the process that used the disk before, if any. Raises ``AssertionError`` or ``DataDamaged`` with a
+    note that identifies the call.
     """
     random = SeededRandom(seed)
     platter = Platter() if killed is None else killed.platter.copy()
@@ -105,14 +108,14 @@ def lose_power(
         if isinstance(call, Mark):
             diary.append(call.line)
         else:
-            ways = wanted(number)
-            report.points += bool(ways)
-            for how in ways:
-                report.starts[how] += 1
+            modes = modes_at(number)
+            report.points += bool(modes)
+            for mode in modes:
+                report.starts[mode] += 1
                 try:
-                    _start(platter.lost(how, random), diary, random.below(1 << 30))
+                    _start(platter.lost(mode, random), diary, random.below(1 << 30))
                 except BaseException as error:
-                    error.add_note(f"seed {seed}, power lost in call {number} of {len(calls)}, {call}, kept: {how}")
+                    error.add_note(f"seed {seed}, power lost in call {number} of {len(calls)}, {call}, kept: {mode}")
                     raise
         platter.end(call)
 
@@ -122,13 +125,13 @@ def everywhere(_number: int) -> tuple[str, ...]:
 
 
 def some(seed: int, one_in: int) -> Callable[[int], tuple[str, ...]]:
-    """One way at one call in ``one_in``, drawn by chance."""
+    """Return a selector that picks one random mode at about one in ``one_in`` calls."""
     random = SeededRandom(seed)
 
-    def wanted(_number: int) -> tuple[str, ...]:
+    def modes_at(_number: int) -> tuple[str, ...]:
         return (LOSSES[random.below(len(LOSSES))],) if random.below(one_in) == 0 else ()
 
-    return wanted
+    return modes_at
 
 
 def _start(platter: Platter, diary: list[str], seed: int) -> None:
@@ -139,9 +142,9 @@ def _start(platter: Platter, diary: list[str], seed: int) -> None:
 
 @contextmanager
 def scratch() -> Iterator[Path]:
-    """A folder, in memory where there is such a thing: thousands of starts, a few syncs each."""
-    above = MEMORY if os.access(MEMORY, os.W_OK) else None
-    folder = Path(tempfile.mkdtemp(prefix="tq-powerloss-", dir=above))
+    """Yield a temporary directory, in memory if possible, because thousands of restarts each sync several times."""
+    parent = MEMORY if os.access(MEMORY, os.W_OK) else None
+    folder = Path(tempfile.mkdtemp(prefix="tq-powerloss-", dir=parent))
     try:
         yield folder
     finally:

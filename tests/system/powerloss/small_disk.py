@@ -1,8 +1,6 @@
-"""What a broker does on a disk that is full, with a file system of its own:
-``python -m tests.system.powerloss.small_disk NAME``.
+"""Full-disk scenarios on a small tmpfs: ``python -m tests.system.powerloss.small_disk NAME``.
 
-It is run in a mount namespace (see test_small_disk.py), so that nobody else sees the
-file system, and it goes with the process.
+``test_small_disk.py`` runs this in a mount namespace, so the file system is private and disappears with the process.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ MIB = 1 << 20
 
 
 def disk(ground: Sandbox, mib: int) -> Path:
-    """An empty one of that size."""
+    """Mount an empty file system of ``mib`` MiB and return its path."""
     folder = ground.folder / "disk"
     folder.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mib}m", "small", str(folder)], check=True)
@@ -33,7 +31,7 @@ def disk(ground: Sandbox, mib: int) -> Path:
 
 
 def broker_on(ground: Sandbox, mib: int, free_mib: int) -> Broker:
-    """With the watermark at ``free_mib``."""
+    """Start a broker on a small disk, with its free-space watermark at ``free_mib``."""
     node = {"data_dir": str(disk(ground, mib) / "data")}
     broker = ground.broker({"node": node, "limits": {"disk_free_min_bytes": free_mib * MIB}})
     broker.start_ready()
@@ -41,7 +39,7 @@ def broker_on(ground: Sandbox, mib: int, free_mib: int) -> Broker:
 
 
 def fill_up(folder: Path) -> Path:
-    """Somebody else's file, with all that was free there."""
+    """Fill all free space with an unrelated file, and return its path."""
     junk = folder / "junk"
     with junk.open("wb", buffering=0) as file, suppress(OSError):
         while True:
@@ -50,13 +48,13 @@ def fill_up(folder: Path) -> Path:
 
 
 def fill(client: Client, size: int, batch: int = 1) -> int:
-    """Submit tasks until no more are taken; how many were."""
-    taken = 0
+    """Submit tasks until the broker rejects them, and return how many it accepted."""
+    accepted = 0
     while True:
         try:
-            taken += len(client.submit_many([TaskSpec("echo", bytes(size)) for _ in range(batch)]))
+            accepted += len(client.submit_many([TaskSpec("echo", bytes(size)) for _ in range(batch)]))
         except DiskFull:
-            return taken
+            return accepted
 
 
 def restart(broker: Broker, *, kill: bool) -> None:
@@ -67,25 +65,25 @@ def restart(broker: Broker, *, kill: bool) -> None:
     broker.start_ready()
 
 
-def purge_and_go_on(client: Client, broker: Broker) -> None:
-    """What was removed makes room for new tasks, and does so again."""
+def check_purge_frees_space(client: Client, broker: Broker) -> None:
+    """Check twice that purging tasks frees space for new ones."""
     for _ in range(2):
         client.cancel_many([task.id for task in client.list_all(state="pending")])
         for state in ("cancelled", "completed"):
             assert client.purge_where(state=state).finished
-        eventually("tasks are taken again", lambda: takes(client), broker)
-        assert fill(client, MIB) > 5  # how many more, says how busy the machine is
+        eventually("the broker accepts tasks again", lambda: accepts_task(client), broker)
+        assert fill(client, MIB) > 5  # The exact number depends on the machine's load.
 
 
-def takes(client: Client) -> bool:
+def accepts_task(client: Client) -> bool:
     try:
         return client.submit("echo", bytes(MIB)).outcome == "created"
     except DiskFull:
         return False
 
 
-def finishes(session: Session, grant: Grant, result: bytes) -> bool:
-    """Whether there was room for the result."""
+def try_complete(session: Session, grant: Grant, result: bytes) -> bool:
+    """Complete a task, and return False if the disk had no space for the result."""
     try:
         assert session.complete(grant, result) == "applied"
     except DiskFull:
@@ -94,7 +92,7 @@ def finishes(session: Session, grant: Grant, result: bytes) -> bool:
 
 
 def submissions() -> None:
-    """Filled by tasks."""
+    """Submitted tasks fill the disk."""
     with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 200, 32)
         with Client(broker.address) as client:
@@ -106,11 +104,11 @@ def submissions() -> None:
             for _ in range(10):
                 (grant,) = session.claim(wait=5)
                 assert session.complete(grant, b"done") == "applied"
-            purge_and_go_on(client, broker)
+            check_purge_frees_space(client, broker)
 
 
 def others() -> None:
-    """Filled by somebody else, to the last byte."""
+    """Another program fills the disk completely."""
     with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 200, 32)
         with Client(broker.address) as client:
@@ -122,15 +120,15 @@ def others() -> None:
             for grant in session.claim(max_n=100, wait=5):
                 assert session.complete(grant, b"done") == "applied"
             assert client.purge_where(state="completed").finished
-            assert not takes(client)
+            assert not accepts_task(client)
             restart(broker, kill=True)
             assert sum(1 for _ in client.list_all(state="pending")) == count - 100
             junk.unlink()
-            eventually("tasks are taken again", lambda: takes(client), broker)
+            eventually("the broker accepts tasks again", lambda: accepts_task(client), broker)
 
 
 def member() -> None:
-    """One node of a cluster, filled by somebody else: it is needed, and comes back."""
+    """Another program fills one node's disk. The node still restarts and counts towards the quorum."""
     with Sandbox("tq-small-") as ground:
         n1, n2, n3 = nodes = ground.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         n3.data.mkdir(parents=True)
@@ -151,8 +149,7 @@ def member() -> None:
 
 
 def straggler() -> None:
-    """A node that stood still for a moment, while the log is cut short for want of
-    room, and there is none for a snapshot."""
+    """A node is paused briefly while low disk space forces log compaction and leaves no space for a snapshot."""
     with Sandbox("tq-small-") as ground:
         nodes = ground.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         for node in nodes:
@@ -164,56 +161,56 @@ def straggler() -> None:
             for _ in range(8):
                 client.submit_many([TaskSpec("echo", bytes(MIB)) for _ in range(8)])
             for node in nodes:
-                room = shutil.disk_usage(node.data).free - 100 * MIB
-                (node.data / "other").write_bytes(bytes(room))
+                filler_bytes = shutil.disk_usage(node.data).free - 100 * MIB
+                (node.data / "other").write_bytes(bytes(filler_bytes))
             leader = client.cluster_status()["cluster"]["leader"]
             slow = next(node for node in nodes if node.name != leader)
             slow.pause()
             for _ in range(5):
-                gone = client.submit_many([TaskSpec("echo", bytes(MIB)) for _ in range(4)])
-                client.cancel_many([task.id for task in gone])
-                client.purge_many([task.id for task in gone])
+                batch = client.submit_many([TaskSpec("echo", bytes(MIB)) for _ in range(4)])
+                client.cancel_many([task.id for task in batch])
+                client.purge_many([task.id for task in batch])
             slow.resume()
-            eventually("it has caught up", lambda: is_level(client), slow)
+            eventually("the node has caught up", lambda: is_caught_up(client), slow)
 
 
-def is_level(client: Client) -> bool:
+def is_caught_up(client: Client) -> bool:
     return len({node.get("applied") for node in client.cluster_status()["nodes"]}) == 1
 
 
 def results(size: int) -> None:
-    """Filled by what workers report: what has no room is refused, for them to say again, and the rest goes on."""
+    """Results fill the disk. Those that do not fit are rejected and can be reported again."""
     with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 160, 128)
         with Client(broker.address) as client:
             count = len(client.submit_many([TaskSpec("echo") for _ in range(200)]))
             session = client.register_worker(["echo"])
             grants = session.claim(max_n=count, wait=5)
-            refused = [grant for grant in grants if not finishes(session, grant, bytes(size))]
-            assert 0 < len(refused) < count
+            rejected = [grant for grant in grants if not try_complete(session, grant, bytes(size))]
+            assert 0 < len(rejected) < count
             restart(broker, kill=True)
-            assert sum(1 for _ in client.list_all(state="completed")) == count - len(refused)
-            for grant in refused:
+            assert sum(1 for _ in client.list_all(state="completed")) == count - len(rejected)
+            for grant in rejected:
                 assert session.complete(grant, b"short") == "applied"
-            purge_and_go_on(client, broker)
+            check_purge_frees_space(client, broker)
 
 
 def crowd() -> None:
-    """Filled by several at once, while somebody else writes there as well."""
+    """Several clients fill the disk concurrently, and another program also uses it."""
     with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 300, 32)
         (ground.folder / "disk" / "other").write_bytes(bytes(90 * MIB))
 
-        def one(_number: int) -> int:
+        def submit_until_full(_number: int) -> int:
             with Client(broker.address) as client:
                 return fill(client, MIB, 11)
 
         with ThreadPoolExecutor(4) as pool:
-            count = sum(pool.map(one, range(4)))
+            count = sum(pool.map(submit_until_full, range(4)))
         restart(broker, kill=True)
         with Client(broker.address) as client:
             assert sum(1 for _ in client.list_all(state="pending")) == count
-            purge_and_go_on(client, broker)
+            check_purge_frees_space(client, broker)
 
 
 SCENARIOS: dict[str, Callable[[], None]] = {

@@ -1,4 +1,4 @@
-"""Records with strace, which sees every system call there is."""
+"""Records calls with strace, which sees every system call."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TRACED = (
     "mmap,msync,sendfile,copy_file_range,io_uring_setup"
 )
 STRING_BYTES_MAX = 100_000_000
-THROUGH_A_MAP = ("lock.mdb",)  # LMDB's table of readers: made anew at each start
+MAPPED_FILES = ("lock.mdb",)  # LMDB's reader table is recreated on each start.
 
 _BEGUN = re.compile(r"^(\d+) +(.*) <unfinished \.\.\.>$", re.DOTALL)
 _ENDED = re.compile(r"^(\d+) +<\.\.\. \w+ resumed>(.*)$", re.DOTALL)
@@ -26,21 +26,21 @@ _TEXT = re.compile(r'"((?:\\x[0-9a-f]{2})*)"(\.\.\.)?')
 
 
 def why_not() -> str | None:
-    """Why it cannot be used here; None: it can."""
+    """Return the reason why this recorder cannot be used here, or None."""
     if shutil.which("strace") is None:
         return "strace is not installed"
-    tried = subprocess.run(["strace", "-qq", "-e", "trace=none", "true"], capture_output=True, check=False)
-    return None if tried.returncode == 0 else f"strace may not trace here: {tried.stderr.decode().strip()}"
+    probe = subprocess.run(["strace", "-qq", "-e", "trace=none", "true"], capture_output=True, check=False)
+    return None if probe.returncode == 0 else f"strace may not trace here: {probe.stderr.decode().strip()}"
 
 
 def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]:
-    """Run ``argv`` to its end. Raises RecordingFailed."""
+    """Run ``argv`` to completion and return its calls. Raises ``RecordingFailed``."""
     trace = folder / "strace"
     reader = _Reader(Translator(str(root), str(diary)))
     options = ["-f", "-qq", "-y", "-xx", "-s", str(STRING_BYTES_MAX), "-e", f"trace={TRACED}", "-e", "signal=none"]
-    done = subprocess.run(["strace", *options, "-o", str(trace), *argv], capture_output=True, check=False)
-    if done.returncode != 0:
-        raise RecordingFailed(done.stderr.decode())
+    process = subprocess.run(["strace", *options, "-o", str(trace), *argv], capture_output=True, check=False)
+    if process.returncode != 0:
+        raise RecordingFailed(process.stderr.decode())
     with trace.open() as lines:
         for line in lines:
             reader.take(line.rstrip("\n"))
@@ -48,9 +48,10 @@ def record(argv: list[str], root: Path, diary: Path, folder: Path) -> list[Call]
 
 
 class _Reader:
-    """Line by line. Knows where each descriptor stands, for the writes that do not say where they go.
+    """Parses strace output line by line, and tracks file positions for writes without an offset.
 
-    Calls of two threads or processes may overlap (an import may run a program), if they are none of those recorded.
+    Calls of different threads or processes may overlap (an import can run a program), unless they affect recorded
+    files.
     """
 
     def __init__(self, to: Translator) -> None:
@@ -65,21 +66,21 @@ class _Reader:
             before = len(self.to.calls)
             self._call(self._begun.pop(ended[1]) + ended[2])
             if len(self.to.calls) > before:
-                raise RecordingFailed(f"two threads make calls at once, their order is not known: {line[:200]}")
+                raise RecordingFailed(f"two threads made concurrent calls, so their order is unknown: {line[:200]}")
         else:
             self._call(line)
 
     def _call(self, line: str) -> None:
         match = _LINE.match(line)
         if match is None:
-            raise RecordingFailed(f"strace wrote what is not understood: {line[:200]}")
+            raise RecordingFailed(f"cannot parse strace output: {line[:200]}")
         name, arguments, result, rest = match.groups()
         if result == "?" or result.startswith("-"):
             return
-        found = _TEXT.findall(arguments)
-        if any(cut for _, cut in found):
-            raise RecordingFailed(f"strace cut a text: {line[:200]}")
-        texts = [_bytes(text) for text, _ in found]
+        strings = _TEXT.findall(arguments)
+        if any(cut for _, cut in strings):
+            raise RecordingFailed(f"strace truncated a string: {line[:200]}")
+        texts = [_bytes(text) for text, _ in strings]
         if name in ("write", "writev", "pwrite64", "pwritev"):
             self._written(name, arguments, b"".join(texts), int(result))
         elif name in ("open", "openat", "creat"):
@@ -97,11 +98,11 @@ class _Reader:
             raise RecordingFailed(f"{name}({arguments[:100]}: only {result} of {len(data)} bytes")
         descriptor, path = _descriptor(arguments)
         if name.startswith("p"):
-            at = int(arguments.rsplit(",", 1)[1])
+            offset = int(arguments.rsplit(",", 1)[1])
         else:
-            at = self._positions.get(descriptor, 0)
-            self._positions[descriptor] = at + len(data)
-        self.to.wrote(descriptor, path, at, data)
+            offset = self._positions.get(descriptor, 0)
+            self._positions[descriptor] = offset + len(data)
+        self.to.wrote(descriptor, path, offset, data)
 
     def _named(self, name: str, arguments: str, texts: list[str]) -> None:
         to = self.to
@@ -119,11 +120,11 @@ class _Reader:
                 to.removed(texts[0])
             case "mmap":
                 _, mapped = _descriptor(arguments.split(", ")[4])
-                if "PROT_WRITE" in arguments and "MAP_SHARED" in arguments and not mapped.endswith(THROUGH_A_MAP):
-                    to.did("a writable map", mapped)
+                if "PROT_WRITE" in arguments and "MAP_SHARED" in arguments and not mapped.endswith(MAPPED_FILES):
+                    to.reject_unsupported("a writable map", mapped)
             case _:
-                for known in (path, *texts):
-                    to.did(name, known)
+                for affected in (path, *texts):
+                    to.reject_unsupported(name, affected)
 
 
 def _descriptor(text: str) -> tuple[int, str]:

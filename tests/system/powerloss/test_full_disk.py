@@ -1,7 +1,6 @@
-"""A real node whose files may not grow any more: it stops before it tells anything that the disk does not hold.
+"""A real node whose files cannot grow stops before it acknowledges anything that is not on disk.
 
-The kernel's bound on the size of a file stands for the full disk: the write fails in the middle of a run, in the log or
-in a checkpoint of the store, wherever the bound falls.
+``RLIMIT_FSIZE`` simulates the full disk. Depending on the limit, a write fails in the log or in a store checkpoint.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ except StorageFailed as error:
             use()
         except StorageFailed:
             pass
-    assert not any('"index"' in line for line in world.lines[told:]), "something was told after the disk was full"
+    assert not any('"index"' in line for line in world.lines[told:]), "something was acknowledged after the disk was full"
     print(error, file=sys.stderr)
     sys.exit(7)
 """
@@ -68,14 +67,14 @@ def _quiet() -> Iterator[None]:
         (100, 1, 10_000, "raft/"),
     ],
 )
-def test_a_full_disk_stops_the_node_before_it_tells(
+def test_full_disk_stops_node_before_it_acknowledges(
     file_bytes_max: int, free_steps: int, checkpoint_ms: int, what: str
 ) -> None:
     with run.scratch() as folder:
         root = folder / "data"
         argv = [sys.executable, "-c", RUN, str(root), "5", str(file_bytes_max), str(free_steps), str(checkpoint_ms)]
-        done = subprocess.run(argv, capture_output=True, text=True, check=False)
-        assert done.returncode == 7, done.stderr
-        assert what in done.stderr
-        diary = done.stdout.splitlines()
+        process = subprocess.run(argv, capture_output=True, text=True, check=False)
+        assert process.returncode == 7, process.stderr
+        assert what in process.stderr
+        diary = process.stdout.splitlines()
         restart(root, diary, 5)

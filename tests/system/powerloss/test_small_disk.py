@@ -1,4 +1,4 @@
-"""Real brokers that fill their disk: they start again, work goes on, and a purge makes room."""
+"""Real brokers with a full disk restart, keep running tasks, and accept new ones after a purge."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from tests.system.powerloss.small_disk import SCENARIOS
 UNSHARE = ["unshare", "--user", "--map-root-user", "--mount"]
 
 
-def _why_not() -> str | None:
-    """Why no file system can be mounted here; None: it can."""
+def _skip_reason() -> str | None:
+    """Return the reason why no file system can be mounted here, or None."""
     if shutil.which("unshare") is None:
         return "unshare is not installed"
     mount = ["mount", "-t", "tmpfs", "small", "/mnt"]
-    tried = subprocess.run([*UNSHARE, *mount], capture_output=True, text=True, check=False)
-    return None if tried.returncode == 0 else f"nothing can be mounted here: {tried.stderr.strip()}"
+    probe = subprocess.run([*UNSHARE, *mount], capture_output=True, text=True, check=False)
+    return None if probe.returncode == 0 else f"nothing can be mounted here: {probe.stderr.strip()}"
 
 
-MISSING = _why_not()
-pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))
+SKIP_REASON = _skip_reason()
+pytestmark = pytest.mark.skipif(SKIP_REASON is not None, reason=str(SKIP_REASON))
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_a_broker_that_filled_its_disk(name: str) -> None:
+def test_broker_recovers_from_full_disk(name: str) -> None:
     argv = [*UNSHARE, sys.executable, "-m", "tests.system.powerloss.small_disk", name]
-    done = subprocess.run(argv, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = subprocess.run(argv, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr

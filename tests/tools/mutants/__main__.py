@@ -1,9 +1,8 @@
-"""``python -m tests.tools.mutants``, behind ``make mutants``: plant each bug in a copy of the
-source and see that something catches it.
+"""Mutation testing: applies each mutation to a copy of the source and checks that a test catches it.
 
-What caught a bug the last time stands in ``caught.json`` and is tried first: then a bug takes seconds. Where that does
-not see it any more, the tests of the changed files run, and then suite by suite, up to the first failure, all that
-looks for such bugs. What nothing catches ends this with 1: the proof has a hole.
+Run it with ``make mutants``. ``caught.json`` lists the test that last caught each mutation. That test runs first, which
+takes seconds. If it passes, the changed files' unit tests run, and then the mutation's suites, until one fails. The
+exit status is 1 if a mutation survives, which means that the tests have a gap.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from pathlib import Path
 
 from tests.tools.mutants import cluster, raft, steps
 from tests.tools.mutants.plant import Mutant, plant
-from tests.tools.mutants.suites import Found, Suite, Tests, again, sources
+from tests.tools.mutants.suites import Failure, Suite, Tests, single_test, sources
 
 CAUGHT = Path(__file__).with_name("caught.json")
 MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
@@ -26,14 +25,14 @@ MUTANTS: dict[Mutant, tuple[Suite, ...]] = {
     **dict.fromkeys(cluster.MUTANTS, cluster.SUITES),
     **dict.fromkeys(steps.MUTANTS, steps.SUITES),
 }
-STORIES = 1
-"""Place of the random stories in both."""
+RANDOM_SUITE = 1
+"""The index of the randomized suite in a mutation's suites."""
 
 
 def suites(copy: Path, mutant: Mutant, by: str | None) -> Iterator[Suite]:
-    """In the order in which they are tried."""
+    """Yield the suites for a mutation in the order in which to try them."""
     if by:
-        yield again(by)
+        yield single_test(by)
     for path in dict.fromkeys([change.path for change in mutant.changes]):
         package, _, name = path.removeprefix("tq/").rpartition("/")
         own = f"tests/unit/{package}/test_{name}"
@@ -42,11 +41,11 @@ def suites(copy: Path, mutant: Mutant, by: str | None) -> Iterator[Suite]:
     yield from MUTANTS[mutant]
 
 
-def look(copy: Path, mutant: Mutant, tried: Iterable[Suite]) -> Found | None:
-    """What sees the bug."""
+def find_failure(copy: Path, mutant: Mutant, tried: Iterable[Suite]) -> Failure | None:
+    """Apply a mutation, return the first failure or None, and restore the source."""
     before = plant(copy, mutant.name, mutant.changes)
     try:
-        return next((found for suite in tried if (found := suite.look(copy)) is not None), None)
+        return next((failure for suite in tried if (failure := suite.run(copy)) is not None), None)
     finally:
         for file, text in before.items():
             file.write_text(text)
@@ -54,16 +53,18 @@ def look(copy: Path, mutant: Mutant, tried: Iterable[Suite]) -> Found | None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.mutants", description=__doc__)
-    parser.add_argument("--only", help="those whose name contains this")
-    parser.add_argument("--minutes", type=float, default=float("inf"), help="begin with no other one after these")
-    parser.add_argument("--random", action="store_true", help="see what random stories catch alone; takes hours")
+    parser.add_argument("--only", help="run only mutations whose name contains this text")
+    parser.add_argument(
+        "--minutes", type=float, default=float("inf"), help="start no further mutation after this many minutes"
+    )
+    parser.add_argument("--random", action="store_true", help="use only the randomized suites; takes hours")
     options = parser.parse_args()
     chosen = [mutant for mutant in MUTANTS if not options.only or options.only in mutant.name]
-    random.shuffle(chosen)  # so that short runs get to all of them in time
+    random.shuffle(chosen)  # Repeated short runs then cover all mutations eventually.
     caught = json.loads(CAUGHT.read_text("utf-8"))
     survivors = []
-    new: set[str] = set()  # tests
-    seen = 0
+    new_tests: set[str] = set()  # tests
+    tried_count = 0
     end_s = time.monotonic() + options.minutes * 60
     with sources() as copy:
         for mutant in chosen:
@@ -71,22 +72,24 @@ def main() -> int:
                 break
             began_s = time.monotonic()
             by = caught.get(mutant.name)
-            found = look(copy, mutant, [MUTANTS[mutant][STORIES]] if options.random else suites(copy, mutant, by))
-            seen += 1
-            print(f"{seen}/{len(chosen)} {mutant.name} ({time.monotonic() - began_s:.0f} s)")
-            print(f"    {f'{found.by}: {found.why}' if found else 'NOT CAUGHT'}", flush=True)
-            if found is None:
+            failure = find_failure(
+                copy, mutant, [MUTANTS[mutant][RANDOM_SUITE]] if options.random else suites(copy, mutant, by)
+            )
+            tried_count += 1
+            print(f"{tried_count}/{len(chosen)} {mutant.name} ({time.monotonic() - began_s:.0f} s)")
+            print(f"    {f'{failure.by}: {failure.why}' if failure else 'NOT CAUGHT'}", flush=True)
+            if failure is None:
                 survivors.append(mutant.name)
-            elif found.by and found.by != by and not options.random:
-                caught[mutant.name] = found.by
-                new |= {found.by} if "::" in found.by else set()
-                names = {each.name for each in MUTANTS}
-                kept = {name: by for name, by in sorted(caught.items()) if name in names}
-                CAUGHT.write_text(json.dumps(kept, indent=1, ensure_ascii=False) + "\n", "utf-8")
-        by_itself = Tests(tuple(sorted(new))).look(copy) if new else None
-    if by_itself is not None:
-        sys.exit(f"{by_itself.by} fails without a bug, too: {by_itself.why}")
-    print(f"{seen - len(survivors)} of {seen} caught; {len(chosen) - seen} were not tried")
+            elif failure.by and failure.by != by and not options.random:
+                caught[mutant.name] = failure.by
+                new_tests |= {failure.by} if "::" in failure.by else set()
+                names = {entry.name for entry in MUTANTS}
+                current = {name: by for name, by in sorted(caught.items()) if name in names}
+                CAUGHT.write_text(json.dumps(current, indent=1, ensure_ascii=False) + "\n", "utf-8")
+        baseline_failure = Tests(tuple(sorted(new_tests))).run(copy) if new_tests else None
+    if baseline_failure is not None:
+        sys.exit(f"{baseline_failure.by} also fails without a mutation: {baseline_failure.why}")
+    print(f"{tried_count - len(survivors)} of {tried_count} caught; {len(chosen) - tried_count} were not tried")
     for name in survivors:
         print(f"survived: {name}")
     return 1 if survivors else 0

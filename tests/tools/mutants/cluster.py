@@ -1,9 +1,9 @@
-"""Bugs to plant in what a broker does as one of several nodes."""
+"""Mutations of a broker's behaviour as a cluster node."""
 
 from __future__ import annotations
 
 from tests.tools.mutants.plant import Mutant, mutant_of
-from tests.tools.mutants.suites import Stories, Suite, Tests
+from tests.tools.mutants.suites import Scenarios, Suite, Tests
 
 SUITES: tuple[Suite, ...] = (
     Tests(
@@ -15,7 +15,7 @@ SUITES: tuple[Suite, ...] = (
             "tests/simulation/cluster/test_restored_cluster.py",
         )
     ),
-    Stories("cluster", 0, 20),
+    Scenarios("cluster", 0, 20),
     Tests(
         (
             "tests/unit/broker",
@@ -32,13 +32,13 @@ def _broker(name: str, *changes: tuple[str, str, str]) -> Mutant:
 
 
 MUTANTS = (
-    # ---- a cluster that begins with a backup ------------------------------------------------------------
+    # ---- restored clusters ------------------------------------------------------------
     _broker(
-        "a restored log begins at the index of its backup, so that fences are given out twice",
+        "a restored log reuses fencing tokens",
         ("broker/offline/restore.py", "len(sessions) + 1, wall_ms * 1000)", "len(sessions) + 1, 0)"),
     ),
     _broker(
-        "nodes that come empty vote for each other before they have the restored state",
+        "empty nodes elect a leader before they have the restored state",
         ("raft/membership/bootstrap.py", "for index in self._restored_indexes.values():", "for index in ():"),
         (
             "raft/membership/bootstrap.py",
@@ -46,13 +46,13 @@ MUTANTS = (
             "False",
         ),
     ),
-    # ---- new nodes, and those that were removed ----------------------------------------------------------
+    # ---- added and removed nodes ----------------------------------------------------------
     _broker(
-        "a node that waits to be added to one cluster founds another",
+        "a node waiting to join bootstraps another cluster",
         ("raft/membership/bootstrap.py", "        if self.is_waiting_to_join:\n            return\n", ""),
     ),
     _broker(
-        "a directory that was removed is heard",
+        "messages from a removed data directory are accepted",
         (
             "raft/membership/bootstrap.py",
             "            if is_new:\n                return None\n",
@@ -60,15 +60,15 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "who is added takes older copies of the others' directories for the latest",
+        "a new node trusts rolled-back data directories of its peers",
         ("broker/cluster_member.py", "        if identity.was_added:\n", "        if False:\n"),
     ),
     _broker(
-        "the configuration says who belongs to the cluster, not the log",
+        "membership comes from the configuration instead of the log",
         ("broker/core/address_book.py", "membership.members or list(entries)", "list(entries) or membership.members"),
     ),
     _broker(
-        "an older copy from when the node was alone leads beside the cluster",
+        "a copy from before the node joined leads alongside the cluster",
         (
             "broker/server/peers.py",
             "        for reason in self.table.get_bye_reasons(OUTDATED):\n",
@@ -76,7 +76,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a new node is added though nobody can reach it where it says that it listens",
+        "a node is added although its address is unreachable",
         (
             "broker/leader/membership.py",
             "if obstacle := self.join_requests.find_unreachable_from(name):",
@@ -84,16 +84,16 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a new node is added though another member cannot reach it",
+        "a node is added although another member cannot reach it",
         (
             "broker/leader/join_requests.py",
             "            if member in self._context.router.reachable:\n",
             "            if member == name:\n",
         ),
     ),
-    # ---- a node that listens elsewhere ------------------------------------------------------------------
+    # ---- address changes ------------------------------------------------------------------
     _broker(
-        "a new address forgets that its node only follows",
+        "an address change promotes a non-voter",
         (
             "raft/membership/changes.py",
             "id: attrs.evolve(record, addresses=",
@@ -102,7 +102,7 @@ MUTANTS = (
     ),
     # ---- the relay --------------------------------------------------------------------------------------
     _broker(
-        "a relayed request that was answered is answered again when the way is lost",
+        "a completed relayed request gets a second response on disconnect",
         (
             "broker/cluster/relay.py",
             "                outgoing.in_flight.discard(message.rid)\n",
@@ -110,7 +110,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what is in flight at a leader that cannot be reached any more is not answered",
+        "relayed requests get no response when the leader is unreachable",
         (
             "broker/cluster/relay.py",
             "if outgoing.leader == peer]:\n            self._fail_in_flight(",
@@ -118,15 +118,15 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what is in flight at the old leader is not answered when another one leads",
+        "relayed requests get no response after a leader change",
         ("broker/broker.py", "            self.remote_nodes.relay.on_leader_changed(leader)\n", "            pass\n"),
     ),
     _broker(
-        "an end that could not be told is never told",
+        "an undelivered disconnect notification is never retried",
         ("broker/cluster/relay.py", "            self._unsent_closes[peer, kind, id] = None\n", "            pass\n"),
     ),
     _broker(
-        "a client that leaves is not told to the leader",
+        "the leader is not notified when a relayed client disconnects",
         (
             "broker/cluster/relay.py",
             "        self._send_close(outgoing.leader, CLOSED, outgoing.id)\n\n    def _send_close",
@@ -134,11 +134,11 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a reply that cannot be sent to the follower is lost in silence",
+        "an undeliverable reply to a follower is dropped silently",
         ("broker/cluster/relay.py", "            raise BrokenPipeError\n", "            pass\n"),
     ),
     _broker(
-        "a refused relay is not answered: NotLeader is swallowed",
+        "a relayed request's NotLeader error is swallowed",
         (
             "broker/cluster/relay.py",
             '            raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)\n',
@@ -146,7 +146,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a follower without a leader answers nothing",
+        "a follower without a leader never responds",
         (
             "broker/handlers/dispatch.py",
             "                raise self._router.not_leader_error()\n",
@@ -154,7 +154,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what was held for a leader is forgotten",
+        "requests held for a leader are dropped",
         (
             "broker/cluster/held_requests.py",
             "                dispatch(request.requester, request.message)\n",
@@ -162,12 +162,12 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what is held for a leader is held without end",
+        "requests held for a leader never time out",
         ("broker/core/routing.py", "HOLD_MS: Final = 1_000", "HOLD_MS: Final = 1_000_000"),
     ),
     # ---- reads ------------------------------------------------------------------------------------------
     _broker(
-        "a linearizable read is answered without a word of the others",
+        "a linearizable read skips quorum confirmation",
         (
             "broker/replica/leader_check.py",
             "        if self._context.node.membership.is_only_voter:",
@@ -175,7 +175,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a follower answers linearizable reads by itself",
+        "a follower serves linearizable reads locally",
         ("broker/handlers/dispatch.py", '    return getattr(message, "linearizable", False)\n', "    return False\n"),
         (
             "broker/handlers/reads.py",
@@ -184,7 +184,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "min_index is not waited for",
+        "reads ignore min_index",
         (
             "broker/replica/replica.py",
             "        if min_index <= self.applied_index:\n            proceed()\n",
@@ -192,12 +192,12 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a listener hears again what it had heard at a node that was ahead",
+        "a subscriber receives duplicate events from a lagging node",
         ("broker/replica/events.py", "if batch.index < index or", "if batch.index < 0 or"),
     ),
-    # ---- who leads --------------------------------------------------------------------------------------
+    # ---- leader changes --------------------------------------------------------------------------------------
     _broker(
-        "a new leader serves before it knows what was decided before",
+        "a new leader serves before applying earlier entries",
         (
             "broker/leader/leadership.py",
             '        context.log.info("became leader", term=context.node.term)\n',
@@ -205,7 +205,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a new leader does not know the leases: none of them ends",
+        "a new leader never expires existing leases",
         (
             "broker/leader/leadership.py",
             "            leases.add_leases(session, fence, [id])\n            if grace_ms is not None:\n"
@@ -214,7 +214,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a new leader ends the leases that it finds",
+        "a new leader expires existing leases immediately",
         (
             "broker/leader/leadership.py",
             "            leases.add_leases(session, fence, [id])\n",
@@ -222,7 +222,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a new leader does not know the sessions",
+        "a new leader ignores existing sessions",
         (
             "broker/leader/leadership.py",
             "            leases.open_session(session, *record)\n        for session, id",
@@ -230,7 +230,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a new leader forgets cancels that are on their way",
+        "a new leader drops pending cancellations",
         (
             "broker/leader/leadership.py",
             "            if grace_ms is not None:\n                leases",
@@ -238,7 +238,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a leader that leads no more keeps its parked claims",
+        "a former leader keeps its waiting claims",
         (
             "broker/leader/leadership.py",
             '        self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, '
@@ -247,7 +247,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a leader that leads no more does not answer what it had taken",
+        "a former leader does not respond to accepted requests",
         (
             "broker/leader/leadership.py",
             "        self.proposer.on_leadership_lost(leader)\n",
@@ -255,7 +255,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "an entry of another leader at the same index is taken for ours",
+        "another leader's entry at the same index is treated as ours",
         (
             "broker/leader/proposer.py",
             "        if (flight_term, flight_index) != (term, index):\n",
@@ -263,7 +263,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what is in flight when leadership is lost is said not to be done",
+        "in-flight proposals are reported as not done when leadership is lost",
         (
             "broker/leader/proposer.py",
             '                done(_outcome_unknown_error("the leader changed during the request"), 0)\n',
@@ -271,7 +271,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a leader proposes while it hands over",
+        "a leader proposes during leadership transfer",
         (
             "broker/leader/proposer.py",
             "        if self._node.transfer_target is not None:\n            return False\n",
@@ -279,7 +279,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a leader answers a submission when it is proposed",
+        "a submission is acknowledged when it is proposed",
         (
             "broker/leader/proposer.py",
             "        self._in_flight = (term, index, [done for _command, done in merged])\n",
@@ -292,11 +292,11 @@ MUTANTS = (
     ),
     # ---- time -------------------------------------------------------------------------------------------
     _broker(
-        "log time follows the leader's own clock",
+        "log time follows the leader's clock",
         ("broker/replica/log_time.py", "statistics.median_low([0, *self._offsets_ms()])", "statistics.median_low([0])"),
     ),
     _broker(
-        "a jump of the own clock is taken for one of the members that are silent",
+        "a local clock jump is attributed to unresponsive members",
         (
             "raft/node.py",
             "        own_offset_ms = self._clock.wall_ms() - self._clock.monotonic_ms()\n",
@@ -304,7 +304,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "to read log time moves it",
+        "reading log time advances it",
         (
             "broker/replica/log_time.py",
             "        return int(max(self._median_wall_ms(), self._half_speed_ms()))\n",
@@ -313,7 +313,7 @@ MUTANTS = (
     ),
     # ---- the log and the store ----------------------------------------------------------------------------
     _broker(
-        "the log is cut above the checkpoint",
+        "the log is compacted past the checkpoint",
         (
             "broker/replica/replica.py",
             "        if self.applier.checkpoint():\n",
@@ -323,7 +323,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a node goes on with what it had read before a snapshot was installed",
+        "entries read before a snapshot installation are still applied",
         (
             "broker/replica/replica.py",
             "        self.applier.on_state_replaced()\n",
@@ -331,15 +331,15 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a listener is not told of the gap that a snapshot leaves",
+        "a subscriber is not notified of a snapshot gap",
         ("broker/replica/replica.py", "        self.events.on_state_replaced(index)\n", ""),
     ),
     _broker(
-        "who waits for an index that a snapshot has passed waits on",
+        "a wait for an index covered by a snapshot never ends",
         ("broker/replica/replica.py", "        self.waits.on_state_replaced(index)\n", ""),
     ),
     _broker(
-        "each node applies by its own clock",
+        "each node applies entries with its own clock",
         (
             "broker/replica/applier.py",
             "            return self.machine.apply(entry.index, entry.data)\n        except StoreFull:",
@@ -349,7 +349,7 @@ MUTANTS = (
     ),
     # ---- queues -------------------------------------------------------------------------------------------
     _broker(
-        "settings of queues are lost with a process, and with a snapshot",
+        "queue settings are lost on restart and in snapshots",
         (
             "statemachine/queues/queue_settings.py",
             "in read_all(txn).items():\n            self._index",
@@ -357,7 +357,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "now and then a paused queue is claimed from",
+        "tasks are occasionally claimed from a paused queue",
         (
             "statemachine/attempts/claim.py",
             "for number in queues if queue_capacity[number]]",
@@ -365,7 +365,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a full queue takes one more",
+        "a full queue accepts one more task",
         (
             "statemachine/tasks/submit.py",
             "    return sum(map(ctx.counts.value, counted))\n",
@@ -373,20 +373,20 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "who waits is not told that a queue is resumed",
+        "resuming a queue does not wake waiting claims",
         ("statemachine/queues/update_settings.py", "            _wake_claims(ctx, number)\n", "            pass\n"),
     ),
     _broker(
-        "what is told of a resumed queue is in the order of a node's life",
+        "the effects of resuming a queue have a node-dependent order",
         (
             "statemachine/queues/update_settings.py",
             "in sorted(ctx.ready_index.types_by_queue.get(number, ())):",
             "in ctx.ready_index.types_by_queue.get(number, ()):",
         ),
     ),
-    # ---- what tasks remember -------------------------------------------------------------------------------
+    # ---- step histories -------------------------------------------------------------------------------
     _broker(
-        "an attempt that is over goes on remembering",
+        "a finished attempt can still store steps",
         (
             "statemachine/durable/step_log.py",
             "task.state is not State.RUNNING or task.fence != fence",
@@ -395,7 +395,7 @@ MUTANTS = (
         ("statemachine/durable/step_log.py", "import ReportOutcome, State", "import ENDS, ReportOutcome, State"),
     ),
     _broker(
-        "who remembers much gets the first page of it",
+        "a long step history is truncated to its first page",
         (
             "statemachine/durable/step_log.py",
             "return records, keys.U32.pack(number), read_bytes",
@@ -403,19 +403,19 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what a task remembers is left behind by a purge",
+        "a purge leaves the step history behind",
         ("statemachine/tasks/retention.py", "    step_log.delete(ctx, task)\n", ""),
     ),
     _broker(
-        "attempts are counted anew with each thing that is remembered",
+        "every stored step resets the attempt count",
         ("statemachine/durable/step_log.py", "    if has_progressed:\n", "    if True:\n"),
     ),
     _broker(
-        "the first step is undone first",
+        "compensations run in step order",
         ("statemachine/durable/step_log.py", "_PAGE_ROWS, is_reversed=True\n    )", "_PAGE_ROWS)"),
     ),
     _broker(
-        "what a task took over is undone for the one that it runs again, too",
+        "inherited steps are also compensated for the original task",
         (
             "statemachine/durable/undo.py",
             "is_undone=True, successor=successor.id), 0)",
@@ -423,16 +423,16 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a task runs again before the old one is undone",
+        "a rerun starts before the original task is compensated",
         ("statemachine/durable/run_again.py", "({final_undo} if final_undo is not None else set())", "set()"),
     ),
-    # ---- functions that wait, and promises ----------------------------------------------------------------
+    # ---- suspension and promises ----------------------------------------------------------------
     _broker(
-        "a function that begins to wait does not see what the same report ends",
+        "a suspending task misses outcomes in the same report",
         ("statemachine/attempts/report.py", "not {FOLLOW, WAIT}.isdisjoint", "not {FOLLOW}.isdisjoint"),
     ),
     _broker(
-        "a function waits for what has ended",
+        "a task suspends on a finished task",
         (
             "statemachine/durable/suspend.py",
             "        if state in FINAL_STATES:\n            is_due = True\n        else:\n",
@@ -440,7 +440,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "what a function has waited for wakes it out of its next wait",
+        "an earlier dependency ends a later wait",
         (
             "statemachine/durable/suspend.py",
             "        txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))\n",
@@ -453,20 +453,20 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "the time until which a function waits outlives its wait",
+        "a wait's deadline outlives the wait",
         ("statemachine/tasks/transitions.py", "if task.reason == Reason.ASLEEP and task.due_ms:", "if False:"),
     ),
     _broker(
-        "a promise takes another answer",
+        "a promise accepts a second value",
         (
             "statemachine/durable/promises.py",
             "    return None if is_same else Conflict(",
             "    return None if is_same or True else Conflict(",
         ),
     ),
-    # ---- limits of keys ------------------------------------------------------------------------------------
+    # ---- per-key limits ------------------------------------------------------------------------------------
     _broker(
-        "a key lets one more run than it says",
+        "a concurrency key allows one extra task",
         (
             "statemachine/limits/key_limits.py",
             "return self.running < self.effective_concurrency",
@@ -474,7 +474,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a slot is lost with the lease that had it",
+        "a lost lease leaks its concurrency slot",
         (
             "statemachine/limits/key_limits.py",
             "        _consume(ctx, _load_limit(ctx, limit_ids.slots), -1)\n",
@@ -482,11 +482,11 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "who has the same order key starts at once",
+        "tasks with the same order key start concurrently",
         ("statemachine/limits/key_limits.py", "        if not is_first:\n", "        if False:\n"),
     ),
     _broker(
-        "the next one with an order key is not told that it is its turn",
+        "the next task with an order key is not woken",
         (
             "statemachine/limits/key_limits.py",
             "    next_id = find_order_holder(ctx.txn, limit_ids.order)\n    if next_id is None:",
@@ -494,7 +494,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a rate counts every second start",
+        "a rate limit counts only every second start",
         (
             "statemachine/limits/key_limits.py",
             "rate.consume(limit.moment_ns, ctx.time_ms, count)",
@@ -502,7 +502,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a rate that opens by itself wakes nobody",
+        "a refilled rate limit wakes no claim",
         (
             "statemachine/limits/key_limits.py",
             "            _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))\n",
@@ -511,7 +511,7 @@ MUTANTS = (
     ),
     # ---- connections between nodes ---------------------------------------------------------------------------
     _broker(
-        "that a process ended is not noticed",
+        "a peer's exit is not detected",
         (
             "raft/transport/peer_table.py",
             "outbound.is_refused, outbound.is_active = is_refused, False",
@@ -519,7 +519,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "who has changed does not say so to the others",
+        "a changed node does not notify its peers",
         (
             "raft/transport/peer_table.py",
             "        for outbound in self._outbound.values():\n            self._reconnect(outbound)\n",
@@ -527,7 +527,7 @@ MUTANTS = (
         ),
     ),
     _broker(
-        "a node that came back is not dialed before the pause is over",
+        "a returning node is not reconnected until the backoff ends",
         (
             "raft/transport/peer_table.py",
             "on_inbound_connection():\n            self._stop(peer)\n",
@@ -536,13 +536,13 @@ MUTANTS = (
         ("raft/transport/reconnect.py", "        self.due_ms = min(self.due_ms, now_ms)\n", ""),
     ),
     _broker(
-        "a connection with a directory that was replaced goes on",
+        "a connection to a replaced data directory stays open",
         ("raft/transport/peer_table.py", "                connection.close()\n", "                pass\n"),
         ("raft/transport/peer_table.py", "                self._reconnect(outbound)\n", "                pass\n"),
     ),
-    # ---- who belongs to it -----------------------------------------------------------------------------------
+    # ---- membership -----------------------------------------------------------------------------------
     _broker(
-        "a node whose disk was lost votes again under its old name",
+        "a node that lost its disk votes under its old name",
         (
             "raft/membership/bootstrap.py",
             "        elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:\n",

@@ -1,4 +1,4 @@
-"""How a bug gets into a copy of the sources."""
+"""Applies a mutation to a copy of the source."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Change(NamedTuple):
-    """``old`` stands in the file once."""
+    """A text replacement. ``old`` must appear exactly once in the file."""
 
     path: str
     old: str
@@ -26,13 +26,13 @@ def mutant_of(folder: str, name: str, changes: Iterable[tuple[str, str, str]]) -
 
 
 def plant(copy: Path, name: str, changes: Iterable[tuple[str, str, str]]) -> dict[Path, str]:
-    """Replace (file, old, new), each of which must stand there exactly once. Returns what the files were."""
+    """Apply ``(path, old, new)`` replacements and return the original contents. Exits unless each matches once."""
     before: dict[Path, str] = {}
     for path, old, new in changes:
         file = copy / path
         text = file.read_text()
         before.setdefault(file, text)
         if text.count(old) != 1:
-            sys.exit(f"{name}: {path} has {text.count(old)} times\n{old}")
+            sys.exit(f"{name}: expected this text once in {path}, but found it {text.count(old)} times:\n{old}")
         file.write_text(text.replace(old, new))
     return before

@@ -1,4 +1,4 @@
-"""Bugs to plant in functions that remember what they did."""
+"""Mutations of durable execution."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ def _steps(name: str, *changes: tuple[str, str, str]) -> Mutant:
 
 MUTANTS = (
     _steps(
-        "equal calls of a step are one",
+        "identical step calls share one record",
         ("worker/durable/step_log.py", "self._call_counts[key] = count + 1", "self._call_counts[key] = 0"),
     ),
     _steps(
-        "the next step begins before the result of the last one is stored",
+        "the next step starts before the previous result is stored",
         ("worker/durable/flush.py", "    await await_until(step_log, step_log.writer.is_flushed)\n    if", "    if"),
     ),
     _steps(
-        "an error is remembered though it ends the attempt",
+        "an error that ends the attempt is stored",
         (
             "app/durable/step_call.py",
             "self.step_log.add_pending_error(self._describe_error(error))",
@@ -39,11 +39,11 @@ MUTANTS = (
         ),
     ),
     _steps(
-        "an error is never remembered",
+        "step errors are never stored",
         ("app/durable/step_call.py", "self.step_log.add_pending_error(self._describe_error(error))", "pass"),
     ),
     _steps(
-        "a branch remembers what its siblings raised",
+        "a branch stores its siblings' errors",
         (
             "worker/durable/branches.py",
             "seen = [error for error in pending if _has_seen(branch, error)]",
@@ -51,7 +51,7 @@ MUTANTS = (
         ),
     ),
     _steps(
-        "any result counts the attempts anew",
+        "any step result resets the attempt count",
         (
             "worker/durable/step_log.py",
             "not self._is_attempt_count_settled and not self._unreplayed",
@@ -59,7 +59,7 @@ MUTANTS = (
         ),
     ),
     _steps(
-        "a function that is put aside may begin another step",
+        "a suspended task can start another step",
         (
             "worker/durable/step_log.py",
             " or self.context.cancelled or self.waits.suspension is not None:\n            raise create_stop_error",
@@ -67,7 +67,7 @@ MUTANTS = (
         ),
     ),
     _steps(
-        "what a function waits for is submitted anew by each run",
+        "each replay resubmits the awaited tasks",
         ("app/durable/submits.py", "digest(operation.step_id(), index.to_bytes(4))", "digest(RealRandom().bytes(16))"),
         (
             "app/durable/submits.py",
@@ -77,7 +77,7 @@ MUTANTS = (
         ("app/durable/submits.py", "        ids[index] = to_text(id)\n", "        pass\n"),
     ),
     _steps(
-        "a time-out of a wait begins anew with each run",
+        "each replay restarts a wait's timeout",
         (
             "app/durable/await_tasks.py",
             "        deadline_ms = operation.ends_ms\n",

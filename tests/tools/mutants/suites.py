@@ -1,4 +1,4 @@
-"""Where bugs are planted, and what looks for them there: a suite runs up to the first failure."""
+"""Copies the source and runs test suites against it, each until its first failure."""
 
 from __future__ import annotations
 
@@ -15,44 +15,46 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[3]
 TEST_TIMEOUT_S = 180
-STORY_TIMEOUT_S = 60
-WHY_MAX = 110  # characters
+SCENARIO_TIMEOUT_S = 60
+REASON_CHARS_MAX = 110  # characters
 
 
-class Found(NamedTuple):
-    """``by``: the test or story that failed, as ``again`` takes it; empty: it has no name. ``why``: what it said."""
+class Failure(NamedTuple):
+    """A failure. ``by`` names the test or scenario for ``single_test``, or is empty. ``why`` is its message."""
 
     by: str
     why: str
 
 
 class Tests(NamedTuple):
-    """Of pytest: files, or parts of them."""
+    """A suite of pytest files or node IDs."""
 
     names: tuple[str, ...]
 
-    def look(self, copy: Path) -> Found | None:
+    def run(self, copy: Path) -> Failure | None:
         command = ["pytest", "-x", "-q", "--no-header", f"--timeout={TEST_TIMEOUT_S}", "-p", "no:cacheprovider"]
         run = _run(copy, [*command, *self.names], timeout_s=None)
         if run is None or run.returncode == 0:
             return None
         output = run.stdout + run.stderr
-        found = re.search(r"^(?:FAILED|ERROR) (\S+::.+?)(?: - .*)?$", output, re.MULTILINE)
-        if found is None:
+        failure = re.search(r"^(?:FAILED|ERROR) (\S+::.+?)(?: - .*)?$", output, re.MULTILINE)
+        if failure is None:
             return _crash(output)
         seed = re.search(r"seed (\d+): make sim", output)
-        why = re.search(r"^E +(\S.*)$", output, re.MULTILINE)
-        return Found(found[1], f"{f'seed {seed[1]}: ' if seed else ''}{why[1] if why else ''}"[:WHY_MAX])
+        reason = re.search(r"^E +(\S.*)$", output, re.MULTILINE)
+        return Failure(
+            failure[1], f"{f'seed {seed[1]}: ' if seed else ''}{reason[1] if reason else ''}"[:REASON_CHARS_MAX]
+        )
 
 
-class Stories(NamedTuple):
-    """Of the simulator, see tests/simulation/cluster/__main__.py."""
+class Scenarios(NamedTuple):
+    """A suite of simulation scenarios. See tests/simulation/cluster/__main__.py."""
 
     kind: str
     seed: int
     runs: int
 
-    def look(self, copy: Path) -> Found | None:
+    def run(self, copy: Path) -> Failure | None:
         command = [
             "tests.simulation.cluster",
             "--kind",
@@ -64,32 +66,32 @@ class Stories(NamedTuple):
             "--failures",
             "1",
         ]
-        run = _run(copy, command, timeout_s=self.runs * STORY_TIMEOUT_S)
+        run = _run(copy, command, timeout_s=self.runs * SCENARIO_TIMEOUT_S)
         if run is None:
-            return Found("", f"a hang: {self.runs} stories took more than {self.runs * STORY_TIMEOUT_S} s")
+            return Failure("", f"a hang: {self.runs} scenarios took more than {self.runs * SCENARIO_TIMEOUT_S} s")
         if run.returncode == 0:
             return None
         seed = re.search(r"^FAILED \w+ seed (\d+)", run.stdout, re.MULTILINE)
         if seed is None:
             return _crash(run.stdout + run.stderr)
-        why = re.findall(r"^([\w.]+(?:Error|Violation|Damaged|Failed)\b.*)$", run.stdout, re.MULTILINE)
-        return Found(f"{self.kind} {seed[1]}", why[-1][:WHY_MAX] if why else "")
+        reason = re.findall(r"^([\w.]+(?:Error|Violation|Damaged|Failed)\b.*)$", run.stdout, re.MULTILINE)
+        return Failure(f"{self.kind} {seed[1]}", reason[-1][:REASON_CHARS_MAX] if reason else "")
 
 
-Suite = Tests | Stories
+Suite = Tests | Scenarios
 
 
-def again(by: str) -> Suite:
-    """What found a bug before, alone."""
+def single_test(by: str) -> Suite:
+    """Return a suite with only the test or scenario that caught a mutation before."""
     if "::" in by:
         return Tests((by,))
     kind, seed = by.split()
-    return Stories(kind, int(seed), 1)
+    return Scenarios(kind, int(seed), 1)
 
 
 @contextmanager
 def sources() -> Iterator[Path]:
-    """A copy of what is needed to run tests."""
+    """Yield a temporary copy of everything that the tests need."""
     with tempfile.TemporaryDirectory(prefix="tq-mutants-") as scratch:
         copy = Path(scratch)
         for name in ("tq", "tests"):
@@ -99,7 +101,7 @@ def sources() -> Iterator[Path]:
 
 
 def _run(copy: Path, command: list[str], *, timeout_s: float | None) -> subprocess.CompletedProcess[str] | None:
-    """``python -m command``; None: not within this time."""
+    """Run ``python -m command`` in the copy. Returns None on a timeout."""
     try:
         return subprocess.run(
             [sys.executable, "-m", *command], cwd=copy, env={**os.environ, "PYTHONPATH": str(copy)}, text=True,
@@ -109,5 +111,5 @@ def _run(copy: Path, command: list[str], *, timeout_s: float | None) -> subproce
         return None
 
 
-def _crash(output: str) -> Found:
-    return Found("", "a hang or a crash: " + (output.strip().splitlines() or ["it said nothing"])[-1][:WHY_MAX])
+def _crash(output: str) -> Failure:
+    return Failure("", "a hang or a crash: " + (output.strip().splitlines() or ["no output"])[-1][:REASON_CHARS_MAX])

@@ -1,4 +1,4 @@
-"""Answers to what orders ask: each has a text of its own, so that the one that counted can be told from others."""
+"""Completes the orders' promises. Each value is unique, so that the checker can identify the accepted one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ JSON = "application/json"
 
 
 class Answers:
-    """by: who gives them, unique over the whole run."""
+    """Completes promises and records each attempt. ``by`` names the writer and is unique within the run."""
 
     def __init__(self, ledger: Ledger, by: str) -> None:
         self._ledger = ledger
@@ -22,17 +22,19 @@ class Answers:
         self._number = 0
 
     def open(self, client: Client, count: int) -> list[str]:
-        """Ids of questions that wait for an answer, the newest first. Raises TqError."""
+        """Return the IDs of open promises, newest first. Raises ``TqError``."""
         return [task.id for task in client.list(queue=ANSWERS, state="waiting", limit=count).tasks]
 
     def give(self, client: Client, promise: str, complete: Callable[[str], object] | None = None) -> None:
-        """Each third promise gets a second answer, which must not count. complete: how, with the text; by its id unless
-        given."""
-        self._say(client, promise, complete)
-        if self._number % 3 == 0:
-            self._say(client, promise, complete)
+        """Complete a promise, through ``complete`` if given and otherwise by ID.
 
-    def _say(self, client: Client, promise: str, complete: Callable[[str], object] | None) -> None:
+        Every third promise gets a second value, which must not take effect.
+        """
+        self._complete(client, promise, complete)
+        if self._number % 3 == 0:
+            self._complete(client, promise, complete)
+
+    def _complete(self, client: Client, promise: str, complete: Callable[[str], object] | None) -> None:
         self._number += 1
         text = f"{self._by}/{self._number}"
         self._ledger.write("answering", promise=promise, text=text)
@@ -44,6 +46,6 @@ class Answers:
         except (Conflict, InvalidState):
             self._ledger.write("refused", promise=promise, text=text)
         except TqError:
-            pass  # whether it counts is unknown
+            pass  # The outcome is unknown.
         else:
             self._ledger.write("answered", promise=promise, text=text)

@@ -1,8 +1,7 @@
-"""One client process: submits, submits again, reads, cancels, retries and purges at full speed,
-and writes down what it asked and heard.
+"""A client process that submits, resubmits, reads, cancels, retries and purges at full speed.
 
-It ends by itself when there is a file ``stop`` in the folder of histories. It never waits for a task and has no more
-than a bounded number of tasks waiting at the broker, so that the drain behind it is short.
+It records each request and response, and exits when a file named ``stop`` appears in the history directory. It limits
+the number of waiting tasks, so that the drain at the end is short.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ RECENT = 500
 
 
 class Submitter:
-    def __init__(self, client: Client, recorder: Recorder, draw: random.Random, begun_s: float) -> None:
-        """begun_s: epoch; tasks that are older belong to an earlier round and are left alone."""
+    def __init__(self, client: Client, recorder: Recorder, rng: random.Random, begun_s: float) -> None:
+        """Create a client workload. Tasks created before the Unix time ``begun_s`` belong to earlier rounds."""
         self._begun_s = begun_s
         self._client = client
         self._recorder = recorder
-        self._draw = draw
+        self._rng = rng
         self._number = 0
         self._recent: list[work.Work] = []
         self._step = 0
-        customer = Customer(client, recorder.by, draw)
+        customer = Customer(client, recorder.by, rng)
         self._writes = {
             self.submit: 20,
             self.submit_batch: 20,
@@ -58,13 +57,13 @@ class Submitter:
         }
 
     def run_once(self) -> None:
-        """One request, drawn by chance. An error of the broker is an unknown outcome, and in the history as such."""
+        """Send one random request. A broker error is recorded as an unknown outcome."""
         self._step += 1
         is_full = self._step % 20 == 0 and self.waiting() > WAITING_MAX
-        verbs = self._others if is_full or not self._recent else self._writes | self._others
+        actions = self._others if is_full or not self._recent else self._writes | self._others
         if not self._recent:
-            verbs = {self.submit: 1}
-        self._draw.choices(list(verbs), list(verbs.values()))[0]()
+            actions = {self.submit: 1}
+        self._rng.choices(list(actions), list(actions.values()))[0]()
 
     def waiting(self) -> int:
         try:
@@ -78,27 +77,27 @@ class Submitter:
         self._submit([self._next()], atomic=False)
 
     def submit_batch(self) -> None:
-        self._submit([self._next() for _ in range(self._draw.randint(2, 100))], atomic=self._draw.random() < 0.2)
+        self._submit([self._next() for _ in range(self._rng.randint(2, 100))], atomic=self._rng.random() < 0.2)
 
     def submit_again(self) -> None:
-        self._submit([self._draw.choice(self._recent)], atomic=False)
+        self._submit([self._rng.choice(self._recent)], atomic=False)
 
     def submit_other(self) -> None:
-        """Another task under a taken id."""
-        old = self._draw.choice(self._recent)
+        """Submit different content under an existing ID."""
+        old = self._rng.choice(self._recent)
         self._submit([attrs.evolve(old, payload=old.payload + b" ", key=None)], atomic=False, remember=False)
 
     def submit_key_again(self) -> None:
-        """Another id under a used idempotency key: the same task, or one with other content."""
+        """Submit a new ID under an existing idempotency key, with the same or different content."""
         old = next((task for task in reversed(self._recent) if task.key is not None), None)
         if old is not None:
-            payload = old.payload + (b" " if self._draw.random() < 0.2 else b"")
-            other = attrs.evolve(old, id=work.new_id(self._draw), payload=payload)
+            payload = old.payload + (b" " if self._rng.random() < 0.2 else b"")
+            other = attrs.evolve(old, id=work.new_id(self._rng), payload=payload)
             self._submit([other], atomic=False, remember=False)
 
     def _next(self) -> work.Work:
         self._number += 1
-        return work.draw_work(self._draw, self._recorder.by, self._number)
+        return work.draw_work(self._rng, self._recorder.by, self._number)
 
     def _submit(self, tasks: list[work.Work], *, atomic: bool, remember: bool = True) -> None:
         key = self._recorder.call("submit", tasks=[task.row() for task in tasks])
@@ -109,24 +108,24 @@ class Submitter:
         except TqError as error:
             self._recorder.answered(key, error=error.code)
             return
-        answers = [[item.outcome, item.raw_id.hex()] for item in items]
-        self._recorder.answered(key, index=self._client.last_index, answers=answers)
+        outcomes = [[item.outcome, item.raw_id.hex()] for item in items]
+        self._recorder.answered(key, index=self._client.last_index, answers=outcomes)
 
     # ---- reads -------------------------------------------------------------------------------------
 
     def read(self) -> None:
-        task = self._draw.choice(self._recent[-self._draw.choice((20, RECENT)) :])
-        linear = self._draw.random() < 0.3
+        task = self._rng.choice(self._recent[-self._rng.choice((20, RECENT)) :])
+        linear = self._rng.random() < 0.3
         self._read(task.id, lambda: self._client.get(task.id, linearizable=linear), linear=linear)
 
     def wait(self) -> None:
         task = self._recent[-1]
         self._read(task.id, lambda: self._client.wait(task.id, 0.3))
 
-    def _read(self, id: bytes, ask: Callable[[], TaskInfo], *, linear: bool = False) -> None:
+    def _read(self, id: bytes, request: Callable[[], TaskInfo], *, linear: bool = False) -> None:
         key = self._recorder.call("read", id=id.hex(), min_index=self._client.last_index, linear=linear)
         try:
-            info = ask()
+            info = request()
         except NotFound:
             self._recorder.answered(key, index=self._client.last_index, state=None)
         except TqError as error:
@@ -136,61 +135,60 @@ class Submitter:
 
     def list(self) -> None:
         key = self._recorder.call("list", min_index=self._client.last_index)
-        state = self._draw.choice(("pending", "running", "scheduled", "completed"))
+        state = self._rng.choice(("pending", "running", "scheduled", "completed"))
         try:
             page = self._client.list(state=state, limit=200)
         except TqError as error:
             self._recorder.answered(key, error=error.code)
             return
-        own = [task for task in page.tasks if task.queue in work.QUEUES]
-        rows = [[uuid.UUID(task.id).hex, task.state, task.fence] for task in own]
+        workload_tasks = [task for task in page.tasks if task.queue in work.QUEUES]
+        rows = [[uuid.UUID(task.id).hex, task.state, task.fence] for task in workload_tasks]
         self._recorder.answered(key, index=page.index, rows=rows)
 
     # ---- changes -----------------------------------------------------------------------------------
 
     def cancel(self) -> None:
-        """Of any task, or of one that runs: then its worker is told, and has half a second."""
-        key = self._one_of("running") if self._draw.random() < 0.5 else None
-        key = key or self._draw.choice(self._recent).id
+        """Cancel a recent or a running task. A running task's worker gets a grace period of half a second."""
+        key = self._pick_task("running") if self._rng.random() < 0.5 else None
+        key = key or self._rng.choice(self._recent).id
         self._change("cancel", key, lambda id: self._client.cancel(id, grace=0.5))
 
     def retry(self) -> None:
-        """Of one that may be retried, or of any: most of those live or completed,
-        which is refused. Looked at before."""
-        key = self._one_of(self._draw.choice(("dead", "cancelled"))) if self._draw.random() < 0.5 else None
-        chosen = key or self._draw.choice(self._recent).id
+        """Read and then retry a dead, cancelled or arbitrary task. The broker rejects most arbitrary ones."""
+        key = self._pick_task(self._rng.choice(("dead", "cancelled"))) if self._rng.random() < 0.5 else None
+        chosen = key or self._rng.choice(self._recent).id
         self._read(chosen, lambda: self._client.get(chosen))
         self._change("retry", chosen, self._client.retry)
 
     def purge(self) -> None:
-        self._change("purge", self._draw.choice(self._recent).id, self._client.purge)
+        self._change("purge", self._rng.choice(self._recent).id, self._client.purge)
 
     def pause(self) -> None:
-        """One of the queues, or more often: let it go on. Whoever is killed leaves that to the others."""
-        queue, paused = self._draw.choice(work.QUEUES), self._draw.random() < 0.3
+        """Pause or, more often, resume a queue. If this client is killed, the other clients resume it."""
+        queue, paused = self._rng.choice(work.QUEUES), self._rng.random() < 0.3
         key = self._recorder.call("queue", queue=queue, paused=paused)
         try:
             if paused:
-                self._client.pause(queue, "it is tormented", by=self._recorder.by)
+                self._client.pause(queue, "torture run", by=self._recorder.by)
             else:
                 self._client.resume(queue)
         except TqError:
             return  # whether it was done is unknown
         self._recorder.answered(key, index=self._client.last_index)
 
-    def _one_of(self, state: str) -> bytes | None:
-        """One of the newest tasks in this state, whoever submitted it."""
+    def _pick_task(self, state: str) -> bytes | None:
+        """Return the ID of a recent task in this state from any client, or None."""
         try:
-            found = self._client.list(queue=self._draw.choice(work.QUEUES), state=state, limit=20).tasks
+            listed = self._client.list(queue=self._rng.choice(work.QUEUES), state=state, limit=20).tasks
         except TqError:
             return None
-        tasks = [task for task in found if (task.created_at or 0) >= self._begun_s]
-        return uuid.UUID(self._draw.choice(tasks).id).bytes if tasks else None
+        tasks = [task for task in listed if (task.created_at or 0) >= self._begun_s]
+        return uuid.UUID(self._rng.choice(tasks).id).bytes if tasks else None
 
-    def _change(self, verb: str, id: bytes, ask: Callable[[bytes], str]) -> None:
+    def _change(self, verb: str, id: bytes, request: Callable[[bytes], str]) -> None:
         key = self._recorder.call(verb, ids=[id.hex()])
         try:
-            state = ask(id)
+            state = request(id)
         except (InvalidState, NotFound) as error:
             self._recorder.answered(key, index=self._client.last_index, error=error.code)
         except TqError:
@@ -223,7 +221,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--begun", type=float, required=True)
     options = parser.parse_args()
-    by = f"{options.by}-{time.monotonic_ns()}"  # one that was killed and started again is another writer
+    by = f"{options.by}-{time.monotonic_ns()}"  # A restarted process is a different writer.
     with Client(options.brokers) as client, orders.app.use(client):
         submitter = Submitter(
             client, Recorder(options.history, by), random.Random(f"{options.seed}-{by}"), options.begun

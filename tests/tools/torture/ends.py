@@ -1,4 +1,4 @@
-"""Reads what the broker says of every task at the end of a run, and writes it behind the histories."""
+"""Reads every task's final state at the end of a round and appends it to the history."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ THREADS = 8
 
 
 def read_ends(client: Client, recorder: Recorder, ids: Sequence[str]) -> int:
-    """Read each id; those the broker does not know are left out. Returns how many were found."""
+    """Record the final state of each task that still exists, and return how many there were."""
     with ThreadPoolExecutor(THREADS) as pool:
-        found = [record for record in pool.map(lambda key: _read(client, key), ids) if record is not None]
-    for record in found:
+        records = [record for record in pool.map(lambda key: _read(client, key), ids) if record is not None]
+    for record in records:
         recorder.final(record)
-    return len(found)
+    return len(records)
 
 
 def read_orders(client: Client, ids: Iterable[str]) -> dict[str, End]:
-    """Of those that the broker knows."""
-    found = {}
+    """Return the final state of each order that still exists, by ID."""
+    by_id = {}
     for id in ids:
         try:
             info = client.get(id)
         except NotFound:
             continue
-        found[id] = End(info.state, info.reason, None if info.result is None else json.loads(info.result))
-    return found
+        by_id[id] = End(info.state, info.reason, None if info.result is None else json.loads(info.result))
+    return by_id
 
 
 def _read(client: Client, key: str) -> dict[str, Any] | None:

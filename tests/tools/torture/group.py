@@ -1,4 +1,4 @@
-"""The brokers of a torture run: one, or the nodes of a cluster with ways between them that can be cut."""
+"""The brokers of a torture run: a single node, or a cluster whose links can fail."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SETTINGS = {
     "limits": {"disk_free_min_bytes": 0},
     "log": {"level": "info", "format": "text"},
 }
-LOG_KEEP_BYTES = 1 << 20  # a few seconds of the run: who is away for longer needs a snapshot
+LOG_KEEP_BYTES = 1 << 20  # a few seconds of log, so that a longer outage requires a snapshot
 INSTALLED = "snapshot installed"
 STORE = "store"
 READY_SECONDS_MAX = 60.0
@@ -33,7 +33,7 @@ SETTLE_TRIES = 5
 
 
 class Group:
-    """Leave its ``with`` block to end the links; the processes belong to the ground."""
+    """The brokers and their links. Leaving the ``with`` block closes the links. The sandbox owns the processes."""
 
     def __init__(self, ground: Sandbox, nodes: int, profile: str, *, on_hosts: bool = False) -> None:
         self.links: Links | None = None
@@ -49,7 +49,7 @@ class Group:
             self.brokers = ground.brokers(nodes, settings, proxies.ways.add)
         else:
             self.brokers = [ground.broker(settings)]
-        self.machines: dict[str, Machine] = {}  # of several nodes, where machines can be played
+        self.machines: dict[str, Machine] = {}  # empty for a single node, or if machine faults are unavailable
         if nodes > 1 and why_not() is None:
             machines = Machines(ground.folder)
             self.machines = {broker.name: machines.under(broker) for broker in self.brokers}
@@ -73,94 +73,96 @@ class Group:
             broker.wait_ready(READY_SECONDS_MAX)
 
     def addresses_for(self, number: int) -> str:
-        """What a client or worker is told: every second one has one node alone, and lives with what happens to it."""
+        """Return the broker addresses for a client or worker. Every second one gets only a single node."""
         if number % 2 == 0:
             return self.addresses
         return self.brokers[number // 2 % len(self.brokers)].address
 
     def leader(self, among: Sequence[str]) -> str | None:
-        """Which of these nodes leads, if one does."""
+        """Return the leader if it is one of these nodes, or None."""
         return next((name for name in among if self.by_name[name].alive and self.by_name[name].is_leader()), None)
 
     def healed(self) -> float:
-        """Seconds until every node takes a read that only the leader can vouch for,
-        and none lags. Raises TortureFailed."""
-        begun = time.monotonic()
+        """Wait until every node serves a linearizable read and has caught up, and return the seconds taken.
+
+        Raises ``TortureFailed`` on a timeout.
+        """
+        started_s = time.monotonic()
         self.wait_ready()
         for broker in self.brokers:
             with Client(broker.address) as client:
                 try:
                     client.list(limit=1, linearizable=True, timeout=HEALED_SECONDS_MAX)
                 except TqError as error:
-                    raise TortureFailed(f"{broker.name} does not serve: {error}\n{broker.tail()}") from error
+                    raise TortureFailed(f"{broker.name} is not serving requests: {error}\n{broker.tail()}") from error
         if len(self.brokers) > 1:
             self._catch_up()
         if self.hosts is not None:
             self.hosts.settle()
-        return time.monotonic() - begun
+        return time.monotonic() - started_s
 
     def _catch_up(self) -> None:
-        """Until all nodes have applied what one of them has now."""
-        end = time.monotonic() + CAUGHT_UP_SECONDS_MAX
+        """Wait until all nodes have applied the newest entry that any node has now."""
+        deadline = time.monotonic() + CAUGHT_UP_SECONDS_MAX
         with Client(self.addresses) as client:
             nodes = client.cluster_status()["nodes"]
             goal = max(node.get("last") or 0 for node in nodes)
             while not all((node.get("applied") or 0) >= goal for node in nodes):
-                if time.monotonic() > end:
-                    facts = {node["id"]: (node.get("role"), node.get("applied")) for node in nodes}
+                if time.monotonic() > deadline:
+                    progress = {node["id"]: (node.get("role"), node.get("applied")) for node in nodes}
                     tails = "\n".join(broker.tail() for broker in self.brokers)
-                    raise TortureFailed(f"not all nodes have come to {goal}: {facts}\n{tails}")
+                    raise TortureFailed(f"not all nodes have applied index {goal}: {progress}\n{tails}")
                 time.sleep(0.1)
                 nodes = client.cluster_status()["nodes"]
 
     def snapshots(self) -> int:
-        """How many were installed, by what the nodes say."""
+        """Return the number of snapshot installations in the nodes' logs."""
         return sum(broker.log.read_text("utf-8", "replace").count(INSTALLED) for broker in self.brokers)
 
     def stop(self) -> None:
-        """All of them, gracefully and at once. Raises TortureFailed: one ended in another way."""
+        """Stop all nodes gracefully and concurrently. Raises ``TortureFailed`` if one exits with an error."""
         for broker in self.brokers:
             if broker.alive:
                 broker.terminate()
         for broker in self.brokers:
             broker.wait(STOP_SECONDS_MAX)
             if broker.exit_code != 0:
-                raise TortureFailed(f"{broker.name} ended with {broker.exit_code}\n{broker.tail()}")
+                raise TortureFailed(f"{broker.name} exited with status {broker.exit_code}\n{broker.tail()}")
 
-    def stop_and_compare(self, say: Callable[[str], None]) -> tuple[int, set[bytes]]:
-        """Stop all nodes; the index that all had applied, and the fingerprints of their states: one, if all is well.
+    def stop_and_compare(self, log: Callable[[str], None]) -> tuple[int, set[bytes]]:
+        """Stop all nodes, and return their applied index and the set of their digests, which should have one element.
 
-        What one of them decides while the others stop already is its own; then all start and try again.
+        A node can apply an entry while the others are already stopping. In that case, restart all nodes and try again.
         """
         for _ in range(SETTLE_TRIES):
             self._settle()
             self.stop()
-            ends = [_state(broker) for broker in self.brokers]
-            indexes = {index for index, _digest in ends}
+            states = [_state(broker) for broker in self.brokers]
+            indexes = {index for index, _digest in states}
             if len(indexes) == 1:
-                return ends[0][0], {digest for _index, digest in ends}
-            say(f"  stopped at different indexes: {sorted(indexes)}")
+                return states[0][0], {digest for _index, digest in states}
+            log(f"  stopped at different indexes: {sorted(indexes)}")
             self.start()
         raise TortureFailed("the nodes never stopped at one index")
 
     def _settle(self) -> None:
-        """Until all nodes have applied all there is."""
+        """Wait until all nodes have applied the whole log."""
         if len(self.brokers) == 1:
             return
-        end = time.monotonic() + SETTLED_SECONDS_MAX
+        deadline = time.monotonic() + SETTLED_SECONDS_MAX
         with Client(self.addresses) as client:
             while True:
                 nodes = client.cluster_status()["nodes"]
-                ends = {(node.get("applied"), node.get("last")) for node in nodes}
-                if all(node["reachable"] for node in nodes) and len(ends) == 1:
+                positions = {(node.get("applied"), node.get("last")) for node in nodes}
+                if all(node["reachable"] for node in nodes) and len(positions) == 1:
                     return
-                if time.monotonic() > end:
-                    raise TortureFailed(f"the nodes do not come to the same index: {nodes}")
+                if time.monotonic() > deadline:
+                    raise TortureFailed(f"the nodes did not reach the same index: {nodes}")
                 time.sleep(0.1)
 
 
 def _state(broker: Broker) -> tuple[int, bytes]:
-    """Applied index and fingerprint of a node that does not run."""
+    """Return the applied index and the state digest of a stopped node."""
     disk = RealDisk(str(broker.data))
     disk.lock()
     store = LmdbStore.open(disk, STORE, RealClock())

@@ -1,8 +1,7 @@
-"""Handlers of the torture run for ``tq worker tests.tools.torture.handlers``: they do
-what the payload says, and write it down.
+"""Handlers that behave as the payload specifies and record their outcomes.
 
-Each process that runs handlers (the worker, and the children of its process executor) is a writer of its own in
-the history: ``run`` when a handler begins, its return when it is about to say how it ended.
+Each process that runs handlers, including each child of a process executor, is a separate writer in the history. It
+records ``run`` when a handler starts, and the outcome just before the handler returns.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ SLOW_SECONDS = 0.3
 HANDLERS = Handlers()
 
 
-class Asked(Exception):
-    """The payload asked for a failure."""
+class RequestedFailure(Exception):
+    """The failure that the payload requested."""
 
 
-# Of this process: a worker and each of its children import this module, and each has a file of its own.
+# The worker and each of its children import this module, so each process writes its own file.
 RECORDER = Recorder(Path(os.environ["TQ_TORTURE_HISTORY"]), f"handler-{os.getpid()}-{time.monotonic_ns()}")
-DRAW = random.Random(f"{os.environ['TQ_TORTURE_SEED']}-{os.getpid()}")
+RNG = random.Random(f"{os.environ['TQ_TORTURE_SEED']}-{os.getpid()}")
 
 
 @HANDLERS.handler("work")
@@ -82,17 +81,17 @@ def begin(ctx: Context) -> tuple[str, int]:
 
 
 def end(payload: bytes, ctx: Context, key: tuple[str, int]) -> bytes:
-    """Written first, then said: an outcome that nobody wrote down would be one that nobody reported."""
+    """Record the outcome before returning it, so that the history contains every outcome that the broker sees."""
     plan = plan_of(payload)
-    if plan == "snooze-once" and DRAW.random() < 0.5:
+    if plan == "snooze-once" and RNG.random() < 0.5:
         RECORDER.answered(key, outcome="snooze", body="snooze")
         raise Snooze(0.1)
     if plan == "fatal":
         RECORDER.answered(key, outcome="fail", body="fatal")
-        raise Fatal("asked to fail for good")
+        raise Fatal("the payload requested a permanent failure")
     if plan == "fail" or (plan == "fail-once" and is_first(ctx)):
         RECORDER.answered(key, outcome="fail", body="fail")
-        raise Asked(plan) if DRAW.random() < 0.5 else RetryAfter(0.1, plan)
+        raise RequestedFailure(plan) if RNG.random() < 0.5 else RetryAfter(0.1, plan)
     body = work.body_of(ctx.id_bytes, ctx.fence)
     RECORDER.answered(key, outcome="complete", body=body)
     return body.encode()

@@ -1,4 +1,4 @@
-"""Calls that came back later than they may, told by when their writer wrote next."""
+"""Finds calls that exceeded their timeout, using the timestamp of the writer's next record."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from collections.abc import Iterable
 from tq.sim.checkers.history import Violation
 
 CALL_SECONDS_MAX = 30.0
-"""What a client gives a call unless told otherwise."""
+"""The client's default timeout."""
 SLACK_SECONDS = 8.0
-"""The longest pause of the process itself, two calls in a row without a record, and a busy machine."""
+"""Allowance for the longest injected pause, two consecutive calls without a record, and a busy machine."""
 
 
 def find(name: str, lines: Iterable[str]) -> tuple[list[Violation], float]:
-    """Of one writer that does one thing after the other. The breaches, and the longest call in seconds."""
+    """Return the violations in a sequential writer's history, and its longest call in seconds."""
     called: tuple[str, int] | None = None
     longest = 0.0
     breaches = []
@@ -22,7 +22,7 @@ def find(name: str, lines: Iterable[str]) -> tuple[list[Violation], float]:
         try:
             record = json.loads(line)
         except ValueError:
-            break  # torn: its writer was killed
+            break  # The line is incomplete because its writer was killed.
         if "t" not in record:
             continue
         if called is not None:

@@ -1,9 +1,7 @@
-"""The other ground of a torture run: every broker, worker and client on a host of
-its own, with TLS and a key for its role.
+"""Runs every broker, worker and client of a torture run on its own simulated host, with TLS and API keys.
 
-The run itself is on such a host, too, since nobody else could ask the brokers. Links fail by rules
-for packets on the host that they lead to: all of them, also those of workers and clients.
-Certificates and keys are replaced while all goes on.
+The run itself also moves to a host, because the brokers are unreachable from outside. Packet filter rules make the
+links fail, including those of workers and clients. Certificates and API keys are replaced under load.
 """
 
 from __future__ import annotations
@@ -22,9 +20,9 @@ from tests.system.hosts.network import NETWORK, Host, Network
 from tq import Client
 from tq.bench.processes import Broker, Process, Sandbox, Settings
 
-PORTS = (7379, 7380, 9091)  # as ``tq config init`` has them
+PORTS = (7379, 7380, 9091)  # the defaults of ``tq config init``
 ROLES = {"client": "operator", "worker": "worker", "seller": "worker", "rough": "worker"}
-LOST_OF_100 = (2, 10, 30)
+LOSS_PERCENT = (2, 10, 30)
 RULES = """
 table inet faults {{
     chain input {{ type filter hook input priority 0; {}; }}
@@ -34,8 +32,10 @@ table inet faults {{
 
 
 class Hosts:
-    """The network is gone after ``close`` and the end of the processes in it. Whoever called
-    ``brokers`` stays cut off from all else."""
+    """The simulated network, which disappears after ``close`` once its processes have exited.
+
+    The thread that calls ``brokers`` stays in that network permanently.
+    """
 
     def __init__(self, ground: Sandbox) -> None:
         self._folder = ground.folder / "hosts"
@@ -47,11 +47,14 @@ class Hosts:
         self._addresses = ""
         self._keys: dict[str, str] = {}  # host -> name of its key
         self._keys_made = 0
-        self._admin = ThreadPoolExecutor(1)  # brokers may be down just then, and faults must end meanwhile
+        # A key change can block while brokers are down, and must not delay undoing other faults.
+        self._admin = ThreadPoolExecutor(1)
         self._changes: list[Future[None]] = []
 
     def brokers(self, count: int, settings: Settings) -> list[Broker]:
-        """As ``tq config init`` sets them up, not yet started. From here on this process is on a host, and an admin."""
+        """Return unstarted brokers configured by ``tq config init``, and move this process to a host with the admin
+        key.
+        """
         names = [f"n{number}" for number in range(1, count + 1)]
         folder = init(self._folder / "settings", names)
         self._hosts = {name: self._network.host(name) for name in names}
@@ -65,7 +68,7 @@ class Hosts:
         return brokers
 
     def place(self, process: Process) -> None:
-        """Have it run on its host, which it takes over from the one of the last round."""
+        """Make a process run on its host, reusing the host of the previous round's process."""
         name = _host_name(process.name)
         if name not in self._hosts:
             self._hosts[name] = self._network.host(name)
@@ -73,7 +76,7 @@ class Hosts:
         process.argv = [*self._hosts[name].into, *process.argv]
         process.environ["TQ_API_KEY_FILE"] = str(self._key_file(name))
 
-    def spoil(self, action: str, name: str, draw: random.Random) -> Callable[[], None]:
+    def inject(self, action: str, name: str, rng: random.Random) -> Callable[[], None]:
         host = self._hosts[_host_name(name)]
         nodes = ", ".join(node.address for node in self._nodes)
         match action:
@@ -84,7 +87,7 @@ class Hosts:
             case "mute":
                 return _filter(host, "accept", f"ip daddr {{ {nodes} }} drop")
             case "slow":
-                return _filter(host, f"iifname eth0 numgen random mod 100 < {draw.choice(LOST_OF_100)} drop")
+                return _filter(host, f"iifname eth0 numgen random mod 100 < {rng.choice(LOSS_PERCENT)} drop")
             case "break":
                 host.run("ss", "--kill", "--tcp", "dst", f"{NETWORK}.0/24")
             case "rekey":
@@ -94,18 +97,18 @@ class Hosts:
         return lambda: None
 
     def settle(self) -> None:
-        """Until all keys are replaced, now that the brokers are sound. Raises TqError."""
+        """Wait for pending API key replacements. Raises ``TqError`` if one failed."""
         while self._changes:
             self._changes.pop().result()
 
     def _replace_key(self, name: str) -> None:
-        """As one does it without a stop: the new one is in the file before the old one ends."""
+        """Rotate a key without downtime: write the new key to the file before revoking the old one."""
         self._keys_made += 1
         key, old, file = f"{name}.{self._keys_made}", self._keys.get(name), self._key_file(name)
         with Client(self._addresses) as client:
-            made = client.create_key(key, ROLES[name.partition("-")[0]])
+            created = client.create_key(key, ROLES[name.partition("-")[0]])
             new = file.with_suffix(".new")
-            new.write_text(f"{made.key}\n")
+            new.write_text(f"{created.key}\n")
             new.replace(file)
             self._keys[name] = key
             if old is not None:
@@ -115,10 +118,10 @@ class Hosts:
         return self._folder / f"{name}.key"
 
     def _replace_certificate(self, name: str) -> None:
-        """The broker finds the new files by itself."""
+        """Issue a new certificate, which the broker reloads automatically."""
         folder = self._folder / "settings"
-        done = tq("certs", "issue", name, "--host", name, "--folder", str(folder), "--replace")
-        assert done.returncode == 0, done.stderr
+        process = tq("certs", "issue", name, "--host", name, "--folder", str(folder), "--replace")
+        assert process.returncode == 0, process.stderr
         for kind in ("key", "pem"):
             shutil.copyfile(folder / f"{name}.{kind}", folder / name / f"node.{kind}")
 
@@ -128,7 +131,7 @@ class Hosts:
 
 
 class HostBroker(Broker):
-    """On a host, with what ``tq config init`` wrote for it and the settings of the run."""
+    """A broker on a simulated host, with the settings from ``tq config init`` and those of the run."""
 
     def __init__(self, host: Host, folder: Path, settings: Settings) -> None:
         written = tomllib.loads((folder / "broker.toml").read_text("utf-8"))
@@ -149,7 +152,7 @@ class HostBroker(Broker):
 
 
 def _host_name(process: str) -> str:
-    """``worker-0`` for the process r3-worker-0."""
+    """Return a process's host name, such as ``worker-0`` for ``r3-worker-0``."""
     return process.partition("-")[2] or process
 
 

@@ -1,13 +1,11 @@
-"""The books of the orders (orders.py), outside of tq: what was asked for, done, given back and answered; and whether
-they add up when all work has ended.
+"""An independent record of the orders' effects (see orders.py), and the checks on it after all work has finished.
 
-All processes write to one file, a line at a time, so its lines stand in the order in which things happened. Rules (the
-names stand in a breach):
+All processes append whole lines to one file, so the lines are in chronological order. A violation names its rule:
 
-    ended     an accepted order has ended: dead only if its plan says so, cancelled only if somebody asked for it
-    paid      what an order did is there once if it completed, and given back if not, the last step first
-    again     no step ran again under a later fence than one behind it, which begins when its result is stored
-    answer    a promise has one answer, and who waited got that one
+    ended     An accepted order finished. It is dead only if planned, and cancelled only if requested.
+    paid      A completed order's effects exist once. Any other order's are compensated, last step first.
+    again     No step ran under a higher fencing token than a later step, which starts after its result is stored.
+    answer    A promise has one value, and the order that awaited it received that value.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from tq.sim.checkers.history import Violation
 
 FILE = "ledger"
 STEPS = ("draw", "charge", "send")
-"""As an order takes them, one after the other."""
+"""The steps of an order, in sequence."""
 UNDONE = ("charge", "book")
 SOLD, LOST, SOLD_OUT, FRAIL = PLANS = ("sold", "lost", "sold out", "frail")
 """What becomes of an order. Lost: it fails for good when it has done all that there is to undo. Sold out: a task fails
@@ -34,7 +32,7 @@ for which it waits. Frail: one failure ends it, and it is retried until it compl
 
 
 class Ledger:
-    """``what``: ordered, accepted, cancelling; answering, answered, refused; ran, undone."""
+    """Appends events: ordered, accepted, cancelling, answering, answered, refused, ran and undone."""
 
     def __init__(self, folder: Path) -> None:
         self._file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -45,7 +43,7 @@ class Ledger:
 
 @attrs.frozen
 class End:
-    """Of an order, as the broker says it. result: as it returned it."""
+    """An order's final state according to the broker, and its return value."""
 
     state: str
     reason: str | None = None
@@ -58,7 +56,7 @@ def read(folder: Path) -> list[dict[str, Any]]:
 
 
 def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterator[Violation]:
-    """ends: by id, of the orders that the broker knows."""
+    """Yield the violations in a ledger. ``ends`` has the final state of each existing order, by ID."""
     answers = _Answers()
     orders: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
     for line in lines:
@@ -67,57 +65,68 @@ def check(lines: Iterable[Mapping[str, Any]], ends: Mapping[str, End]) -> Iterat
         else:
             answers.add(line)
     yield from answers.twice()
-    for order, own in orders.items():
-        ordered = next(line for line in own if line["what"] == "ordered")
+    for order, order_lines in orders.items():
+        ordered = next(line for line in order_lines if line["what"] == "ordered")
         end = ends.get(ordered["id"])
-        said = {line["what"] for line in own}
+        events = {line["what"] for line in order_lines}
         if end is None:
-            if "accepted" in said:
-                yield Violation("ended", order, "accepted, and unknown at the end")
+            if "accepted" in events:
+                yield Violation("ended", order, "was accepted, but does not exist at the end")
             continue
-        yield from _ended(order, ordered["plan"], end, said)
-        yield from _paid(order, end, own)
-        yield from _again(order, own)
+        yield from _ended(order, ordered["plan"], end, events)
+        yield from _paid(order, end, order_lines)
+        yield from _again(order, order_lines)
         if end.result is not None:
             yield from answers.check(order, ordered["promise"], *end.result[2:])
 
 
-def _ended(order: str, plan: str, end: End, said: set[str]) -> Iterator[Violation]:
-    may_be = {"completed" if plan in (SOLD, FRAIL) else "permanent"}
-    if "cancelling" in said:
-        may_be |= {"cancelled", "attempts"} if plan == FRAIL else {"cancelled"}
-    if (end.reason if end.state == "dead" else end.state) not in may_be:
+def _ended(order: str, plan: str, end: End, events: set[str]) -> Iterator[Violation]:
+    allowed = {"completed" if plan in (SOLD, FRAIL) else "permanent"}
+    if "cancelling" in events:
+        allowed |= {"cancelled", "attempts"} if plan == FRAIL else {"cancelled"}
+    if (end.reason if end.state == "dead" else end.state) not in allowed:
         yield Violation("ended", order, f"{end.state}, reason {end.reason}, and its plan is {plan!r}")
 
 
-def _paid(order: str, end: End, own: list[Mapping[str, Any]]) -> Iterator[Violation]:
-    done = {name: {line["key"] for line in own if line["what"] == "ran" and line["step"] == name} for name in UNDONE}
-    undone = {name: [line for line in own if line["what"] == "undone" and line["step"] == name] for name in UNDONE}
+def _paid(order: str, end: End, order_lines: list[Mapping[str, Any]]) -> Iterator[Violation]:
+    done = {
+        name: {line["key"] for line in order_lines if line["what"] == "ran" and line["step"] == name} for name in UNDONE
+    }
+    undone = {
+        name: [line for line in order_lines if line["what"] == "undone" and line["step"] == name] for name in UNDONE
+    }
     for name in UNDONE:
-        back = {line["key"] for line in undone[name]}
-        if len(done[name] | back) > 1:
-            yield Violation("paid", order, f"{name} has several keys: {sorted(done[name] | back)}")
-        elif end.state == "completed" and (back or not done[name]):
-            yield Violation("paid", order, f"it completed, and {name} was {'given back' if back else 'not done'}")
-        elif end.state != "completed" and not done[name] <= back:
-            yield Violation("paid", order, f"it is {end.state}, and {name} was not given back")
-    places = [own.index(undone[name][0]) for name in reversed(UNDONE) if undone[name]]
-    if places != sorted(places):
-        yield Violation("paid", order, "its first step was undone first")
-    tokens = {line["token"] for line in own if "token" in line}
-    receipts = {line["receipt"] for line in own if line.get("receipt") is not None}
+        compensated_keys = {line["key"] for line in undone[name]}
+        if len(done[name] | compensated_keys) > 1:
+            yield Violation("paid", order, f"{name} has several keys: {sorted(done[name] | compensated_keys)}")
+        elif end.state == "completed" and (compensated_keys or not done[name]):
+            yield Violation(
+                "paid", order, f"it completed, and {name} was {'compensated' if compensated_keys else 'not done'}"
+            )
+        elif end.state != "completed" and not done[name] <= compensated_keys:
+            yield Violation("paid", order, f"it is {end.state}, and {name} was not compensated")
+    positions = [order_lines.index(undone[name][0]) for name in reversed(UNDONE) if undone[name]]
+    if positions != sorted(positions):
+        yield Violation("paid", order, "compensations ran in step order")
+    tokens = {line["token"] for line in order_lines if "token" in line}
+    receipts = {line["receipt"] for line in order_lines if line.get("receipt") is not None}
     if end.result is not None:
         tokens.add(end.result[0])
         receipts.add(end.result[1])
     if len(tokens) > 1 or len(receipts) > 1:
-        yield Violation("paid", order, f"what was remembered has changed: {sorted(tokens)}, {sorted(receipts)}")
+        yield Violation("paid", order, f"a stored step result changed: {sorted(tokens)}, {sorted(receipts)}")
 
 
-def _again(order: str, own: list[Mapping[str, Any]]) -> Iterator[Violation]:
-    fences = {name: [line["fence"] for line in own if line["what"] == "ran" and line["step"] == name] for name in STEPS}
-    for one, behind in itertools.combinations(STEPS, 2):
-        if fences[one] and fences[behind] and max(fences[one]) > min(fences[behind]):
-            yield Violation("again", order, f"{one} ran under {max(fences[one])}, {behind} under {min(fences[behind])}")
+def _again(order: str, order_lines: list[Mapping[str, Any]]) -> Iterator[Violation]:
+    fences = {
+        name: [line["fence"] for line in order_lines if line["what"] == "ran" and line["step"] == name]
+        for name in STEPS
+    }
+    for earlier, later in itertools.combinations(STEPS, 2):
+        if fences[earlier] and fences[later] and max(fences[earlier]) > min(fences[later]):
+            yield Violation(
+                "again", order, f"{earlier} ran under {max(fences[earlier])}, {later} under {min(fences[later])}"
+            )
 
 
 class _Answers:
@@ -138,10 +147,10 @@ class _Answers:
                 yield Violation("answer", promise, f"{len(texts)} answers were acknowledged: {sorted(texts)}")
 
     def check(self, order: str, delivered: str, *texts: str) -> Iterator[Violation]:
-        """texts: that of its own question, and of ``delivered``, which has a key."""
+        """Check the values that an order received: first for its own promise, then for the keyed ``delivered``."""
         promises = [self._promises.get(text, "") for text in texts]
         if not all(promises) or promises[1] != delivered or promises[0] == delivered:
-            yield Violation("answer", order, f"got {texts}, which were said to {promises}")
+            yield Violation("answer", order, f"got {texts}, which were sent to {promises}")
         for promise, text in zip(promises, texts, strict=True):
             if not self._acknowledged[promise] <= {text}:
                 yield Violation("answer", order, f"got {text!r}, acknowledged was {self._acknowledged[promise]}")

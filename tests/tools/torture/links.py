@@ -1,4 +1,4 @@
-"""What goes wrong on the way between nodes that share a machine."""
+"""Injects faults into the links between nodes on one machine."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ SLOW_SECONDS = (0.01, 0.05, 0.2)
 
 
 class Links(Protocol):
-    def spoil(self, action: str, name: str, draw: random.Random) -> Callable[[], None]:
-        """Do one of the chaos actions to the links of a process; returns how to undo it."""
+    def inject(self, action: str, name: str, rng: random.Random) -> Callable[[], None]:
+        """Apply a fault to a process's links, and return a function that undoes it."""
 
     def close(self) -> None: ...
 
 
 class Proxies:
-    """Links between nodes alone, through the proxies of ``ways``."""
+    """Injects faults through TCP proxies. Only the links between nodes are affected."""
 
     def __init__(self) -> None:
         self.ways = TcpProxy()
 
-    def spoil(self, action: str, name: str, draw: random.Random) -> Callable[[], None]:
+    def inject(self, action: str, name: str, rng: random.Random) -> Callable[[], None]:
         ways = self.ways
         match action:
             case "cut":
@@ -34,7 +34,7 @@ class Proxies:
             case "mute":
                 ways.isolate(name, into=False)
             case "slow":
-                delay_s = draw.choice(SLOW_SECONDS)
+                delay_s = rng.choice(SLOW_SECONDS)
                 for source, target in ways.routes_of(name):
                     ways.slow(source, target, delay_s)
             case "break":

@@ -1,11 +1,10 @@
-"""``python -m tests.tools.torture.mutants [NAME ...]``: does the torture run find bugs?
-Break the product on purpose, and see.
+"""Checks that the torture run finds bugs: ``python -m tests.tools.torture.mutants [NAME ...]``.
 
-Each mutant is a small edit of a copy of the source; the torture run of that copy must fail: by a breach that the
-checker names, or because a process stopped itself or the work did not drain. First the copy as it is must pass.
-A mutant whose text is not in the source any more is an error: write it anew.
+Each mutation is a small edit to a copy of the source. The torture run of that copy must fail through a checker
+violation, a process that exits, or tasks that do not drain. The unchanged copy must pass first. A mutation whose text
+no longer appears in the source is an error and must be rewritten.
 
-Not part of the tests: the run takes half a minute a mutant.
+This is not part of the test suite, because each mutation takes half a minute.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ SEED = 1
 
 @attrs.frozen
 class Mutant:
-    """edits: (file, text, what takes its place). nodes: of the run that shall find it."""
+    """A mutation. ``edits`` are ``(path, old, new)``, and ``nodes`` is the cluster size that should reveal it."""
 
     name: str
     what: str
@@ -40,7 +39,7 @@ class Mutant:
 MUTANTS = (
     Mutant(
         "answer-before-log",
-        "a submission is answered before it is in the log",
+        "a submission is acknowledged before it is in the log",
         (
             (
                 "tq/broker/handlers/writes.py",
@@ -54,7 +53,7 @@ MUTANTS = (
     ),
     Mutant(
         "journal-one-behind",
-        "the journal writes a record with the next one: kill -9 takes the last acknowledged entry",
+        "the journal lags by one record, so kill -9 loses the last acknowledged entry",
         (
             (
                 "tq/raft/log/journal.py",
@@ -65,7 +64,7 @@ MUTANTS = (
     ),
     Mutant(
         "replay-skipped",
-        "after a restart what the journal holds behind the checkpoint is not applied",
+        "entries after the checkpoint are not replayed on restart",
         (
             (
                 "tq/broker/replica/applier.py",
@@ -78,7 +77,7 @@ MUTANTS = (
     ),
     Mutant(
         "checkpoint-too-far",
-        "the store says that it holds one entry more than it does",
+        "the store's checkpoint index is one too high",
         (
             (
                 "tq/broker/replica/applier.py",
@@ -89,7 +88,7 @@ MUTANTS = (
     ),
     Mutant(
         "fence-unchecked",
-        "an outcome under an older fence ends the task",
+        "an outcome with a stale fencing token finishes the task",
         (
             (
                 "tq/statemachine/attempts/report.py",
@@ -105,7 +104,7 @@ MUTANTS = (
     ),
     Mutant(
         "stale-is-already",
-        "a stale outcome is answered as if it had been recorded",
+        "a stale outcome is reported as already recorded",
         (
             (
                 "tq/statemachine/attempts/report.py",
@@ -116,7 +115,7 @@ MUTANTS = (
     ),
     Mutant(
         "fence-restarts",
-        "fences begin anew every 256 entries",
+        "fencing tokens restart every 256 entries",
         (
             (
                 "tq/statemachine/attempts/claim.py",
@@ -127,12 +126,12 @@ MUTANTS = (
     ),
     Mutant(
         "fence-shared",
-        "two claims in one entry grant under the same fences",
+        "two claims in one entry use the same fencing tokens",
         (("tq/statemachine/attempts/claim.py", "    ctx.grant_count += len(ids)\n", ""),),
     ),
     Mutant(
         "grant-twice",
-        "a claim leaves its tasks in line for the next one",
+        "claimed tasks stay queued for the next claim",
         (
             (
                 "tq/statemachine/attempts/claim.py",
@@ -148,7 +147,7 @@ MUTANTS = (
     ),
     Mutant(
         "expiry-forgets",
-        "a lease that runs out is counted, and its task is not put in line again",
+        "a task is not requeued when its lease expires",
         (
             (
                 "tq/statemachine/attempts/session_lifecycle.py",
@@ -175,7 +174,7 @@ MUTANTS = (
     ),
     Mutant(
         "release-is-attempt",
-        "a task that is given back has lost an attempt",
+        "a released task loses an attempt",
         (
             (
                 "tq/statemachine/attempts/report.py",
@@ -186,7 +185,7 @@ MUTANTS = (
     ),
     Mutant(
         "priority-upside-down",
-        "the lower priority first",
+        "lower priorities run first",
         (
             ("tq/statemachine/tasks/submit.py", "bytes((255 - priority,))", "bytes((priority,))"),
             ("tq/statemachine/limits/key_limits.py", "pack(255 - task.priority, ", "pack(task.priority, "),
@@ -194,7 +193,7 @@ MUTANTS = (
     ),
     Mutant(
         "line-backwards",
-        "of the tasks that one claim takes, the last comes first",
+        "a claim returns its tasks in reverse order",
         (
             (
                 "tq/statemachine/attempts/claim.py",
@@ -205,7 +204,7 @@ MUTANTS = (
     ),
     Mutant(
         "results-mixed",
-        "the tasks of a batch of results all get the first one's",
+        "every task in a batch gets the first task's result",
         (
             (
                 "tq/statemachine/attempts/report.py",
@@ -216,7 +215,7 @@ MUTANTS = (
     ),
     Mutant(
         "cancel-says-so-only",
-        "a cancel of a waiting task is answered, and not done",
+        "cancelling a waiting task is acknowledged but has no effect",
         (
             (
                 "tq/statemachine/tasks/cancel.py",
@@ -227,7 +226,7 @@ MUTANTS = (
     ),
     Mutant(
         "dead-are-dropped",
-        "a task that failed for good is purged",
+        "dead tasks are purged",
         (
             (
                 "tq/statemachine/attempts/retries.py",
@@ -241,7 +240,7 @@ MUTANTS = (
     ),
     Mutant(
         "completed-may-retry",
-        "a retry takes completed tasks, too",
+        "completed tasks can be retried",
         (
             (
                 "tq/statemachine/tasks/retry_purge.py",
@@ -257,7 +256,7 @@ MUTANTS = (
     ),
     Mutant(
         "half-the-delay",
-        "a delayed task starts when half of its delay is over",
+        "a delayed task starts after half of its delay",
         (
             (
                 "tq/statemachine/tasks/submit.py",
@@ -268,7 +267,7 @@ MUTANTS = (
     ),
     Mutant(
         "keys-forgotten",
-        "an idempotency key is not remembered",
+        "idempotency keys are not stored",
         (
             (
                 "tq/statemachine/tasks/submit.py",
@@ -279,7 +278,7 @@ MUTANTS = (
     ),
     Mutant(
         "unique-forgotten",
-        "a unique key holds nobody off",
+        "unique keys do not deduplicate",
         (
             (
                 "tq/statemachine/tasks/submit.py",
@@ -290,7 +289,7 @@ MUTANTS = (
     ),
     Mutant(
         "content-unchecked",
-        "any task under a taken id is a duplicate",
+        "any submission with an existing ID counts as a duplicate",
         (
             (
                 "tq/statemachine/tasks/submit.py",
@@ -301,7 +300,7 @@ MUTANTS = (
     ),
     Mutant(
         "old-reads",
-        "a read answers what it answered some hundred reads ago",
+        "reads return stale cached results",
         (
             (
                 "tq/broker/handlers/reads.py",
@@ -319,7 +318,7 @@ MUTANTS = (
     ),
     Mutant(
         "worker-runs-twice",
-        "the worker starts one in a hundred grants twice",
+        "the worker runs one in a hundred grants twice",
         (
             (
                 "tq/worker/attempts/tracker.py",
@@ -335,7 +334,7 @@ MUTANTS = (
     ),
     Mutant(
         "each-node-draws",
-        "each node draws the jitter of a retry for itself",
+        "each node draws its own retry jitter",
         (
             (
                 "tq/statemachine/attempts/report.py",
@@ -349,7 +348,7 @@ MUTANTS = (
     ),
     Mutant(
         "read-behind",
-        "a node answers reads before it has applied what the client has seen",
+        "a node serves reads before applying what the client has seen",
         (
             (
                 "tq/broker/replica/replica.py",
@@ -361,7 +360,7 @@ MUTANTS = (
     ),
     Mutant(
         "second-answer",
-        "who answers a promise that has another answer is told that his counts",
+        "a second value for a promise is acknowledged",
         (
             (
                 "tq/statemachine/durable/promises.py",
@@ -372,7 +371,7 @@ MUTANTS = (
     ),
     Mutant(
         "first-undone-first",
-        "what a function did is undone in the order in which it was done",
+        "compensations run in step order",
         (("tq/statemachine/durable/step_log.py", "_PAGE_ROWS, is_reversed=True\n    )", "_PAGE_ROWS)"),),
     ),
 )
@@ -387,12 +386,12 @@ def run(folder: Path, seconds: float, nodes: int) -> tuple[int, str]:
     argv = [sys.executable, "-m", "tests.tools.torture", "--minutes", str(seconds / 60), "--seed", str(SEED)]
     argv += ["--nodes", str(nodes)]
     environ = {**os.environ, "PYTHONPATH": str(folder), "TMPDIR": str(folder), "TQ_TORTURE_DRAIN_SECONDS": "60"}
-    done = subprocess.run(argv, cwd=folder, env=environ, capture_output=True, text=True, check=False)
-    return done.returncode, done.stdout + done.stderr
+    process = subprocess.run(argv, cwd=folder, env=environ, capture_output=True, text=True, check=False)
+    return process.returncode, process.stdout + process.stderr
 
 
-def found_by(output: str) -> str:
-    """In a few words, what told that the copy is broken."""
+def describe_failure(output: str) -> str:
+    """Return a short description of how the run detected the mutation."""
     breaches = re.search(r"^breaches: (.*)$", output, re.MULTILINE)
     if breaches:
         return f"the checker: {breaches[1]}"
@@ -404,15 +403,15 @@ def found_by(output: str) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tools.torture.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", help="only these; none: the source as it is")
-    parser.add_argument("--seconds", type=float, default=20.0, help="of each run, without its drain")
+    parser.add_argument("names", nargs="*", help="the mutations to run; `none` is the unchanged source")
+    parser.add_argument("--seconds", type=float, default=20.0, help="the duration of each run, excluding the drain")
     options = parser.parse_args()
     unknown = set(options.names) - {"none"} - {mutant.name for mutant in MUTANTS}
     if unknown:
         parser.error(f"no such mutant: {', '.join(sorted(unknown))}")
     missed = 0
-    whole = [Mutant("none", "the source as it is must pass", (), nodes) for nodes in (1, 3)]
-    for mutant in (*whole, *MUTANTS):
+    baselines = [Mutant("none", "the unchanged source must pass", (), nodes) for nodes in (1, 3)]
+    for mutant in (*baselines, *MUTANTS):
         if options.names and mutant.name not in options.names:
             continue
         with tempfile.TemporaryDirectory(prefix="tq-mutant-") as name:
@@ -420,13 +419,15 @@ def main() -> int:
             copy_of_source(folder)
             plant(folder, mutant.name, mutant.edits)
             code, output = run(folder, options.seconds, mutant.nodes)
-            is_right = (code == 0) == (not mutant.edits)
-            missed += not is_right
-            said = "passed" if code == 0 else found_by(output)
-            print(f"{'ok    ' if is_right else 'WRONG '} {mutant.name}: {mutant.what}\n         {said}", flush=True)
+            is_expected = (code == 0) == (not mutant.edits)
+            missed += not is_expected
+            summary = "passed" if code == 0 else describe_failure(output)
+            print(
+                f"{'ok    ' if is_expected else 'WRONG '} {mutant.name}: {mutant.what}\n         {summary}", flush=True
+            )
             if code != 0 and not mutant.edits:
                 print(output)
-    print("each was found" if not missed else f"{missed} were not told apart")
+    print("every mutation was caught" if not missed else f"{missed} runs had the wrong outcome")
     return int(missed > 0)
 
 

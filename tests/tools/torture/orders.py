@@ -1,7 +1,6 @@
-"""Functions that remember: an order pays, asks, books, sleeps, waits for its delivery, and fails if that is its plan.
+"""A durable order task that charges, awaits approval, books, sleeps, awaits delivery, and fails if planned.
 
-The same program runs on both event loops, in threads and in child processes. What it does to the world stands in the
-ledger, which is not tq's.
+It runs on trio, on asyncio, in threads and in child processes. Its effects are recorded in a ledger outside tq.
 """
 
 from __future__ import annotations
@@ -23,8 +22,9 @@ FAILS_OF_10: Final = 1
 RETRY: Final = Retry(max_attempts=50, backoff_base=0.1, cap=0.5)
 
 LEDGER = Ledger(Path(os.environ["TQ_TORTURE_HISTORY"]))
-DRAW = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
-side_channel.SUSPEND_AFTER_MS = DRAW.choice((0, 100, 1_000))  # so that most waits end in another run than they began in
+RNG = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
+# Short delays make most waits suspend the task and finish in a later run.
+side_channel.SUSPEND_AFTER_MS = RNG.choice((0, 100, 1_000))
 
 app = App()
 allowed = app.promise("allowed", str, queue=ANSWERS)
@@ -32,14 +32,14 @@ delivered = app.promise("delivered", str, queue=ANSWERS)
 
 
 class Busy(Exception):
-    """The service that a step needs cannot help just now."""
+    """A transient failure of the service that a step calls."""
 
 
 def ran(name: str, order: str, **more: str) -> str:
-    """Written first, then it may fail. Returns the step's id."""
+    """Record that a step ran, and then fail at random. Returns the step's ID."""
     ctx = current()
     LEDGER.write("ran", step=name, order=order, fence=ctx.fence, key=ctx.step_id, **more)
-    if DRAW.randrange(10) < FAILS_OF_10:
+    if RNG.randrange(10) < FAILS_OF_10:
         raise Busy(name)
     return ctx.step_id
 
@@ -71,7 +71,7 @@ async def pack(part: int) -> int:
 
 @step
 async def draw(order: str) -> str:
-    token = f"{DRAW.getrandbits(64):x}"
+    token = f"{RNG.getrandbits(64):x}"
     ran("draw", order)
     return token
 
@@ -94,10 +94,10 @@ async def wrap(order: str, part: int) -> int:
 async def sell(order: str, plan: str) -> list[str]:
     token = await draw(order)
     receipt = await charge(order)
-    said: list[str] = []
+    approval: list[str] = []
 
     async def ask() -> None:
-        said.append(await allowed.task(order))
+        approval.append(await allowed.task(order))
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(ask)
@@ -113,7 +113,7 @@ async def sell(order: str, plan: str) -> list[str]:
     await send(order, token)
     if plan == LOST:
         raise Fatal("it came back")
-    return [token, receipt, *said, signature]
+    return [token, receipt, *approval, signature]
 
 
 # ---- in threads and child processes --------------------------------------------------------------------
@@ -121,7 +121,7 @@ async def sell(order: str, plan: str) -> list[str]:
 
 @step
 def draw_here(order: str) -> str:
-    token = f"{DRAW.getrandbits(64):x}"
+    token = f"{RNG.getrandbits(64):x}"
     ran("draw", order)
     return token
 
@@ -139,7 +139,7 @@ def send_here(order: str, token: str) -> None:
 def sell_here(order: str, plan: str) -> list[str]:
     token = draw_here(order)
     receipt = charge_here(order)
-    said = allowed.task(order).result()
+    approval = allowed.task(order).result()
     book.options(undo=unbook).task(order, plan).result()
     assert group(pack.task(part) for part in range(3)).result() == [0, 1, 2]
     sleep(SLEEP_SECONDS)
@@ -150,7 +150,7 @@ def sell_here(order: str, plan: str) -> list[str]:
     send_here(order, token)
     if plan == LOST:
         raise Fatal("it came back")
-    return [token, receipt, said, signature]
+    return [token, receipt, approval, signature]
 
 
 SELLERS: Final[tuple[Any, ...]] = (

@@ -1,5 +1,7 @@
-"""Writes one process's part of a history (tq/sim/checkers/history_records.py): a line per
-write, so a kill tears at most the last."""
+"""Writes one process's part of a history, in the format of tq/sim/checkers/history_records.py.
+
+Each line is a single write, so a kill can truncate only the last line.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from typing import Any
 
 
 class Recorder:
-    """Safe to use from several threads. ``by`` names the writer, unique over the whole run."""
+    """A thread-safe history writer. ``by`` names the writer and is unique within the run."""
 
     def __init__(self, folder: Path, by: str) -> None:
         self.by = by
@@ -21,7 +23,7 @@ class Recorder:
         self._op = 0
 
     def call(self, verb: str, *, by: str | None = None, **fields: Any) -> tuple[str, int]:
-        """Written before the request leaves; give the answer to ``answered``."""
+        """Record a request before it is sent. Pass the returned key to ``answered``."""
         with self._lock:
             self._op += 1
             key = (by or self.by, self._op)

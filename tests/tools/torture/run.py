@@ -1,12 +1,12 @@
-"""The torture run: rounds of full speed and faults, each ended by a drain, a reading of all ends and the checker.
+"""The torture run: rounds of full load and injected faults, each followed by a drain and a history check.
 
-    round: clients ──submit──▶ brokers ◀──claim, report── rough workers and ``tq worker`` processes
-                 faults (chaos.py): kill -9 and SIGSTOP of brokers and workers, cuts between brokers, on the same data
-    drain: clients end, faults end, all processes run until every task has ended
-    check: ends are read, histories joined, tq/sim/checkers/history.py judges; no call took longer than it may
-    end:   all brokers are stopped, and the states of several nodes are equal
+    round: Clients submit tasks, and both ``tq worker`` and misbehaving workers run them. Meanwhile, brokers and
+           workers are killed, paused and partitioned (see chaos.py).
+    drain: Clients and faults stop, and the other processes run until every task has finished.
+    check: The final states and merged histories go to tq/sim/checkers/history.py. No call may exceed its timeout.
+    end:   All brokers stop, and their states must be identical.
 
-Rounds keep the memory of the checker bounded in long runs and find a breach soon.
+Rounds limit the checker's memory use in long runs, and report a violation early.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.group import Group
 from tests.tools.torture.ledger import Ledger
 from tests.tools.torture.recorder import Recorder
-from tests.tools.torture.torment import Torment
+from tests.tools.torture.torment import FaultInjector
 from tests.tools.torture.work import ORDERS, QUEUES, STOP
 from tq import Client
 from tq.bench.processes import Process, Sandbox
@@ -48,7 +48,7 @@ FAULT_SECONDS = 1.5
 
 @attrs.define
 class Report:
-    """What a run did, for the summary."""
+    """The statistics of a run, for its summary."""
 
     rounds: int = 0
     tasks: int = 0
@@ -61,7 +61,7 @@ class Report:
     crashes: int = 0
     fence_floor: int = 0
     call_seconds_max: float = 0.0
-    call_seconds_max_all: float = 0.0  # of those who know all nodes
+    call_seconds_max_all: float = 0.0  # only of processes that have all addresses
     healed_seconds_max: float = 0.0
     snapshots: int = 0
     state: str = ""
@@ -92,8 +92,8 @@ class Report:
         yield "answers: " + ", ".join(f"{name} {count}" for name, count in sorted(self.answers.items()))
         yield f"crashes counted by the broker: {self.crashes} · highest fence {self.fence_floor}"
         yield (
-            f"longest call {self.call_seconds_max:.1f} s, of who knows all nodes {self.call_seconds_max_all:.1f} s · "
-            f"served again {self.healed_seconds_max:.1f} s after the faults"
+            f"longest call {self.call_seconds_max:.1f} s, with all addresses configured {self.call_seconds_max_all:.1f} s · "
+            f"recovered {self.healed_seconds_max:.1f} s after the faults"
         )
         if self.state:
             yield f"{self.state} · {self.snapshots} snapshots installed"
@@ -107,32 +107,34 @@ def torture(
     ground: Sandbox,
     seconds: float,
     seed: int,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     nodes: int = 1,
     profile: str = "fast",
     *,
     on_hosts: bool = False,
 ) -> Report:
-    """Run rounds until ``seconds`` are over. Raises TortureFailed, ProcessFailed; breaches are in the report."""
+    """Run rounds for ``seconds`` and return a report with any violations. Raises ``TortureFailed`` or
+    ``ProcessFailed``.
+    """
     report = Report()
     with Group(ground, nodes, profile, on_hosts=on_hosts) as group:
         group.start()
-        end = time.monotonic() + seconds
-        while not report.breaches and (report.rounds == 0 or time.monotonic() < end - 5):
-            left = max(5.0, end - time.monotonic())
-            length = min(left * 0.6 if left < ROUND_SECONDS_MAX else ROUND_SECONDS_MAX, ROUND_SECONDS_MAX)
-            round_ = _Round(ground, group, report, length, seed + report.rounds, say)
+        deadline = time.monotonic() + seconds
+        while not report.breaches and (report.rounds == 0 or time.monotonic() < deadline - 5):
+            remaining_s = max(5.0, deadline - time.monotonic())
+            length = min(remaining_s * 0.6 if remaining_s < ROUND_SECONDS_MAX else ROUND_SECONDS_MAX, ROUND_SECONDS_MAX)
+            round_ = _Round(ground, group, report, length, seed + report.rounds, log)
             history = round_.run()
             report.add(history)
             report.breaches = check(history, drained=True, fence_floor=report.fence_floor)
             report.breaches += [*round_.orders, *round_.hung()]
             report.fence_floor = max(report.fence_floor, highest_fence(history))
-            say(f"round {report.rounds}: {len(history.finals)} tasks, {len(report.breaches)} breaches")
-        index, digests = group.stop_and_compare(say)
+            log(f"round {report.rounds}: {len(history.finals)} tasks, {len(report.breaches)} breaches")
+        index, digests = group.stop_and_compare(log)
         report.snapshots = group.snapshots()
         if len(digests) > 1:
-            told = ", ".join(digest.hex()[:16] for digest in digests)
-            report.breaches.append(Violation("state", f"index {index}", f"the nodes have {told}"))
+            hex_digests = ", ".join(digest.hex()[:16] for digest in digests)
+            report.breaches.append(Violation("state", f"index {index}", f"the nodes have {hex_digests}"))
         elif nodes > 1:
             report.state = f"{nodes} nodes with one state at index {index}: {digests.pop().hex()[:16]}"
     return report
@@ -140,44 +142,44 @@ def torture(
 
 class _Round:
     def __init__(
-        self, ground: Sandbox, group: Group, report: Report, seconds: float, seed: int, say: Callable[[str], None]
+        self, ground: Sandbox, group: Group, report: Report, seconds: float, seed: int, log: Callable[[str], None]
     ) -> None:
         self._ground = ground
         self._group = group
         self._report = report
         self._seconds = seconds
         self._seed = seed
-        self._say = say
+        self._log = log
         self._name = f"r{report.rounds}"
         self._folder = ground.folder / f"{self._name}-history"
         self._folder.mkdir()
         self._environ = {"TQ_TORTURE_HISTORY": str(self._folder), "TQ_TORTURE_SEED": str(seed)}
         self._answers = Answers(Ledger(self._folder), f"{self._name}-drain")
-        self.orders: list[Violation] = []  # what is wrong with them
+        self.orders: list[Violation] = []  # the violations in the ledger
 
     def run(self) -> History:
         workers = {process.name: process for process in self._workers()}
         clients = {process.name: process for process in self._clients()}
         with Client(self._group.addresses, reach=2.0) as client:
             self._begin(client, workers, clients)
-            self._torment(workers, clients)
+            self._inject_faults(workers, clients)
             self._report.healed_seconds_max = max(self._report.healed_seconds_max, self._group.healed())
             (self._folder / STOP).touch()
             for process in clients.values():
                 code = process.wait(60)
                 if code != 0:
-                    raise TortureFailed(f"{process.name} ended with {code}\n{process.tail()}")
+                    raise TortureFailed(f"{process.name} exited with status {code}\n{process.tail()}")
             self._drain(client, workers)
             for process in workers.values():
-                # A rough one may be so young that it does not know the signal yet.
+                # A misbehaving worker may not have installed its signal handler yet.
                 if process.stop(60) not in (0, -signal.SIGTERM if "rough" in process.name else 0):
-                    raise TortureFailed(f"{process.name} ended with {process.exit_code}\n{process.tail()}")
+                    raise TortureFailed(f"{process.name} exited with status {process.exit_code}\n{process.tail()}")
             ids = sorted({submit.id for submit in self._history().submits})
             read_ends(client, Recorder(self._folder, f"{self._name}-ends"), ids)
-            self._judge_orders(client)
+            self._check_orders(client)
             return self._history()
 
-    def _judge_orders(self, client: Client) -> None:
+    def _check_orders(self, client: Client) -> None:
         lines = ledger.read(self._folder)
         ends = read_orders(client, [line["id"] for line in lines if line["what"] == "ordered"])
         self._report.orders.update(end.state for end in ends.values())
@@ -185,29 +187,29 @@ class _Round:
         self.orders = list(ledger.check(lines, ends))
 
     def _begin(self, client: Client, workers: dict[str, Process], clients: dict[str, Process]) -> None:
-        """Start all, and go on when all of them do something."""
+        """Start all processes and wait until each is active."""
         for process in (*workers.values(), *clients.values()):
             if self._group.hosts is not None:
                 self._group.hosts.place(process)
             process.start()
-        end = time.monotonic() + BEGIN_SECONDS_MAX
+        deadline = time.monotonic() + BEGIN_SECONDS_MAX
         while True:
-            self._all_live(workers)
-            names = self._workers_known(client)
-            idle = [name for name in workers if not any(known.startswith(name) for known in names)]
+            self._check_all_alive(workers)
+            names = self._registered_workers(client)
+            idle = [name for name in workers if not any(registered.startswith(name) for registered in names)]
             idle += [name for name in clients if not any(self._folder.glob(f"{name}-*.jsonl"))]
             if not idle:
                 return
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 tails = "\n".join(process.tail(10) for process in self._ground.processes if process.name in idle)
-                raise TortureFailed(f"{idle} did not begin in {BEGIN_SECONDS_MAX:g} s\n{tails}")
+                raise TortureFailed(f"{idle} did not start within {BEGIN_SECONDS_MAX:g} s\n{tails}")
             time.sleep(0.1)
 
     def _workers(self) -> list[Process]:
         started = []
         for number in range(2):
             started.append(self._worker("handlers", f"{self._name}-worker-{number}", number, QUEUES, 8))
-            # Of their own, since each child process of a worker imports all that it serves.
+            # Orders get separate workers, because each child process imports everything that its worker serves.
             started.append(self._worker("orders", f"{self._name}-seller-{number}", number, [ORDERS], 4))
             started.append(self._python("worker", f"{self._name}-rough-{number}", number))
         return started
@@ -235,23 +237,23 @@ class _Round:
         argv += ["--history", str(self._folder), "--by", name, "--seed", str(self._seed * 1_000 + number), *more]
         return self._ground.process(name, argv, path=[ROOT], environ=self._environ)
 
-    def _torment(self, workers: dict[str, Process], clients: dict[str, Process]) -> None:
-        """Every process runs again at the end."""
-        names = [list(found) for found in (self._group.by_name, workers, clients)]
+    def _inject_faults(self, workers: dict[str, Process], clients: dict[str, Process]) -> None:
+        """Inject the round's faults. All processes are running again when this returns."""
+        names = [list(processes) for processes in (self._group.by_name, workers, clients)]
         has_machines, has_hosts = bool(self._group.machines), self._group.hosts is not None
         plan = chaos.plan(
             self._seed, self._seconds, *names, FAULT_SECONDS, has_machines=has_machines, has_hosts=has_hosts
         )
-        draw = random.Random(self._seed)
-        Torment(self._group, workers, clients, self._report.faults, self._say, draw).run(plan, self._seconds)
+        rng = random.Random(self._seed)
+        FaultInjector(self._group, workers, clients, self._report.faults, self._log, rng).run(plan, self._seconds)
 
     def hung(self) -> list[Violation]:
-        """Calls that took longer than they may."""
+        """Return a violation for each call that exceeded its timeout."""
         breaches = []
         for path in sorted(self._folder.glob("*.jsonl")):
             if "-client-" in path.name or "-rough-" in path.name:
-                found, longest = hangs.find(path.stem, path.read_text("utf-8", "replace").splitlines())
-                breaches += found
+                violations, longest = hangs.find(path.stem, path.read_text("utf-8", "replace").splitlines())
+                breaches += violations
                 report = self._report
                 report.call_seconds_max = max(report.call_seconds_max, longest)
                 if "-client-0-" in path.name or "-rough-0-" in path.name:
@@ -259,61 +261,63 @@ class _Round:
         return breaches
 
     def _drain(self, client: Client, workers: dict[str, Process]) -> None:
-        """Until no task lives, and each ``tq worker`` has registered, so that it knows what SIGTERM means."""
+        """Wait until all tasks have finished and each ``tq worker`` has registered, so that it handles SIGTERM."""
         self._resume(client)
         names = {process.name for process in workers.values() if "rough" not in process.name}
-        end = time.monotonic() + DRAIN_SECONDS_MAX
-        while (left := self._left(client, names)) != "":
-            if time.monotonic() > end:
+        deadline = time.monotonic() + DRAIN_SECONDS_MAX
+        while (left := self._describe_remaining(client, names)) != "":
+            if time.monotonic() > deadline:
                 tails = "\n".join(broker.tail() for broker in self._group.brokers)
                 raise TortureFailed(f"not drained in {DRAIN_SECONDS_MAX:g} s: {left}\n{tails}")
-            self._all_live(workers)
+            self._check_all_alive(workers)
             time.sleep(0.2)
 
-    def _all_live(self, workers: dict[str, Process]) -> None:
+    def _check_all_alive(self, workers: dict[str, Process]) -> None:
         for process in (*self._group.brokers, *workers.values()):
             if not process.alive:
-                raise TortureFailed(f"{process.name} ended by itself with {process.exit_code}\n{process.tail()}")
+                raise TortureFailed(
+                    f"{process.name} exited unexpectedly with status {process.exit_code}\n{process.tail()}"
+                )
 
-    def _workers_known(self, client: Client) -> list[str]:
+    def _registered_workers(self, client: Client) -> list[str]:
         try:
             return [worker.name for worker in client.workers()]
         except TqError as error:
-            self._say(f"  beginning: {error}")
+            self._log(f"  beginning: {error}")
             return []
 
-    def _left(self, client: Client, names: set[str]) -> str:
-        """What must still happen; empty when all is done."""
+    def _describe_remaining(self, client: Client, names: set[str]) -> str:
+        """Describe what the drain is still waiting for, or return an empty string."""
         try:
             for promise in self._answers.open(client, LISTED_MAX):
                 self._answers.give(client, promise)
             missing = names - {worker.name for worker in client.workers()}
-            queues = client.queues()  # one look, so no task can move behind it
+            queues = client.queues()  # One snapshot, so that a task changing state is not missed.
             live = sum(queue.waiting + queue.scheduled + queue.pending_total + queue.running for queue in queues)
             live = live or self._retry_orders(client)
         except TqError as error:
             return str(error)
-        return f"{live} tasks live; not registered: {sorted(missing)}" if missing or live else ""
+        return f"{live} tasks unfinished; not registered: {sorted(missing)}" if missing or live else ""
 
     def _retry_orders(self, client: Client) -> int:
-        """Those whose attempts are used up; how many there were."""
+        """Retry the orders that ran out of attempts, and return how many there were."""
         retried = 0
         for task in client.list(queue=ORDERS, state="dead", limit=LISTED_MAX).tasks:
             if task.reason == "attempts":
                 try:
                     client.retry(task.id)
                 except InvalidState:
-                    continue  # somebody has cancelled it: it is undone
+                    continue  # A client has cancelled it, so it is being compensated.
                 retried += 1
         return retried
 
     def _resume(self, client: Client) -> None:
-        """Nobody pauses queues any more. It stands in the history, too."""
+        """Resume all queues and record that in the history."""
         recorder = Recorder(self._folder, f"{self._name}-drain")
-        end = time.monotonic() + DRAIN_SECONDS_MAX
+        deadline = time.monotonic() + DRAIN_SECONDS_MAX
         for queue in QUEUES:
             key = recorder.call("queue", queue=queue, paused=False)
-            client.resume(queue, timeout=max(0.0, end - time.monotonic()))
+            client.resume(queue, timeout=max(0.0, deadline - time.monotonic()))
             recorder.answered(key, index=client.last_index)
 
     def _history(self) -> History:
@@ -322,7 +326,7 @@ class _Round:
 
 
 def main(seconds: float, seed: int | None, nodes: int = 1, profile: str = "fast", *, on_hosts: bool = False) -> int:
-    """Print what is done and found; 1 when the contract was broken or the run failed. Logs are kept then."""
+    """Run and print a summary. On a violation or a failure, keep the logs and return 1 or raise."""
     chosen = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     print(f"torture: {nodes} {'node' if nodes == 1 else 'nodes'}, {seconds:g} s, seed {chosen}", flush=True)
     with Sandbox("tq-torture-") as ground:

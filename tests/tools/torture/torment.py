@@ -1,7 +1,7 @@
-"""Does the faults of a plan when their time has come, and undoes them. They overlap, as faults do.
+"""Injects the faults of a schedule at their times and undoes them later. Faults can overlap.
 
-Of several nodes no more than a minority is down, stopped or cut off at a time, unless all die at once: what is tried is
-that the cluster goes on, not that it waits. At the end everything runs again and every way is open.
+At most a minority of the nodes is affected at a time, except when all are killed together, because the run tests that
+the cluster stays available. At the end, all processes are running and all links work.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ STOPPED_SECONDS_MAX = 5.0
 GRACE_SECONDS_MAX = 5.0
 
 
-class Torment:
+class FaultInjector:
     def __init__(
         self,
         group: Group,
         workers: Mapping[str, Process],
         clients: Mapping[str, Process],
         faults: Counter[str],
-        say: Callable[[str], None],
-        draw: random.Random,
+        log: Callable[[str], None],
+        rng: random.Random,
     ) -> None:
         self._group = group
         self._processes: dict[str, Process] = {**group.by_name, **workers, **clients}
         self._workers = workers
         self._clients = clients
         self._faults = faults
-        self._say = say
-        self._draw = draw
+        self._log = log
+        self._rng = rng
         self._busy: set[str] = set()
         self._ends: list[tuple[float, int, str, Callable[[], None]]] = []  # (when, order, target, undo)
         self._order = itertools.count()
@@ -59,7 +59,7 @@ class Torment:
             self._check_alive(process)
 
     def _until(self, when: float) -> None:
-        """Let time pass, and undo what is due until then."""
+        """Sleep until ``when``, undoing the faults that expire meanwhile."""
         while self._ends and self._ends[0][0] <= when:
             due, _order, target, undo = heapq.heappop(self._ends)
             time.sleep(max(0.0, due - time.monotonic()))
@@ -68,14 +68,14 @@ class Torment:
         time.sleep(max(0.0, when - time.monotonic()))
 
     def _targets(self, fault: Fault) -> list[str]:
-        """Whom it hits: nobody, if that one suffers already or too many nodes do."""
+        """Return the processes to hit. The list is empty if the target, or too many nodes, already have a fault."""
         nodes = list(self._group.by_name)
         idle = [name for name in nodes if name not in self._busy]
         if fault.target == ALL:
             return idle if len(idle) == len(nodes) else []
         target: str | None = fault.target
         if target == LEADER:
-            target = self._group.leader(idle) or (self._draw.choice(idle) if idle else None)
+            target = self._group.leader(idle) or (self._rng.choice(idle) if idle else None)
         if target is None or target in self._busy:
             return []
         minority = max(1, (len(nodes) - 1) // 2)
@@ -89,14 +89,14 @@ class Torment:
         kind = "client" if target in self._clients else "worker" if target in self._workers else "broker"
         if fault.target in (LEADER, ALL):
             kind = fault.target
-        self._say(f"  {time.monotonic() - begun:5.1f} s {fault.action} {target} ({fault.seconds:g} s) {kind}")
+        self._log(f"  {time.monotonic() - begun:5.1f} s {fault.action} {target} ({fault.seconds:g} s) {kind}")
         self._faults[f"{fault.action} {kind}"] += 1
         undo = self._do(fault.action, process)
         self._busy.add(target)
         heapq.heappush(self._ends, (time.monotonic() + fault.seconds, next(self._order), target, undo))
 
     def _do(self, action: str, process: Process) -> Callable[[], None]:
-        """Returns how to undo it."""
+        """Inject a fault, and return a function that undoes it."""
         if action == "kill":
             process.kill()
             return process.start
@@ -104,7 +104,7 @@ class Torment:
             if process.name not in self._group.by_name:
                 process.terminate()
                 return lambda: self._replace(process)
-            # One that has just been started does not know the signal yet.
+            # A broker that has just started has not installed its signal handler yet.
             codes = (0,) if self._group.by_name[process.name].is_ready() else (0, -signal.SIGTERM)
             process.terminate()
             return lambda: self._start_again(process, codes)
@@ -112,20 +112,20 @@ class Torment:
             process.pause()
             return process.resume
         if action in MACHINE_ACTIONS:
-            return self._spoil(action, process)
-        assert self._group.links is not None, "a node alone has no links"
-        return self._group.links.spoil(action, process.name, self._draw)
+            return self._inject_machine_fault(action, process)
+        assert self._group.links is not None, "a single node has no links"
+        return self._group.links.inject(action, process.name, self._rng)
 
-    def _spoil(self, action: str, process: Process) -> Callable[[], None]:
-        """A full disk stops the node: it is started again when there is room."""
+    def _inject_machine_fault(self, action: str, process: Process) -> Callable[[], None]:
+        """Inject a machine fault. If a full disk stops the node, undoing the fault restarts it."""
         machine = self._group.machines[process.name]
         match action:
             case "skew":
-                machine.wall_offset_ms = self._draw.choice(SKEW_MS)
+                machine.wall_offset_ms = self._rng.choice(SKEW_MS)
             case "fill":
                 machine.is_full = True
             case "grind":
-                machine.sync_ms = self._draw.choice(GRIND_MS)
+                machine.sync_ms = self._rng.choice(GRIND_MS)
 
         def undo() -> None:
             machine.repair()
@@ -135,16 +135,16 @@ class Torment:
         return undo
 
     def _has_stopped(self, broker: Broker) -> bool:
-        """Whether its disk has ended it; that may take a moment, in which it serves nobody."""
-        end = time.monotonic() + STOPPED_SECONDS_MAX
-        while broker.alive and not broker.is_ready() and time.monotonic() < end:
+        """Return whether a full disk made the broker exit. Wait briefly while it is neither ready nor exited."""
+        deadline = time.monotonic() + STOPPED_SECONDS_MAX
+        while broker.alive and not broker.is_ready() and time.monotonic() < deadline:
             pause_while_alive(broker)
         return not broker.alive
 
     def _replace(self, process: Process) -> None:
-        """A worker, as a deploy does it: who does not end in time is killed, since its broker may be away."""
-        end = time.monotonic() + GRACE_SECONDS_MAX
-        while process.alive and time.monotonic() < end:
+        """Restart a worker as a deployment does. Kill it after the grace period, because its broker may be down."""
+        deadline = time.monotonic() + GRACE_SECONDS_MAX
+        while process.alive and time.monotonic() < deadline:
             pause_while_alive(process)
         process.kill()
         if process.exit_code not in (0, -signal.SIGTERM, -signal.SIGKILL):
@@ -158,4 +158,4 @@ class Torment:
 
     def _check_alive(self, process: Process) -> None:
         if not process.alive:
-            raise TortureFailed(f"{process.name} ended by itself with {process.exit_code}\n{process.tail()}")
+            raise TortureFailed(f"{process.name} exited unexpectedly with status {process.exit_code}\n{process.tail()}")

@@ -1,4 +1,4 @@
-"""The tasks of the torture run: what a client asks for and what a worker shall do with it, decided by the payload."""
+"""The tasks of the torture run. Each payload specifies how the worker must handle the task."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import attrs
 TYPES = ("work", "toil", "forge")
 TYPE_WEIGHTS = (10, 10, 1)
 STOP = "stop"
-"""A file in the folder of the history: clients end when it is there."""
+"""The file in the history directory that makes the clients exit."""
 QUEUES = ("left", "right")
 ORDERS, ANSWERS = "orders", "answers"  # queues of orders.py
 PRIORITIES = (50, 150, 220)
@@ -20,7 +20,8 @@ PLANS = ("ok", "fail-once", "fail", "fatal", "slow", "release-once", "snooze-onc
 WEIGHTS = (79, 5, 1, 1, 4, 3, 2, 3, 2)
 ATTEMPTS_MAX = 4
 RETRY_MS = 100
-HOLD_SECONDS = 1.4  # so long the second holder of a "stale" task has it: the first one reports meanwhile
+# The second holder of a "stale" task keeps it this long, so that the first holder reports meanwhile.
+HOLD_SECONDS = 1.4
 
 
 DELAY_MS = 1_000
@@ -43,45 +44,45 @@ class Work:
     unique: str | None = None
 
     def row(self) -> list[object]:
-        """As a submit record of the history has it."""
-        more = {"delay_ms": self.delay_ms, "expires": self.expires, "deadline": self.deadline}
-        more |= {"key": self.key, "unique": self.unique}
+        """Return the task as a row of a submit record in the history."""
+        options = {"delay_ms": self.delay_ms, "expires": self.expires, "deadline": self.deadline}
+        options |= {"key": self.key, "unique": self.unique}
         content = self.payload.decode()
         if len(content) > CONTENT_CHARS_MAX:
             content = hashlib.sha256(self.payload).hexdigest()
         is_timed = bool(self.delay_ms)
-        given = {name: value for name, value in more.items() if value}
-        return [self.id.hex(), content, self.type, self.queue, self.priority, is_timed, given]
+        set_options = {name: value for name, value in options.items() if value}
+        return [self.id.hex(), content, self.type, self.queue, self.priority, is_timed, set_options]
 
 
-def draw_work(draw: random.Random, by: str, number: int) -> Work:
-    """Most tasks are plain; one in ten has a time limit, a delay or a key, and a few are large."""
-    plan = draw.choices(PLANS, WEIGHTS)[0]
-    pad = "x" * draw.choices((0, 100, 2_000, 200_000), (50, 25, 25, 0.2))[0]
+def draw_work(rng: random.Random, by: str, number: int) -> Work:
+    """Return a random task. One in ten has a time limit, a delay or a key, and a few are large."""
+    plan = rng.choices(PLANS, WEIGHTS)[0]
+    pad = "x" * rng.choices((0, 100, 2_000, 200_000), (50, 25, 25, 0.2))[0]
     payload = json.dumps({"by": by, "n": number, "plan": plan, "pad": pad}).encode()
-    kind = draw.choices(("plain", "delay", "expires", "deadline", "key", "unique"), (90, 4, 1, 1, 2, 2))[0]
+    kind = rng.choices(("plain", "delay", "expires", "deadline", "key", "unique"), (90, 4, 1, 1, 2, 2))[0]
     return Work(
-        new_id(draw),
-        draw.choices(TYPES, TYPE_WEIGHTS)[0],
-        draw.choice(QUEUES),
-        draw.choice(PRIORITIES),
+        new_id(rng),
+        rng.choices(TYPES, TYPE_WEIGHTS)[0],
+        rng.choice(QUEUES),
+        rng.choice(PRIORITIES),
         payload,
         delay_ms=DELAY_MS if kind == "delay" else 0,
         expires=kind == "expires",
         deadline=kind == "deadline",
         key=f"{by}/{number}" if kind == "key" else None,
-        unique=f"unique-{draw.randrange(5)}" if kind == "unique" else None,
+        unique=f"unique-{rng.randrange(5)}" if kind == "unique" else None,
     )
 
 
-def new_id(draw: random.Random) -> bytes:
-    """A UUIDv7: 48 bits of time, then chance."""
-    value = (time.time_ns() // 1_000_000) << 80 | draw.getrandbits(80)
+def new_id(rng: random.Random) -> bytes:
+    """Return a UUIDv7: a 48-bit timestamp followed by random bits."""
+    value = (time.time_ns() // 1_000_000) << 80 | rng.getrandbits(80)
     value = value & ~(0xF << 76) | 7 << 76
     value = value & ~(3 << 62) | 2 << 62
     return value.to_bytes(16, "big")
 
 
 def body_of(id: bytes, fence: int) -> str:
-    """The result an attempt reports: it names its fence, so the end tells who made it."""
+    """Return an attempt's result. It contains the fencing token, which identifies the attempt."""
     return f"{id.hex()}:{fence}"

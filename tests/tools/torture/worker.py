@@ -1,7 +1,7 @@
-"""One worker process of the low-level verbs: it knows when its claims left, and it misbehaves on purpose.
+"""A deliberately misbehaving worker that uses the low-level session API and records its claims.
 
-It sits on tasks past their lease and reports then, gives tasks back, abandons sessions with what they hold,
-and claims with many free slots. The well-behaved half of the workers is ``tq worker tests.tools.torture.handlers``.
+It reports after its leases have expired, releases tasks, abandons sessions with tasks in them, and claims large
+batches. The well-behaved workers are ``tq worker tests.tools.torture.handlers``.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from tq.errors import SessionLost, StaleFence, TqError
 LEASE_SECONDS = 2.0
 
 
-class Rough:
-    def __init__(self, client: Client, recorder: Recorder, draw: random.Random) -> None:
+class MisbehavingWorker:
+    def __init__(self, client: Client, recorder: Recorder, rng: random.Random) -> None:
         self.stopping = False
         self._client = client
         self._recorder = recorder
-        self._draw = draw
+        self._rng = rng
         self._session: Any = None
         self._by = recorder.by
         self._sessions = 0
@@ -44,7 +44,7 @@ class Rough:
             except SessionLost:
                 self._session = None
             except TqError:
-                pass  # the broker is away; the client itself waits between its tries
+                pass  # The broker is unavailable. The client already backs off between attempts.
         if self._session is not None:
             self._session.close()
 
@@ -56,18 +56,18 @@ class Rough:
         tasks = self._claim()
         if not tasks:
             return
-        if self._draw.random() < 0.01:
-            self._session = None  # abandoned with all it holds: a crash of each
+        if self._rng.random() < 0.01:
+            self._session = None  # Abandon the session, which counts as a crash of each task that it holds.
             return
         now, held, late = [], [], []
         for task in tasks:
-            verb = self._verb(task)
-            if verb == "late":
+            action = self._choose_action(task)
+            if action == "late":
                 late.append(task)
-            elif verb == "hold":
+            elif action == "hold":
                 held.append(task)
-            elif verb is not None:
-                now.append((task, verb))
+            elif action is not None:
+                now.append((task, action))
         self._report(now)
         if held:
             time.sleep(work.HOLD_SECONDS)
@@ -75,12 +75,12 @@ class Rough:
         if late:
             time.sleep(LEASE_SECONDS * 1.3)
             self._report([(task, "complete") for task in late])
-        elif self._draw.random() < 0.05:
+        elif self._rng.random() < 0.05:
             self._answer_cancels(self._session.heartbeat())
 
     def _claim(self) -> list[Any]:
         key = self._recorder.call("claim", by=self._by)
-        tasks = self._session.claim(self._draw.choice((1, 10, 100)), self._draw.choice((0, 0.2, 1.0)))
+        tasks = self._session.claim(self._rng.choice((1, 10, 100)), self._rng.choice((0, 0.2, 1.0)))
         rows = [[task.raw_id.hex(), task.fence, task.attempt, task.crashes] for task in tasks]
         self._recorder.answered(key, index=self._client.last_index, grants=rows)
         return list(tasks)
@@ -90,20 +90,20 @@ class Rough:
             key = uuid.UUID(cancel.id).hex
             call = self._recorder.call("report", by=self._by, items=[[key, cancel.fence, "cancelled", "cancelled"]])
             try:
-                said = self._session.cancelled((cancel.id, cancel.fence))
+                response = self._session.cancelled((cancel.id, cancel.fence))
             except StaleFence:
-                said = "stale"
-            self._recorder.answered(call, index=self._client.last_index, answers=[said])
+                response = "stale"
+            self._recorder.answered(call, index=self._client.last_index, answers=[response])
 
-    def _verb(self, task: Any) -> str | None:
-        """What to do with a task; None: forget it, which is a crash when the lease is over."""
+    def _choose_action(self, task: Any) -> str | None:
+        """Return the action for a task. None means ignoring it, which counts as a crash when its lease expires."""
         plan = json.loads(task.payload)["plan"]
         first = task.attempt == 1 and task.crashes == 0
         if plan == "fail" or (plan == "fail-once" and first):
             return "fail"
-        if plan == "release-once" and self._draw.random() < 0.5:
+        if plan == "release-once" and self._rng.random() < 0.5:
             return "release"
-        if plan == "snooze-once" and self._draw.random() < 0.5:
+        if plan == "snooze-once" and self._rng.random() < 0.5:
             return "snooze"
         if plan == "stale" and task.crashes < 2:
             return "late" if first else "hold"
@@ -112,33 +112,33 @@ class Rough:
         return "fatal" if plan == "fatal" else "complete"
 
     def _report(self, pairs: list[tuple[Any, str]]) -> None:
-        """Completions in one batch, the others one by one."""
-        completes = [task for task, verb in pairs if verb == "complete"]
+        """Report completions in one batch, and other outcomes individually."""
+        completes = [task for task, action in pairs if action == "complete"]
         if completes:
             bodies = [work.body_of(task.raw_id, task.fence) for task in completes]
             rows = [[t.raw_id.hex(), t.fence, "complete", body] for t, body in zip(completes, bodies, strict=True)]
             key = self._recorder.call("report", by=self._by, items=rows)
             results = [(task, body.encode()) for task, body in zip(completes, bodies, strict=True)]
-            said = self._session.complete_many(results)
-            answers = [item if isinstance(item, str) else "stale" for item in said]
+            response = self._session.complete_many(results)
+            answers = [item if isinstance(item, str) else "stale" for item in response]
             self._recorder.answered(key, index=self._client.last_index, answers=answers)
-        for task, verb in pairs:
-            if verb != "complete":
-                self._report_one(task, verb)
+        for task, action in pairs:
+            if action != "complete":
+                self._report_one(task, action)
 
-    def _report_one(self, task: Any, verb: str) -> None:
-        outcome = "fail" if verb == "fatal" else verb
-        key = self._recorder.call("report", by=self._by, items=[[task.raw_id.hex(), task.fence, outcome, verb]])
+    def _report_one(self, task: Any, action: str) -> None:
+        outcome = "fail" if action == "fatal" else action
+        key = self._recorder.call("report", by=self._by, items=[[task.raw_id.hex(), task.fence, outcome, action]])
         try:
-            if verb == "release":
-                said = self._session.release(task)
-            elif verb == "snooze":
-                said = self._session.snooze(task, 0.1)
+            if action == "release":
+                response = self._session.release(task)
+            elif action == "snooze":
+                response = self._session.snooze(task, 0.1)
             else:
-                said = self._session.fail(task, f"asked to {verb}", permanent=verb == "fatal")
+                response = self._session.fail(task, f"asked to {action}", permanent=action == "fatal")
         except StaleFence:
-            said = "stale"
-        self._recorder.answered(key, index=self._client.last_index, answers=[said])
+            response = "stale"
+        self._recorder.answered(key, index=self._client.last_index, answers=[response])
 
 
 def main() -> None:
@@ -148,9 +148,9 @@ def main() -> None:
     parser.add_argument("--by", required=True)
     parser.add_argument("--seed", type=int, required=True)
     options = parser.parse_args()
-    by = f"{options.by}-{time.monotonic_ns()}"  # a worker that was killed and started again is another writer
+    by = f"{options.by}-{time.monotonic_ns()}"  # A restarted process is a different writer.
     with Client(options.brokers) as client:
-        rough = Rough(client, Recorder(options.history, by), random.Random(options.seed))
+        rough = MisbehavingWorker(client, Recorder(options.history, by), random.Random(options.seed))
         signal.signal(signal.SIGTERM, rough.stop)
         rough.run()
 
