@@ -317,7 +317,7 @@ class ClientCore:
         message = call.make_request(rid)
         if isinstance(message, m.ClaimTask):
             claim = [message.session, message.seq]
-        elif isinstance(message, m.WaitTask):
+        elif isinstance(message, m.WaitTask | m.PeekSignal):
             claim = None
         else:
             return  # Other requests finish quickly on their own.

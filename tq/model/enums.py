@@ -80,10 +80,12 @@ class Outcome(enum.IntEnum):
     WAIT = 7
     """The task is suspended until the first of some tasks finishes, or until a time.
 
-    Body: ``[[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?]``.
+    Body: ``[[[id, is_child], ...], until_ms | None, made_progress, other_child_ids?, signal_names?]``.
     """
     PAUSE = 8
     """The run diverged from its step history, and the attempt does not count. Body: a ``divergence.Divergence``."""
+    CONTINUE = 9
+    """The task restarts with a new payload and an empty step log. Body: ``[content_type, payload]``."""
 
 
 class ReportOutcome(enum.IntEnum):
@@ -181,7 +183,7 @@ def enum_names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
     return tuple(member.name.lower() for member in kind)
 
 
-COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT, PAUSE = map(int, Outcome)
+COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT, PAUSE, CONTINUE = map(int, Outcome)
 """The outcomes as plain integers, which are faster to compare and encode."""
 
 JOB_OPERATIONS: Final = ("retry", "purge", "cancel")
@@ -191,6 +193,8 @@ STEP_HEADER: Final = "tq-step"
 """On a compensation task: the ID of the step that it compensates."""
 RUN_AGAIN_HEADER: Final = "tq-again"
 """On a task that reruns a finished task: that task's ID."""
+RUN_HEADER: Final = "tq-run"
+"""On a task that has continued as new: the number of its current run, starting at 2."""
 CRON_HEADER: Final = "tq-cron"
 CRON_TIME_HEADER: Final = "tq-scheduled-at"
 """On a schedule's tasks: its name, and the scheduled time in milliseconds. Workers of all versions pass headers on."""

@@ -62,10 +62,12 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     cancelling: bool
     headers: Any  # A map, or a list of [name, value] pairs.
     history_dropped: int
+    unread_signals: int
 
     # A waiting or skipped task.
     waits_for: list[list[Any]]  # [id, condition, state] of each dependency, or [id, state] of each group member.
     question: IdT  # The promise that the task is waiting for.
+    signals: list[str]  # The names of the signals that the task is waiting for.
     skipped_by: list[Any]  # [id, condition, state] of the dependency.
 
     # A task that has not started.

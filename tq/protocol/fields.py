@@ -19,7 +19,7 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, ProtocolError, TqError
 from tq.model.cbor import require_plain
 from tq.model.divergence import is_divergence
-from tq.model.enums import CANCELLED, COMPLETE, FAIL, FOLLOW, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT, Outcome
+from tq.model.enums import CANCELLED, COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, RELEASE, SNOOZE, UNSTARTED, WAIT, Outcome
 from tq.model.positions import COMPLETE_CONTENT_TYPE, COMPLETE_RESULT, ITEM_FENCE, ITEM_ID
 from tq.protocol.diagnostic import diagnostic
 
@@ -454,7 +454,8 @@ def outcomes(field: str) -> Check:
         nullable(integer()),
         flag,
         array(id16, limits.STEP_LOG_ROWS_MAX),
-        optional=1,
+        array(text(limits.NAME_CHARS_MAX, 1), limits.AWAITED_MAX),
+        optional=2,
     )(f"the body in {item_field}")
     check_snooze = integer(0, limits.DURATION_MS_MAX)(f"the delay in {item_field}")
 
@@ -468,7 +469,7 @@ def outcomes(field: str) -> Check:
                 raise_wrong_type(item_field, item, "[id, fence, outcome, body]")
             if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
                 raise build_range_error(item_field, [id, fence], "a 16-byte id and a non-negative 63-bit fence")
-            if outcome == COMPLETE:
+            if outcome in (COMPLETE, CONTINUE):
                 _check_result(item_field, body)
             elif outcome == FAIL:
                 check_failure(body)
@@ -487,6 +488,12 @@ def outcomes(field: str) -> Check:
                 raise_wrong_type(f"the body in {item_field}", body, "null for this outcome")
 
     return with_item_index(check)
+
+
+def receiver(field: str) -> Check:
+    """Return the check for a signal's receiver, which is a unique key, or a task's ID or spec."""
+    check_key, check_bytes = text(limits.KEY_CHARS_MAX, 1)(field), byte_string(limits.SPEC_BYTES_MAX)(field)
+    return lambda value: check_key(value) if type(value) is str else check_bytes(value)
 
 
 def promise_outcome(field: str) -> Check:

@@ -67,6 +67,7 @@ _PUBLISHED_MESSAGE = f.row(f.text(256), f.text(256), f.byte_string(limits.PUBSUB
 _KEY_VALUE_CHANGE = f.row(
     f.integer(0, 3), f.text(limits.KEY_CHARS_MAX, 1), f.plain, f.integer(0, limits.DURATION_MS_MAX)
 )
+_SIGNAL = f.row(f.integer(), f.integer(), f.text(limits.CONTENT_TYPE_CHARS_MAX), f.byte_string(limits.SIGNAL_BYTES_MAX))
 _MEMBER = f.row(f.text(limits.NAME_CHARS_MAX), f.text(256), f.text(256))
 _TOPIC = f.row(f.text(256), f.nullable(f.text(256)))
 _MAYBE_NAME = f.nullable(f.text(limits.NAME_CHARS_MAX, 1))
@@ -325,6 +326,63 @@ class RunAgainReply(Message):
     rid: Rid
     index: Index
     state: Annotated[int, _STATE]
+
+
+@attrs.frozen
+class Signal(Message):
+    """A request to add a signal to a task's mailbox.
+
+    to: the task's id, its unique key, or a spec to submit unless a task holds the spec's unique key. A request with the
+    same ``operation``, receiver and name as an earlier one adds nothing.
+    """
+
+    TYPE = 0x2A
+    rid: Rid
+    operation: Id
+    to: Annotated[bytes | str, f.receiver]
+    name: Name
+    content_type: Annotated[str, f.text(limits.CONTENT_TYPE_CHARS_MAX)]
+    data: Annotated[bytes, f.byte_string(limits.SIGNAL_BYTES_MAX)]
+
+
+@attrs.frozen
+class SignalReply(Message):
+    """The id of the task that received the signal, whether the signal is new, and whether it started the task."""
+
+    TYPE = 0xAA
+    rid: Rid
+    index: Index
+    id: Id
+    is_new: Flag
+    has_started: Flag
+
+
+@attrs.frozen
+class PeekSignal(Message):
+    """A request for a task's oldest unread signal that has this name and a number above ``after``.
+
+    The broker waits up to ``wait_ms`` for one. If the log time ``until_ms`` has passed, the reply's time reaches it.
+    """
+
+    TYPE = 0x2B
+    rid: Rid
+    id: Id
+    name: Name
+    after: Count = 0
+    wait_ms: Annotated[int, f.integer(0, limits.WAIT_MS_MAX)] = 0
+    until_ms: Annotated[int | None, f.nullable(f.integer())] = None
+    min_index: Index = 0
+
+
+@attrs.frozen
+class PeekSignalReply(Message):
+    """The log time of the last applied entry, and the signal as [number, log time, content type, data] or None."""
+
+    TYPE = 0xAB
+    rid: Rid
+    index: Index
+    time_ms: Ms
+    signal: Annotated[list[Any] | None, f.nullable(_SIGNAL)]
 
 
 @attrs.frozen

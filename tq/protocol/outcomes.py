@@ -8,7 +8,7 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model import cbor
-from tq.model.enums import COMPLETE, FAIL, FOLLOW, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
 from tq.model.positions import COMPLETE_RESULT, FAIL_ERROR, WAIT_AWAITED, WAIT_OTHER_CHILDREN
 
 AttemptOutcome = tuple[int, Any]
@@ -59,18 +59,16 @@ def estimate_size(item: OutcomeItem) -> int:
     _id, _fence, outcome, body = item
     if body.__class__ is not list:
         return ITEM_BYTES
-    if outcome == COMPLETE:
+    if outcome in (COMPLETE, CONTINUE):
         return ITEM_BYTES + len(body[COMPLETE_RESULT])
     if outcome == FOLLOW:
         return 2 * ITEM_BYTES
     if outcome == PAUSE:
         return ITEM_BYTES + len(cbor.dumps(body))
     if outcome == WAIT:
-        return (
-            ITEM_BYTES
-            + AWAITED_BYTES * len(body[WAIT_AWAITED])
-            + limits.ID_BYTES * sum(map(len, body[WAIT_OTHER_CHILDREN:]))
-        )
+        other_children, signals, *_ = *body[WAIT_OTHER_CHILDREN:], (), ()
+        awaited_count = len(body[WAIT_AWAITED]) + len(signals)
+        return ITEM_BYTES + AWAITED_BYTES * awaited_count + limits.ID_BYTES * len(other_children)
     return ITEM_BYTES + min(4 * sum(map(len, body[FAIL_ERROR])), limits.ERROR_TEXT_BYTES_MAX)
 
 

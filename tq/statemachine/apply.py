@@ -35,7 +35,7 @@ from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, 
 from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
-from tq.statemachine.durable import pause, promises, run_again, step_log
+from tq.statemachine.durable import pause, promises, run_again, signals, step_log
 from tq.statemachine.format_version import check_format, required_format
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.limits.queue_limits import QueueLimits
@@ -259,6 +259,7 @@ _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] =
     c.Settle: promises.settle,
     c.RunAgain: run_again.run_again,
     c.Resolve: pause.resolve,
+    c.Signal: signals.send_signal,
     c.LeasesExpire: session_lifecycle.expire_leases,
     c.SessionsEnd: session_lifecycle.end_sessions,
     c.Cancel: cancel.cancel,

@@ -71,6 +71,13 @@ _is_awaited_list: Final = list_of(
 _is_child_list: Final = list_of(is_id, limits.STEP_LOG_ROWS_MAX)
 
 
+def is_signal_name(value: Any) -> bool:
+    return is_string(value) and 0 < len(value) <= limits.NAME_CHARS_MAX
+
+
+_is_signal_list: Final = list_of(is_signal_name, limits.AWAITED_MAX)
+
+
 def is_error(value: Any) -> bool:
     """Check for ``[type, message, traceback]``."""
     return value.__class__ is list and len(value) == 3 and all(map(is_string, value))
@@ -103,20 +110,21 @@ def is_promise_outcome(value: Any) -> bool:
 
 
 def is_wait(value: Any) -> bool:
-    """Check for the body of a WAIT outcome, which must name at least one item or a time.
+    """Check for the body of a WAIT outcome, which must name at least one item, signal or time.
 
     The layout is ``[[[id, is_child], ...], until_ms | None, has_progressed]``, optionally followed by a list of other
-    children's IDs.
+    children's IDs and then by a list of signal names.
     """
-    if value.__class__ is not list or len(value) not in (3, 4):
+    if value.__class__ is not list or len(value) not in (3, 4, 5):
         return False
-    items, until_ms, has_progressed, *other_children = value
-    has_wake_condition = is_number(until_ms) or (until_ms is None and bool(items))
+    items, until_ms, has_progressed, other_children, signals, *_ = *value, [], []
+    has_wake_condition = is_number(until_ms) or (until_ms is None and bool(items or signals))
     return (
         _is_awaited_list(items)
         and has_wake_condition
         and is_boolean(has_progressed)
-        and all(map(_is_child_list, other_children))
+        and _is_child_list(other_children)
+        and _is_signal_list(signals)
     )
 
 
@@ -234,6 +242,20 @@ StepNumbers = Annotated[
 ]
 Promise = Annotated[bytes, is_bytes, "must be a promise ID or an encoded task"]
 PromiseOutcome = Annotated[list[Any], is_promise_outcome, "must be [0, [content type, result]] or [1, error]"]
+Receiver = Annotated[
+    bytes | str, lambda value: is_bytes(value) or is_string(value), "must be a task ID, a unique key or an encoded task"
+]
+SignalName = Annotated[str, is_signal_name, f"must have 1 to {limits.NAME_CHARS_MAX} characters"]
+SignalData = Annotated[
+    bytes,
+    lambda value: is_bytes(value) and len(value) <= limits.SIGNAL_BYTES_MAX,
+    f"must be at most {limits.SIGNAL_BYTES_MAX} bytes",
+]
+ContentType = Annotated[
+    str,
+    lambda value: is_string(value) and len(value) <= limits.CONTENT_TYPE_CHARS_MAX,
+    f"must be a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters",
+]
 Specs = Annotated[list[bytes], list_of(is_bytes, BATCH_MAX), f"must be a list of at most {BATCH_MAX} byte strings"]
 
 Command = Annotated[list[object], is_list, "must be a command"]

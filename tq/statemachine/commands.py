@@ -20,7 +20,7 @@ import attrs
 
 from tq import limits
 from tq.model.divergence import is_durable_row
-from tq.model.enums import FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
+from tq.model.enums import CONTINUE, FAIL, FOLLOW, PAUSE, UNSTARTED, WAIT
 from tq.model.positions import ITEM_BODY, ITEM_OUTCOME
 from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
@@ -51,6 +51,12 @@ FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4}
 """The format that introduced each length of a FAIL outcome's body."""
 FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
 """The format that introduced each length of an encoded filter."""
+SIGNAL_WAIT_LENGTH: Final = 5
+"""The length of a WAIT outcome's body that lists signals."""
+
+
+def is_signal_wait(outcome: int, body: Any) -> bool:
+    return outcome == WAIT and len(body) == SIGNAL_WAIT_LENGTH
 
 
 class Op(enum.IntEnum):
@@ -99,6 +105,7 @@ class Op(enum.IntEnum):
     RUN_AGAIN = 82
     FORMAT_RAISE = 83
     RESOLVE = 84
+    SIGNAL = 90
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
 
@@ -222,7 +229,9 @@ class Report(Command):
     def format(self) -> int:
         items: list[list[Any]] = self.items
         outcomes = {item[ITEM_OUTCOME] for item in items}
-        if PAUSE in outcomes:
+        if PAUSE in outcomes or CONTINUE in outcomes:
+            return DURABLE_FORMAT
+        if WAIT in outcomes and any(is_signal_wait(*item[ITEM_OUTCOME:]) for item in items):
             return DURABLE_FORMAT
         outcome_format = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
         return max(
@@ -234,7 +243,8 @@ class Report(Command):
 
     @property
     def preferred_format(self) -> int:
-        return WORKFLOW_RULES_FORMAT if FOLLOW in [item[ITEM_OUTCOME] for item in self.items] else self.format
+        has_follow = FOLLOW in [item[ITEM_OUTCOME] for item in self.items]
+        return max(self.format, WORKFLOW_RULES_FORMAT if has_follow else 1)
 
 
 @attrs.frozen
@@ -274,6 +284,28 @@ class RunAgain(Command):
     id: f.Id
     task: f.Id
     rows: f.StepNumbers
+
+
+@attrs.frozen
+class Signal(Command):
+    """Add a signal to a task's mailbox (``durable/signals.py``).
+
+    The response is ``[receiver's ID, is_new, has_started]``, NotFound, InvalidState, Conflict, QueueFull, or any
+    rejection of a submission. Repeating ``operation`` for the same receiver and name adds nothing.
+
+    Attributes:
+        to: The receiver's ID, its unique key, or the encoded spec to submit unless a task holds its unique key.
+        queue: The queue that the receiver must be in, or empty for any queue.
+    """
+
+    OP = Op.SIGNAL
+    SINCE = DURABLE_FORMAT
+    operation: f.Id
+    to: f.Receiver
+    name: f.SignalName
+    content_type: f.ContentType
+    data: f.SignalData
+    queue: f.Text = ""
 
 
 @attrs.frozen

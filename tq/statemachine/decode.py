@@ -163,6 +163,8 @@ def _validate_report(command: Report, format_: int) -> TqError | None:
 
 def _outcome_format(outcome: Any, body: Any) -> int:
     """Return the first entry format that supports this outcome with this body."""
+    if outcome == Outcome.CONTINUE or commands.is_signal_wait(outcome, body):
+        return commands.DURABLE_FORMAT
     return FORMAT_BY_FAIL_LENGTH[len(body)] if outcome == Outcome.FAIL else _FORMAT_BY_OUTCOME.get(outcome, 1)
 
 
@@ -193,6 +195,8 @@ def _is_outcome_body(outcome: Any, body: Any) -> bool:
         return body.__class__ is list and len(body) == 2 and f.is_id(body[0]) and f.is_string(body[1])
     if outcome == Outcome.PAUSE:
         return is_divergence(body)
+    if outcome == Outcome.CONTINUE:
+        return f.is_named_value(body) and f.is_bytes(body[1])
     if outcome == Outcome.WAIT:
         return f.is_wait(body)
     return outcome in (Outcome.RELEASE, Outcome.CANCELLED, Outcome.UNSTARTED) and body is None

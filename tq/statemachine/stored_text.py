@@ -45,6 +45,10 @@ NO_PROGRESS: Final = _define(
     "the task makes no progress because its steps have different arguments on every replay. Give each step a stable "
     "key with `step(key=...)`",
 )
+CONTINUE_TOO_LARGE: Final = (
+    "cannot continue as new: the arguments or headers exceed their size limits. Store large data elsewhere and pass a "
+    "reference to it"
+)
 WAIT_DEADLOCK: Final = _define(
     "the function would wait for ever: {deadlock}",
     "the task cannot wait because that would cause a deadlock: {deadlock}",

@@ -25,6 +25,8 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
 |            | "z", id                                                          | paused tasks, `tq/statemachine/durable/pause_record.py` |
+|            | "n", 0, id · "n", 1, id, hash, number u64                        | mailboxes, `tq/statemachine/durable/mailbox.py` |
+|            | "n", 2, id                                                       | content hash, `tq/statemachine/durable/continue_as_new.py` |
 |            | "r", queue u32                                                   | `tq/statemachine/limits/queue_limits.py`              |
 |            | "g", id · "h", id, position · "m", position                            | groups, `tq/statemachine/workflows/group.py`      |
 |            | "x", time u64, operation id                                      | finished jobs, `tq/statemachine/tasks/bulk_jobs.py`   |
@@ -156,6 +158,28 @@ def awaited(id: bytes) -> bytes:
 def pause(id: bytes = b"") -> bytes:
     """Return the key that stores why a task is paused, or the prefix of all such keys."""
     return b"z" + id
+
+
+def mailbox(id: bytes) -> bytes:
+    return b"n\0" + id
+
+
+def signals(id: bytes) -> bytes:
+    """Return the prefix of the keys of a task's unread signals."""
+    return b"n\1" + id
+
+
+SIGNAL_NUMBER_END: Final = (1 << 64) - 1
+"""A number above that of any signal."""
+
+
+def signal(id: bytes, name: str, number: int) -> bytes:
+    return signals(id) + hash_key(name) + U64.pack(number)
+
+
+def original_content(id: bytes) -> bytes:
+    """Return the key that stores the content hash of a task's submission, once the task has continued as new."""
+    return b"n\2" + id
 
 
 def freed(parent: bytes) -> bytes:

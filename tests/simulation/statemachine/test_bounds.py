@@ -308,6 +308,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
             [0, ["t", draw(odd)]],
             "ana",
         ],
+        Op.SIGNAL: [number_id(14), draw(st.just(number_id(1)) | odd), "pay", "t", b"yes", ""],
         Op.RUN_AGAIN: [number_id(13), number_id(1), [draw(odd)]],
         Op.REMEMBER: [[[number_id(1), 3 * limits.FENCE_ORDINALS, 0, b"row", draw(odd), draw(odd)]]],
         Op.SETTINGS_SET: [1_000, 3, 1_000, 10, 1_000, 1_000],

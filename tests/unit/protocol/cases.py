@@ -166,6 +166,26 @@ CASES: list[tuple[Message, str]] = [
         "00000006 a6 8309182a02",
     ),
     (
+        m.Signal(9, SESSION, ID, "pay", "text/plain", b"yes"),
+        "00000038 2a 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f637061796a746578742f706c61696e43796573",
+    ),
+    (
+        m.Signal(9, SESSION, "customer-1", "pay", "text/plain", b"yes"),
+        "00000032 2a 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa6a637573746f6d65722d31637061796a746578742f706c61696e43796573",
+    ),
+    (
+        m.SignalReply(9, 42, ID, True, False),
+        "00000018 aa 8509182a50000102030405060708090a0b0c0d0e0ff5f4",
+    ),
+    (
+        m.PeekSignal(9, ID, "pay", 3, 1000, 1700000000000, 42),
+        "00000027 2b 870950000102030405060708090a0b0c0d0e0f63706179031903e81b0000018bcfe56800182a",
+    ),
+    (
+        m.PeekSignalReply(9, 42, 1700000000000, [4, 1700000000000, "text/plain", b"yes"]),
+        "00000028 ab 8409182a1b0000018bcfe5680084041b0000018bcfe568006a746578742f706c61696e43796573",
+    ),
+    (
         m.GetInputs(9, SESSION, ID, 4096, b"\0\0\0\1"),
         "0000002d 2c 850950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f1910004400000001",
     ),

@@ -33,12 +33,17 @@ def _filter_queues(message: Any) -> Sequence[str]:
 
 
 def _promise_queues(message: Any) -> Sequence[str]:
-    """Return the queue of a promise that is given as a spec.
+    return _spec_queues(message.promise)
 
-    ``handlers/promises.py`` checks one that is given by ID.
-    """
+
+def _receiver_queues(message: Any) -> Sequence[str]:
+    return () if isinstance(message.to, str) else _spec_queues(message.to)
+
+
+def _spec_queues(id_or_spec: bytes) -> Sequence[str]:
+    """Return the queue of a task that is given as a spec. The request's handler checks one that is given by ID."""
     try:
-        return () if len(message.promise) == limits.ID_BYTES else (task_spec.parse(message.promise).queue,)
+        return () if len(id_or_spec) == limits.ID_BYTES else (task_spec.parse(id_or_spec).queue,)
     except TqError:
         return ()  # The state machine reports the malformed spec.
 
@@ -70,6 +75,8 @@ ACCESS_RULES: Final[dict[type[m.Message], AccessRule]] = {
     m.SubmitTask: AccessRule(SUBMIT, "submitting tasks"),
     m.Settle: AccessRule(SUBMIT, "completing a promise", _promise_queues),
     m.RunAgain: AccessRule(SUBMIT, "running a task again"),
+    m.Signal: AccessRule(SUBMIT, "sending a signal", _receiver_queues),
+    m.PeekSignal: AccessRule(READ | WORK, "reading a mailbox"),
     m.CancelTask: AccessRule(SUBMIT, "cancelling tasks"),
     m.GetTask: AccessRule(SUBMIT | READ, "reading a task"),
     m.GetSteps: AccessRule(SUBMIT | READ | WORK, "reading the steps of a task"),

@@ -198,10 +198,11 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
         if not is_task_visible(txn, requester, target_id):
             return [id, fence, FAIL, [[*delegation.missing_target_error(target_id), ""], True, None]]
     if outcome == WAIT:
-        awaited, wake_ms, made_progress, *owned_lists = body
+        awaited, wake_ms, made_progress, *more = body
+        owned_lists, signal_lists = more[:1], more[1:]
         visible = [[other if is_task_visible(txn, requester, other) else NO_ID, is_own] for other, is_own in awaited]
         visible_owned = [[other for other in ids if is_task_visible(txn, requester, other)] for ids in owned_lists]
-        return [id, fence, outcome, [visible, wake_ms, made_progress, *visible_owned]]
+        return [id, fence, outcome, [visible, wake_ms, made_progress, *visible_owned, *signal_lists]]
     return item
 
 

@@ -38,6 +38,7 @@ from tq.broker.handlers.key_values import KeyValueHandlers
 from tq.broker.handlers.promises import PromiseHandlers
 from tq.broker.handlers.reads import ReadHandlers
 from tq.broker.handlers.schedules import CronHandlers
+from tq.broker.handlers.signals import SignalHandlers
 from tq.broker.handlers.workers import WorkerHandlers
 from tq.broker.handlers.writes import WriteHandlers
 from tq.broker.leader.leadership import Leadership
@@ -86,6 +87,7 @@ class Dispatcher:
         jobs = JobHandlers(replica, auditor, clock)
         writes = WriteHandlers(replica, leadership, auditor, jobs, clock, statistics.counters.submit_latency)
         promises = PromiseHandlers(replica, leadership)
+        signals = SignalHandlers(replica, leadership, writes.check_disk)
         workers = WorkerHandlers(replica, leadership, config.leases, context.random, auditor, statistics.add_marker)
         admin = AdminHandlers(replica, leadership, statistics, status, authenticator, auditor, router)
         keys = ApiKeyHandlers(replica, auditor, confirm, self._authorizer.revoking_keys, authenticator.last_used)
@@ -101,6 +103,8 @@ class Dispatcher:
             m.RunAgain: writes.run_again,
             m.CancelTask: writes.cancel,
             m.Settle: promises.settle,
+            m.Signal: signals.send,
+            m.PeekSignal: signals.peek,
             m.RetryTasks: writes.retry,
             m.PurgeTasks: writes.purge,
             m.BeginJob: jobs.begin,

@@ -25,7 +25,7 @@ from tq.config import LeasesSection
 from tq.errors import BrokerUnavailable, NotFound, TqError
 from tq.model import cbor
 from tq.model.divergence import Divergence
-from tq.model.enums import COMPLETE, FAIL, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, PAUSE, WAIT
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AWAITED_BYTES
 from tq.statemachine import commands
@@ -159,10 +159,10 @@ class WorkerHandlers:
         size = awaited_count = 0
         for _id, _fence, outcome, body in items:
             if outcome == WAIT:
-                awaited, _wake_ms, _made_progress, *owned_lists = body
-                awaited_count += len(awaited)
-                size += limits.ID_BYTES * sum(map(len, owned_lists))
-            elif outcome == COMPLETE:
+                awaited, _wake_ms, _made_progress, other_children, signals, *_ = *body, (), ()
+                awaited_count += len(awaited) + len(signals)
+                size += limits.ID_BYTES * len(other_children)
+            elif outcome in (COMPLETE, CONTINUE):
                 _content_type, data = body
                 size += len(data)
             elif outcome == PAUSE:

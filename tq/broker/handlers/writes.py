@@ -80,7 +80,7 @@ class WriteHandlers:
         size = sum(map(len, specs))
         check_batch_bytes("specs", size, "tasks")
         check_value_count("specs", specs, size)
-        self._check_disk()
+        self.check_disk()
         rid = message.rid
         if size > limits.PAYLOAD_BYTES_MAX:
             rejected = {**_find_oversized(specs), **rejected}
@@ -147,7 +147,7 @@ class WriteHandlers:
         queue_filter.check_new_id(requester, message.id)
         if scoped_ids.is_hidden_id(self._replica.txn, requester, message.id):
             raise scoped_ids.name_conflict()
-        self._check_disk()
+        self.check_disk()
         self._leadership.propose(
             commands.RunAgain(message.id, message.task, rows),
             min(1 + len(rows), limits.ENTRY_OPERATIONS_MAX),
@@ -200,7 +200,7 @@ class WriteHandlers:
             make_responder(requester, rid, lambda settings, index: m.SetQueueReply(rid, index, settings)),
         )
 
-    def _check_disk(self) -> None:
+    def check_disk(self) -> None:
         """Raise DiskFull if the cluster has too little disk space for new tasks."""
         if self._leadership.is_disk_full():
             raise DiskFull(

@@ -1,4 +1,4 @@
-"""Waits for a task or group to finish, or for a log index to be applied. Every node serves them from its own state.
+"""Waits for a task or group to finish, for a signal, or for a log index to be applied. Each node serves its own.
 
 Waits are limited in number and duration, and the client repeats a wait that times out. A wait is cancelled when its
 connection closes.
@@ -53,10 +53,22 @@ class WaitRegistry:
 
         Returns a function that cancels the wait.
         """
+        return self._wait_for(id, wait_ms, callback)
+
+    def wait_for_signal(
+        self, id: bytes, name: str, wait_ms: int, callback: Callable[[bool], None]
+    ) -> Callable[[], object]:
+        """Like ``wait_for_task``, but wait until ``on_signal`` reports a signal with this name for the task."""
+        return self._wait_for((id, name), wait_ms, callback)
+
+    def on_signal(self, id: bytes, name: str) -> None:
+        self._finish_all(self._by_task, (id, name), True)
+
+    def _wait_for(self, key: object, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
         wait = self._create(callback)
-        self._by_task.setdefault(id, {})[wait] = None
-        wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(self._by_task, id, wait, False))
-        return lambda: self._remove(self._by_task, id, wait)
+        self._by_task.setdefault(key, {})[wait] = None
+        wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(self._by_task, key, wait, False))
+        return lambda: self._remove(self._by_task, key, wait)
 
     def wait_for_index(self, index: int, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
         """Call ``callback`` once: with True when ``index`` is applied, or with False after ``wait_ms``.

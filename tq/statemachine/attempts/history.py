@@ -30,6 +30,7 @@ TIMED_OUT: Final = "timed_out"
 RELEASED: Final = "released"
 FOLLOWED: Final = "followed"  # The handler delegated to other tasks.
 PAUSED: Final = "paused"  # The run diverged from its step history.
+CONTINUED: Final = "continued"  # The task continued as new.
 SNOOZED: Final = "snoozed"
 CRASHED: Final = "crashed"
 CANCELLED: Final = "cancelled"  # The attempt ended because the task was cancelled.

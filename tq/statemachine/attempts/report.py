@@ -24,7 +24,7 @@ from tq.statemachine.attempts import history
 from tq.statemachine.attempts.error_text import truncate_error, unpack_error
 from tq.statemachine.attempts.retries import fail, is_possible_backoff
 from tq.statemachine.commands import Report
-from tq.statemachine.durable import pause, pause_record, suspend
+from tq.statemachine.durable import continue_as_new, pause, pause_record, signals, suspend
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import task as t
@@ -234,10 +234,11 @@ def _final_reason(body: list[Any]) -> Reason:
 
 def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, random_bits: int, position: int) -> None:
     """Change a running task's state according to the outcome of its current attempt."""
-    if outcome in (Outcome.FAIL, Outcome.FOLLOW, Outcome.WAIT):
+    if outcome in (Outcome.FAIL, Outcome.FOLLOW, Outcome.WAIT, Outcome.CONTINUE):
         pause_record.clear(ctx, task)
     if outcome is Outcome.COMPLETE:
         to_completed(ctx, task, Event.COMPLETE, body)
+        signals.forward_unread(ctx, task)
     elif outcome is Outcome.FAIL:
         fail(
             ctx, task, history.FAILED, outcome, truncate_error(body[FAIL_ERROR]), random_bits, position, final_reason=_final_reason(body), retry_after_ms=body[FAIL_RETRY_AFTER_MS]
@@ -251,6 +252,10 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
             delegation.delegate(ctx, task, delegate_id, parameter)
         else:
             fail(ctx, task, history.FAILED, outcome, [*error, ""], random_bits, position, final_reason=Reason.PERMANENT)
+    elif outcome is Outcome.CONTINUE and not task.is_cancelling:
+        spec_error = continue_as_new.restart(ctx, task, body)
+        if spec_error is not None:
+            fail(ctx, task, history.FAILED, outcome, spec_error, random_bits, position, final_reason=Reason.FUTILE)
     elif outcome is Outcome.WAIT and not task.is_cancelling:
         _suspend(ctx, task, body, random_bits, position)
     elif outcome is Outcome.PAUSE and not task.is_cancelling:

@@ -23,7 +23,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, TqError, from_wire
-from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, RUN_HEADER, State, SubmitOutcome
 from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OUTCOME
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine.apply_context import ApplyContext
@@ -31,6 +31,7 @@ from tq.statemachine.commands import Op, RunAgain, Submit
 from tq.statemachine.durable import step_log, undo
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks.cancel import task_not_found
+from tq.statemachine.tasks.retention import original_content_hash
 from tq.statemachine.tasks.submit import submit
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import load, must_load, read_spec, save, to_pending
@@ -92,6 +93,8 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
     final_undo = undo.find_final_undo(ctx.txn, task)
     parents = {parent for parent, _parameter in task_inputs} | ({final_undo} if final_undo is not None else set())
     headers = dict(spec.headers) | {RUN_AGAIN_HEADER: str(UUID(bytes=task.id))}
+    if original_content_hash(ctx.txn, task.id) is not None:  # The task has continued as new, but its successor has not.
+        del headers[RUN_HEADER]
     return spec._replace(
         id=id,
         delay_ms=0 if any(read_state(ctx.txn, parent)[0] not in FINAL_STATES for parent in parents) else _HOLD_BACK_MS,

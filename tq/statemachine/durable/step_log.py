@@ -5,7 +5,7 @@ running attempt may write, and only the next record, so late or repeated writes 
 records as opaque bytes (``tq/model/step_record.py`` defines their encoding), except that it reads their kind to decide
 which workers can replay them. They stay until the task is purged, whatever its final state.
 
-The one exception is that it retains the tasks that a record refers to (``references.py``).
+from tq.statemachine.durable import mailbox, pause_record, references
 
 A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
@@ -28,14 +28,14 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import TqError
-from tq.model import cbor
+from tq.model import cbor, signal_record
 from tq.model.divergence import is_durable_row
 from tq.model.enums import ReportOutcome, State
 from tq.model.positions import ITEM_ID, STEP_ITEM_UNDO
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import DURABLE_FORMAT, Remember
-from tq.statemachine.durable import pause_record, references
+from tq.statemachine.durable import mailbox, pause_record, references
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -124,6 +124,9 @@ def _append_step(
     write_header(txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable))
     if header.is_durable:
         pause_record.clear(ctx, task)
+    receipt = signal_record.find_receipt(record) if is_durable else None
+    if receipt is not None:
+        mailbox.remove(txn, id, *receipt)
     if has_progressed:
         task.attempt, task.crashes = 1, 0
     if has_progressed or not task.flags & t.HAS_CHECKPOINT:

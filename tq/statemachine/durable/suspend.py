@@ -11,7 +11,8 @@ eventually fails.
 
 - A suspended task is ``waiting`` with reason ASLEEP. It holds no lease or slot. It is counted separately, so it does
   not add to its queue's length.
-- If an awaited item has already finished, the task becomes pending immediately.
+- A signal with an awaited name also wakes the task (``signals.py``).
+- If an awaited item has already finished or such a signal is unread, the task becomes pending immediately.
 - A wait that would deadlock is rejected, as in ``workflows/delegation.py``.
 - The awaited items are retained until the task's next wait (``workflows/retention_refs.py``). The next wait deletes all
   rows of this one. Otherwise a loop with a timeout would leave one row behind per iteration.
@@ -30,7 +31,7 @@ from tq.model.enums import FINAL_STATES, EventKind
 from tq.model.task_spec import ON_DONE
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
-from tq.statemachine.durable import suspension_record
+from tq.statemachine.durable import mailbox, suspension_record
 from tq.statemachine.durable.suspension_record import Suspension
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -72,6 +73,7 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     txn.put(Table.KEYS, keys.awaited(task.id), cbor.dumps([task.fence, position, *body]))
     is_due = until_ms is not None and until_ms <= ctx.time_ms
+    is_due |= any(mailbox.peek(txn, task.id, name) for name in Suspension(task.fence, position, *body).signals)
     for id in ids:
         state, _reason = read_state(txn, id)
         if state is None:

@@ -27,6 +27,7 @@ class Suspension(NamedTuple):
         until_ms: The log time at which the task resumes in any case, or None.
         has_progressed: Whether the run used what had woken it.
         other_children: The IDs of children that do not wake the task when they finish.
+        signals: The names of the signals that wake the task.
     """
 
     fence: int
@@ -35,6 +36,7 @@ class Suspension(NamedTuple):
     until_ms: int | None
     has_progressed: bool
     other_children: Sequence[bytes] = ()
+    signals: Sequence[str] = ()
 
     @property
     def ids(self) -> list[bytes]:
@@ -55,6 +57,12 @@ def wake_time_ms(txn: ReadTxn, task: Task) -> int | None:
     """Return the log time at which a suspended task resumes at the latest, or None if there is no such time."""
     suspension = read(txn, task.id) if is_suspended(task) else None
     return None if suspension is None else suspension.until_ms
+
+
+def awaited_signals(txn: ReadTxn, task: Task) -> Sequence[str]:
+    """Return the names of the signals for which the task is suspended now."""
+    suspension = read(txn, task.id) if is_suspended(task) else None
+    return () if suspension is None else suspension.signals
 
 
 def read(txn: ReadTxn, id: bytes) -> Suspension | None:

@@ -22,8 +22,8 @@ from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
-from tq.statemachine.durable import step_log, suspend, undo
+from tq.statemachine.commands import DURABLE_FORMAT, WORKFLOW_RULES_FORMAT, Timer
+from tq.statemachine.durable import mailbox, step_log, suspend, undo
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import debounce
@@ -63,6 +63,11 @@ def content_hash(spec: Spec) -> bytes:
     return digest.digest()
 
 
+def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
+    """Return the content hash of a task's submission if the task has continued as new, which changed its spec."""
+    return txn.get(Table.KEYS, keys.original_content(id))
+
+
 def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> None:
     """Replace a finished task with a tombstone.
 
@@ -82,7 +87,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
     key = keys.idempotency(spec.idempotency_key) if spec.idempotency_key is not None else None
     if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
-        put_tombstone(ctx, task, content_hash(spec), key)
+        put_tombstone(ctx, task, original_content_hash(txn, task.id) or content_hash(spec), key)
     delete_state_rows(ctx, task)
     if task.reason == Reason.REPLACED:
         debounce.leave_chain(txn, task.id)
@@ -90,6 +95,9 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
         group.remove_member(ctx, task.member)
     history.delete(txn, task)
     step_log.delete(ctx, task)
+    if ctx.state_format >= DURABLE_FORMAT:
+        mailbox.delete(ctx, task.id)
+        txn.delete(Table.KEYS, keys.original_content(task.id))
     txn.delete(Table.TASKS, task.id)
     txn.delete(Table.SPECS, task.id)
     emit(ctx, EventKind.PURGED, task)

@@ -50,7 +50,7 @@ from tq.statemachine.tasks import debounce, unique_ttl
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.batch_order import sort_topologically
 from tq.statemachine.tasks.id_resolution import IdResolver, RootCause, with_resolved_parents
-from tq.statemachine.tasks.retention import content_hash
+from tq.statemachine.tasks.retention import content_hash, original_content_hash
 from tq.statemachine.tasks.task import (
     BAND_BY_PRIORITY,
     FRONT,
@@ -500,6 +500,9 @@ def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, ra
     created = overlay.created.get(id)
     if created is not None:
         return created[0][1:] == spec[1:] or (spec.promise and content_hash(created[0]) == content_hash(spec))
+    original = original_content_hash(txn, id)
+    if original is not None:
+        return original == content_hash(spec)
     stored = txn.get(Table.SPECS, id)
     if stored is not None and spec.promise:
         return content_hash(parse(stored)) == content_hash(spec)

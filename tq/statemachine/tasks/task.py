@@ -42,6 +42,7 @@ class Event(enum.Enum):
     SNOOZE = "snooze"
     FOLLOW = "delegate to other tasks"
     WAIT = "suspend"
+    CONTINUE = "continue as new"
     ANSWER = "promise completed"
     CRASH = "lease expired"
     CANCEL = "cancel"
@@ -67,6 +68,7 @@ TRANSITIONS: Final[dict[tuple[State | None, Event], frozenset[State | None]]] = 
     (S.RUNNING, Event.RELEASE): frozenset({S.PENDING, S.CANCELLED}),
     (S.RUNNING, Event.FOLLOW): frozenset({S.WAITING}),
     (S.RUNNING, Event.WAIT): frozenset({S.WAITING}),
+    (S.RUNNING, Event.CONTINUE): frozenset({S.PENDING}),
     (S.RUNNING, Event.SNOOZE): frozenset({S.SCHEDULED, S.CANCELLED}),
     (S.RUNNING, Event.CRASH): frozenset({S.PENDING, S.DEAD, S.CANCELLED}),
     (S.RUNNING, Event.CANCEL): frozenset({S.RUNNING}),
@@ -106,7 +108,7 @@ HAS_RESULT_TIMER: Final = 1 << 7  # Set on completion, because the settings may 
 HAS_QUEUE_DEFAULTS: Final = 1 << 8  # The tail contains ``EffectiveOptions`` after the hash.
 OWN_RETENTION: Final = 1 << 9  # The task has finished and is retained until ``state_value``.
 HAS_CHECKPOINT: Final = 1 << 10  # An attempt saved a checkpoint or step records.
-HAS_EXTENDED_OPTIONS: Final = 1 << 11  # The task has a newer option that the state machine acts on.
+HAS_EXTENDED_OPTIONS: Final = 1 << 11  # The task has an option that needs the general path, or has continued.
 HAS_CHILDREN: Final = 1 << 12  # Other tasks depend or depended on it.
 HAS_PARENTS: Final = 1 << 13  # It depends on other tasks.
 IN_GROUP: Final = 1 << 14  # ``member`` identifies the group.

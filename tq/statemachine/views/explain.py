@@ -16,7 +16,7 @@ from tq.model.positions import ERROR_MESSAGE, ERROR_TRACEBACK, ERROR_TYPE
 from tq.model.task_spec import ON_NAMES, parse
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.feature_queues import lanes_of, required_features
-from tq.statemachine.durable import step_log, suspension_record
+from tq.statemachine.durable import mailbox, step_log, suspension_record
 from tq.statemachine.duration_format import format_duration
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.queues import queue_settings
@@ -87,10 +87,13 @@ def explain(
         )
     if state in queue_settings.LENGTH_STATES:
         sentence = _add_queue_conditions(txn, task, now_ms, sentence, facts)
+    if unread := mailbox.read_summary(txn, id).unread:
+        facts["unread_signals"] = unread
+        sentence += f"; its mailbox has {unread:,} unread {'signal' if unread == 1 else 'signals'}"
     if state not in FINAL_STATES and (rows := step_log.count_records(txn, task)) >= STEP_RECORDS_WARNING:
         sentence += (
             f"; its step history has {rows:,} records, and the task fails when it exceeds {limits.STEP_LOG_ROWS_MAX:,}, so "
-            "continue long loops in a new task"
+            "call `continue_as_new()` in long loops"
         )
     return sentence, facts
 
@@ -113,6 +116,14 @@ def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is
     if task.reason == Reason.UNANSWERED:
         return f"waiting: this promise was created {format_duration(max(0, now_ms - task.created_ms))} ago and is not completed yet"
     until_ms = suspension_record.wake_time_ms(txn, task)
+    if signals := suspension_record.awaited_signals(txn, task):
+        facts["signals"] = list(signals[:LISTED_TASKS_MAX])
+        sentence = f"waiting for signal {' or '.join(map(repr, facts['signals']))}"
+        if dependency_edges.unresolved_edges(txn, task):
+            sentence += f", and {_explain_dependencies(txn, task, now_ms, facts, is_visible)}"
+        if until_ms is not None:
+            sentence += f"; it resumes in {format_duration(max(0, until_ms - now_ms))} at the latest"
+        return sentence
     if until_ms is None:
         return _explain_dependencies(txn, task, now_ms, facts, is_visible)
     remaining = format_duration(max(0, until_ms - now_ms))

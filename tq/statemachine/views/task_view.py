@@ -69,8 +69,8 @@ TASK_FIELDS: Final = (
 )
 
 HISTORY_FIELDS: Final = ("outcome", "fence", "attempt", "started_ms", "ended_ms", "worker", "error", "times")
-"""``outcome`` is completed, failed, timed_out, released, followed, paused, snoozed, crashed, cancelled, deadline or
-stale.
+"""``outcome`` is completed, failed, timed_out, released, followed, paused, continued, snoozed, crashed, cancelled,
+deadline or stale.
 """
 
 

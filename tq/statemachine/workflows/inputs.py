@@ -77,7 +77,8 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS
     header = step_log.read_header(txn, task)
-    if header.is_durable:
+    has_continued = task.flags & t.HAS_EXTENDED_OPTIONS and txn.get(Table.KEYS, keys.original_content(task.id))
+    if header.is_durable or has_continued:  # Older workers would reuse the step IDs of the first run.
         lane |= NEEDS_STEPS | NEEDS_DURABLE
     elif header.record_count:
         lane |= NEEDS_STEPS

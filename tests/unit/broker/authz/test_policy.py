@@ -69,6 +69,8 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Remember: [(SESSION, [[HIDDEN, 1, 0, b"row", None, False]])],
     m.GetSteps: [(HIDDEN,), (THEIR_DEAD,)],
     m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (HIDDEN, THEIR_DEAD, task(9, queue="salaries", promise=True))],
+    m.Signal: [(AN_ID, to, "pay", "", b"") for to in (HIDDEN, THEIR_DEAD, "only one", task(9, queue="salaries", unique=("key", 1)))],
+    m.PeekSignal: [(HIDDEN, "pay")],
     m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
     m.GetInputs: [(SESSION, HIDDEN, 1, b"")],

@@ -40,6 +40,8 @@ REQUESTS = {
     m.Checkpoint: (SESSION, [[task_id(1), 1, 1, b"data"]]),
     m.Remember: (SESSION, [[task_id(1), 1, 0, b"row", None, False]]),
     m.GetSteps: (task_id(1),),
+    m.Signal: (bytes(16), task(8, unique=("key", 1)), "pay", "text/plain", b"yes"),
+    m.PeekSignal: (task_id(1), "pay"),
     m.Settle: (task(9, promise=True), [0, ["text/plain", b"yes"]]),
     m.DeclareCrons: (SESSION, [["hourly", {"expression": "@hourly", "task": cron_task()}]]),
     m.GetInputs: (SESSION, task_id(1), 1, b""),
@@ -71,7 +73,7 @@ REQUESTS = {
 LEADERS = {
     m.SubmitTask, m.CancelTask, m.RetryTasks, m.PurgeTasks, m.RegisterWorker, m.ClaimTask, m.TaskResult, m.Heartbeat,
     m.Progress, m.Checkpoint, m.Remember, m.Settle, m.RunAgain, m.DeregisterWorker, m.SetQueue, m.Workers, m.ChangeCluster, m.Keys, m.SetCron, m.DeclareCrons,
-    m.GetInputs, m.Tell, m.Hear, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun,
+    m.GetInputs, m.Tell, m.Hear, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun, m.Signal, m.PeekSignal,
 }  # fmt: skip
 WRITES = LEADERS - {
     m.Heartbeat,
@@ -79,6 +81,7 @@ WRITES = LEADERS - {
     m.Workers,
     m.ClaimTask,
     m.GetInputs,
+    m.PeekSignal,
     m.StopJob,
     m.DryRun,
     m.ChangeCluster,

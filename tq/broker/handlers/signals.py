@@ -1,0 +1,114 @@
+"""The handlers for SIGNAL, which sends a signal to a task, and PEEK_SIGNAL, with which the task waits for one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+
+from tq import limits
+from tq.broker.authz import queue_filter, scoped_ids, secret_scan
+from tq.broker.core.deferred_replies import make_responder, run_or_send_error
+from tq.broker.core.request_limits import ITEM_BYTES, check_value_count
+from tq.broker.core.requester import Requester
+from tq.broker.leader.leadership import Leadership
+from tq.broker.replica.replica import Replica
+from tq.model.task_spec import Spec
+from tq.protocol import messages as m
+from tq.statemachine import commands
+from tq.statemachine.durable import mailbox, signals
+from tq.statemachine.views import queries
+
+
+@attrs.frozen(eq=False)
+class SignalHandlers:
+    """Both requests are served by the leader, so ``send`` can wake the waiting ``peek`` requests directly."""
+
+    _replica: Replica
+    _leadership: Leadership
+    _check_disk: Callable[[], None]
+
+    def send(self, requester: Requester, message: m.Signal) -> None:
+        """Validate the receiver, then propose the signal."""
+        rid, to = message.rid, message.to
+        if isinstance(to, bytes) and len(to) != limits.ID_BYTES:
+            check_value_count("to", [to], len(to))
+            rejected = secret_scan.check_specs([to]) or queue_filter.find_hidden_specs(
+                self._replica.txn, requester, [to]
+            )
+            if rejected:
+                raise rejected[0]
+        queue = self._check_receiver(requester, *signals.parse_receiver(to))
+        self._check_disk()
+        operation = queue_filter.scope_operation_id(requester, message.operation)
+        command = commands.Signal(operation, to, message.name, message.content_type, message.data, queue)
+
+        def reply(result: Any, index: int) -> m.Message:
+            self._replica.waits.on_signal(result[0], message.name)
+            return m.SignalReply(rid, index, *result)
+
+        size = 2 * ITEM_BYTES + len(to) + len(message.data)
+        self._leadership.propose(command, 1, size, make_responder(requester, rid, reply))
+
+    def _check_receiver(self, requester: Requester, address: bytes | str, spec: Spec | None) -> str:
+        """Raise TqError if the receiver is hidden from the caller. Return the queue that the receiver must be in.
+
+        The result is empty if the caller may use all queues. Otherwise it keeps the signal from reaching a hidden task
+        that takes the unique key before the command is applied.
+        """
+        if requester.principal.queues.is_unrestricted:
+            return ""
+        txn = self._replica.txn
+        id = signals.find_receiver(txn, address, self._replica.log_time.now_ms())
+        if id is None and spec is not None:
+            return spec.queue
+        if isinstance(address, bytes):
+            queue_filter.check_task(txn, requester, address)
+        elif id is None or not queue_filter.is_task_visible(txn, requester, id):
+            raise signals.no_holder_error(address) if spec is None else scoped_ids.name_conflict()
+        return next(iter(queries.queues_of(txn, id or b"") or ()), "")
+
+    def peek(self, requester: Requester, message: m.PeekSignal) -> None:
+        """Send the task's next unread signal with the given name, or None after ``wait_ms``."""
+        replica, rid = self._replica, message.rid
+
+        def find() -> mailbox.Message | None:
+            queue_filter.check_task(replica.txn, requester, message.id)
+            return mailbox.peek(replica.txn, message.id, message.name, message.after)
+
+        def reply(_result: object, index: int) -> m.Message:
+            found = mailbox.peek(replica.txn, message.id, message.name, message.after)
+            fields = None if found is None else [found.number, found.time_ms, found.content_type, found.data]
+            return m.PeekSignalReply(rid, index, replica.machine.time_ms, fields)
+
+        def respond() -> None:
+            if find() is None and self._needs_entry(message.until_ms):
+                self._leadership.propose(commands.FormatRaise(), 1, ITEM_BYTES, make_responder(requester, rid, reply))
+            else:
+                requester.send(reply(None, replica.applied_index))
+
+        def on_wait_over(_has_arrived: bool) -> None:
+            requester.on_close.pop(rid, None)
+            run_or_send_error(requester, rid, respond)
+
+        def respond_or_wait() -> None:
+            if find() is None and message.wait_ms and not self._needs_entry(message.until_ms):
+                requester.on_close[rid] = replica.waits.wait_for_signal(
+                    message.id, message.name, message.wait_ms, on_wait_over
+                )
+            else:
+                respond()
+
+        replica.when_applied(requester, rid, message.min_index, respond_or_wait)
+
+    def _needs_entry(self, until_ms: int | None) -> bool:
+        """Return whether an empty log entry must be applied before the leader reports that there is no signal.
+
+        A deadline has passed only when an applied entry has reached it, because an earlier entry with a signal may
+        still be in flight. The entry also fails if the cluster is too old for a task to be suspended until a signal.
+        """
+        machine = self._replica.machine
+        if machine.format < commands.DURABLE_FORMAT:
+            return True
+        return until_ms is not None and machine.time_ms < until_ms <= self._replica.log_time.now_ms()

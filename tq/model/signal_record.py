@@ -1,0 +1,34 @@
+"""The step record of a received signal, which is the only kind of record whose fields the broker reads.
+
+Storing the record removes the signal from the task's mailbox (``tq/statemachine/durable/mailbox.py``). The row is that
+of a step's result (``step_record.py``), followed by the signal's name and its number in the mailbox.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq.model import cbor
+
+SIGNAL_KIND: Final = 15
+_KIND_BYTE: Final = cbor.dumps(SIGNAL_KIND)
+_NUMBER_MAX: Final = (1 << 63) - 1
+
+
+def encode(key: bytes, name: str, ms: int, content_type: str, data: bytes, signal: str, number: int) -> bytes:
+    return cbor.dumps([SIGNAL_KIND, key, name, ms, content_type, data, signal, number])
+
+
+def find_receipt(row: bytes) -> tuple[str, int] | None:
+    """Return the name and number of the signal that a row holds, or None for any other bytes."""
+    if row[1:2] != _KIND_BYTE:  # The first byte is the array's header.
+        return None
+    try:
+        fields = cbor.loads(row)
+    except ValueError:
+        return None
+    match fields:
+        case [_kind, _key, _name, _ms, _content_type, _data, str(signal), int(number), *_] if 0 < number <= _NUMBER_MAX:
+            return signal, number
+        case _:
+            return None

@@ -1,0 +1,75 @@
+"""The CONTINUE outcome, which restarts a task with new arguments and an empty step log (*continue-as-new*).
+
+The task keeps its ID. Its unique key, order key, mailbox, deadline, group, dependents and waiting callers therefore
+need no transfer, and there is no moment at which a signal finds no receiver.
+
+- The finished run counts as completed: its step log and compensations are dropped, and its own promises are closed.
+- The spec gets the new payload, and RUN_HEADER counts the runs. Workers include that number in step IDs, so external
+  systems do not mistake an equal call in a later run for a repetition.
+- The content hash of the original submission is kept, so that repeating that submission is still a duplicate.
+
+Rejected alternative: a new task for each run. Callers would have to follow a chain that grows without limit, and whose
+early links are purged.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tq.errors import TqError
+from tq.model.enums import RUN_HEADER, Outcome
+from tq.model.task_spec import encode, parse
+from tq.statemachine import stored_text
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.attempts import checkpoint, history
+from tq.statemachine.durable import references, step_log, suspend
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.retention import content_hash, original_content_hash
+from tq.statemachine.tasks.task import Event, Task
+from tq.statemachine.tasks.transitions import read_spec, release_inputs, to_pending
+from tq.statemachine.workflows import inputs
+from tq.statemachine.workflows.dependency_edges import read_edges
+from tq.store import keys
+from tq.store.tables import Table
+
+_RUN_DIGITS_MAX = 18
+
+
+def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
+    """Queue the next run of a running task. Return the error that fails the task if the new spec is invalid."""
+    txn, spec = ctx.txn, read_spec(ctx, task.id)
+    content_type, payload = body
+    headers = dict(spec.headers)
+    headers[RUN_HEADER] = str(_run_number(headers.get(RUN_HEADER, "")) + 1)
+    raw = encode(spec._replace(content_type=content_type, payload=payload, headers=tuple(sorted(headers.items()))))
+    try:
+        parse(raw)
+    except TqError:
+        return ["InvalidRequest", stored_text.CONTINUE_TOO_LARGE, ""]
+    if original_content_hash(txn, task.id) is None:
+        submitted = spec._replace(depends_on=read_edges(txn, task.id), inputs=inputs.read_inputs(txn, task.id))
+        txn.put(Table.KEYS, keys.original_content(task.id), content_hash(submitted))
+    txn.put(Table.SPECS, task.id, raw)
+    task.spec_bytes = len(raw)
+    task.flags |= t.HAS_EXTENDED_OPTIONS  # The task now has its own lane, which the fast path of a claim ignores.
+    history.record(ctx, task, history.CONTINUED, Outcome.CONTINUE, None)
+    _forget_run(ctx, task)
+    to_pending(ctx, task, Event.CONTINUE)
+    return None
+
+
+def _run_number(header: str) -> int:
+    """Return the number of the current run. The header is absent in the first run, unless a user has set it."""
+    return int(header) if header.isascii() and header.isdigit() and len(header) <= _RUN_DIGITS_MAX else 1
+
+
+def _forget_run(ctx: ApplyContext, task: Task) -> None:
+    """Delete everything that belongs to the finished run. The caller saves the task."""
+    release_inputs(ctx, task)  # The new payload has all arguments, including those that other tasks supplied.
+    ctx.txn.delete_many(Table.KEYS, [keys.inputs(task.id), keys.followed(task.id)])
+    suspend.clear(ctx, task)
+    references.close_promises(ctx, task)
+    step_log.delete(ctx, task)
+    checkpoint.delete(ctx.txn, task)
+    task.flags &= ~t.HAS_CHECKPOINT
+    task.attempt = task.crashes = task.snoozes = 0

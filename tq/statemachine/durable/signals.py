@@ -1,0 +1,170 @@
+"""The SIGNAL command, which adds a message to a task's mailbox (``mailbox.py``) and wakes the task if it waits for it.
+
+The receiver is given by its ID, by its unique key, or by a spec with a unique key. The spec is submitted if no task
+holds that key (*signal-with-start*). The submission and the signal are one command, so neither happens alone.
+
+A signal can arrive after its receiver has decided to return, but before the completion is reported. A signal that came
+with a spec is not lost then. It is handled as if it had arrived just after the completion: its spec is submitted, and
+the signal moves to the new task. Each completion uses up one spec, so tasks that never receive cannot restart forever.
+
+Rejected alternative: rejecting the completion while signals are unread. A replay would reach the same ``return``,
+because the timeout that led to it is recorded.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any
+
+from tq import limits
+from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, QueueFull, TqError, from_wire
+from tq.model import cbor
+from tq.model.enums import FINAL_STATES, SubmitOutcome
+from tq.model.task_spec import UNIQUE_PENDING, Spec, parse
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import DURABLE_FORMAT, Op, Signal, Submit
+from tq.statemachine.durable import mailbox, suspension_record
+from tq.statemachine.durable.mailbox import Message
+from tq.statemachine.tasks import retry_purge, unique_ttl
+from tq.statemachine.tasks import task as t
+from tq.statemachine.tasks.cancel import task_not_found
+from tq.statemachine.tasks.submit import submit
+from tq.statemachine.tasks.task import Task
+from tq.statemachine.tasks.transitions import load, must_load, read_spec
+from tq.statemachine.workflows.dependencies import resume
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+
+def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
+    """Apply a SIGNAL command. Return ``[receiver's ID, is_new, has_started]`` or an error."""
+    try:
+        address, spec = parse_receiver(command.to)
+    except TqError as error:
+        return error
+    operation = _digest([command.operation, address, command.name])
+    content = _digest([command.content_type, command.data])
+    saved: Any = retry_purge.find_response(ctx, operation, Op.SIGNAL)
+    if saved is not None:
+        return saved if isinstance(saved, TqError) else _repeat_response(content, *saved)
+    id = find_receiver(ctx.txn, address, ctx.time_ms)
+    start = command.to if spec is not None and isinstance(command.to, bytes) else None
+    has_started = id is None and start is not None
+    if id is not None:
+        task = load(ctx, id) or task_not_found(ctx.txn, id)
+    else:
+        task = no_holder_error(str(address)) if start is None else _start(ctx, start)
+    if isinstance(task, TqError):
+        return task
+    message = Message(command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start)
+    rejection = _validate(ctx, task, command.queue) or _deliver(ctx, task, message)
+    if rejection is not None:
+        return rejection
+    retry_purge.save_response(ctx, operation, Op.SIGNAL, [content, task.id, has_started])
+    return [task.id, True, has_started]
+
+
+def parse_receiver(to: bytes | str) -> tuple[bytes | str, Spec | None]:
+    """Return the receiver's ID or unique key, and the task to start if ``to`` is a spec. Raises ``TqError``."""
+    if isinstance(to, str) or len(to) == limits.ID_BYTES:
+        return to, None
+    spec = parse(to)
+    if spec.unique is None or spec.unique[1] == UNIQUE_PENDING or spec.unique_ms is not None:
+        raise InvalidRequest(
+            f"cannot start {spec.type} with a signal: it needs a unique key that it holds until it finishes, so that "
+            "later signals find it. Set its `unique` option, without `during` or `seconds`",
+            detail={"field": "unique"},
+        )
+    if spec.promise or spec.depends_on or spec.debounce is not None:
+        raise InvalidRequest(
+            f"cannot start {spec.type} with a signal: it must not be a promise, be debounced or depend on other tasks",
+            detail={"field": "to"},
+        )
+    return spec.unique[0], spec
+
+
+def find_receiver(txn: ReadTxn, address: bytes | str, now_ms: int) -> bytes | None:
+    """Return the ID that an address refers to, or None if it is a unique key that no task holds."""
+    if isinstance(address, bytes):
+        return address
+    prefix = keys.unique_prefix(keys.hash_key(address))
+    held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
+    return held[0][0][len(prefix) :] if held else unique_ttl.find_holder(txn, address, now_ms)
+
+
+def no_holder_error(key: str) -> NotFound:
+    return NotFound(
+        f"cannot send the signal: no unfinished task has the unique key {key!r}. Submit the task first, or start it "
+        "together with the signal",
+        detail={"purged": False},
+    )
+
+
+def forward_unread(ctx: ApplyContext, task: Task) -> None:
+    """Move a completed task's unread signals that came with a spec to a new task, which the oldest spec describes.
+
+    If that submission is rejected, the signals stay in the completed task's mailbox.
+    """
+    if not task.flags & t.HAS_UNIQUE or ctx.state_format < DURABLE_FORMAT:
+        return
+    messages = [message for message in mailbox.read_all(ctx, task.id) if message.start is not None]
+    if not messages:
+        return
+    successor = _start(ctx, messages[0].start or b"")
+    if isinstance(successor, TqError):
+        return
+    for message in [messages[0]._replace(start=None), *messages[1:]]:
+        mailbox.remove(ctx.txn, task.id, message.name, message.number)
+        mailbox.append(ctx.txn, successor.id, message)  # It fits, because the new mailbox is empty.
+
+
+def _digest(fields: list[object]) -> bytes:
+    return blake2b(cbor.dumps(fields), digest_size=limits.ID_BYTES).digest()
+
+
+def _repeat_response(content: bytes, first_content: bytes, id: bytes, has_started: bool) -> list[Any] | TqError:
+    if content != first_content:
+        return Conflict(
+            "cannot send the signal: its idempotency key was already used for a different value. Use a new key for "
+            "each signal"
+        )
+    return [id, False, has_started]
+
+
+def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
+    """Submit the task that receives a signal."""
+    # The spec's options may need a newer format than this entry has. The state already has that format.
+    entry_format, ctx.format = ctx.format, ctx.state_format
+    item: Any = submit(ctx, Submit([spec]))[0]
+    ctx.format = entry_format
+    if item == 0 or item[0] == SubmitOutcome.CREATED:
+        return must_load(ctx, parse(spec).id)
+    if item[0] in (SubmitOutcome.DUPLICATE, SubmitOutcome.CONFLICT):
+        return Conflict("cannot start the task with a signal: its ID or idempotency key was already used")
+    return from_wire(item[3])
+
+
+def _validate(ctx: ApplyContext, task: Task, queue: str) -> TqError | None:
+    """Return why the task cannot receive a signal, or None."""
+    if queue and ctx.queues.name_of(task.queue) != queue:
+        return Conflict("cannot send the signal: another task took over the unique key meanwhile. Send it again")
+    if task.state in FINAL_STATES:
+        return InvalidState(f"cannot send a signal to task {task.id.hex()}: it is already {task.state.name.lower()}")
+    if not task.fence and read_spec(ctx, task.id).promise:
+        return InvalidState(f"cannot send a signal to {task.id.hex()}: it is a promise. Complete it instead")
+    return None
+
+
+def _deliver(ctx: ApplyContext, task: Task, message: Message) -> TqError | None:
+    """Store the signal, and resume the task if it is suspended until such a signal arrives."""
+    if not mailbox.append(ctx.txn, task.id, message):
+        return QueueFull(
+            f"cannot send a signal to task {task.id.hex()}: its mailbox is full. The limits are "
+            f"{limits.MAILBOX_SIGNALS_MAX:,} unread signals and {limits.MAILBOX_BYTES_MAX:,} bytes. Send it again when "
+            "the task has received some of them",
+            retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
+        )
+    if message.name in suspension_record.awaited_signals(ctx.txn, task):
+        resume(ctx, task)
+    return None
