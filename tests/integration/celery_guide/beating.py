@@ -1,4 +1,4 @@
-"""Schedules with which something is wrong, or special, among others that run."""
+"""A beat schedule with invalid and unusual entries among valid ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from types import ModuleType
 from celery import Celery
 from kombu.common import Broadcast
 
-sys.modules["django_celery_beat"] = ModuleType("django_celery_beat")  # as an app that has it installed
+sys.modules["django_celery_beat"] = ModuleType("django_celery_beat")  # Pretend that it is installed.
 
 app = Celery("beating", broker=os.environ["GUIDE_URL"], backend=os.environ["GUIDE_URL"])
 app.conf.update(broker_connection_retry_on_startup=True, task_default_queue="beating")
@@ -38,5 +38,5 @@ app.conf.beat_schedule = {
     "y-brief": {"task": brief.name, "schedule": 1.0, "args": (f"{FOLDER}/brief",)},
     "z-good": {"task": note.name, "schedule": 1.0, "args": (f"{FOLDER}/good",), "options": {"expires": 60}},
 }  # fmt: skip
-if app.conf.broker_url.startswith("tq"):  # Celery's own scheduler ends with it
+if app.conf.broker_url.startswith("tq"):  # This entry would crash Celery's own scheduler.
     app.conf.beat_schedule["e-no-time"] = {"task": note.name, "schedule": "tomorrow", "args": (f"{FOLDER}/never",)}

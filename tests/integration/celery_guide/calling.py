@@ -40,7 +40,7 @@ def on_error(request, exc, traceback):
 def hello(self, a, b):
     for progress in (50, 90):
         self.update_state(state="PROGRESS", meta={"progress": progress})
-        time.sleep(0.5)  # so long that who waits sees this state
+        time.sleep(0.5)  # long enough for the caller to see this state
     return f"hello world: {a + b}"
 
 

@@ -51,7 +51,7 @@ class Backend:
 
     name: str
     url: str
-    ground: Sandbox
+    sandbox: Sandbox
 
     @property
     def is_tq(self) -> bool:
@@ -71,9 +71,9 @@ class GuideApp:
 
     def run(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
         """Start ``celery -A PROGRAM ...`` and return the process."""
-        name = f"{self.backend.name}-{len(self.backend.ground.processes)}-{arguments[0]}"
+        name = f"{self.backend.name}-{len(self.backend.sandbox.processes)}-{arguments[0]}"
         argv = [sys.executable, "-m", "celery", "-A", self.program.__name__, *arguments]
-        process = self.backend.ground.process(
+        process = self.backend.sandbox.process(
             name, argv, [ROOT], {URL_VARIABLE: self.backend.url, "C_FORCE_ROOT": "1", **(environ or {})}
         )
         process.start()
@@ -104,42 +104,42 @@ class GuideApp:
 
 
 @pytest.fixture(scope="session")
-def ground() -> Iterator[Sandbox]:
-    with Sandbox("tq-guide-") as ground:
-        yield ground
+def sandbox() -> Iterator[Sandbox]:
+    with Sandbox("tq-guide-") as sandbox:
+        yield sandbox
 
 
 @pytest.fixture(scope="session")
-def urls(ground: Sandbox) -> Callable[[str], str]:
+def urls(sandbox: Sandbox) -> Callable[[str], str]:
     """Return a function that gives a backend's URL and starts the backend on first use."""
     started: dict[str, str] = {}
 
     def url(name: str) -> str:
         if name not in started:
-            started[name] = start_tq(ground) if name == "tq" else start_redis(ground)
+            started[name] = start_tq(sandbox) if name == "tq" else start_redis(sandbox)
         return started[name]
 
     return url
 
 
-def start_tq(ground: Sandbox) -> str:
-    broker = ground.broker(SHORT_LEASES)
+def start_tq(sandbox: Sandbox) -> str:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     return f"tq://{broker.address}"
 
 
-def start_redis(ground: Sandbox) -> str:
+def start_redis(sandbox: Sandbox) -> str:
     (port,) = find_free_ports(1)
-    options = f"--port {port} --bind 127.0.0.1 --dir {ground.folder} --save '' --appendonly no"
-    server = ground.process("redis", ["redis-server", *options.replace("''", "").split(" ")])
+    options = f"--port {port} --bind 127.0.0.1 --dir {sandbox.folder} --save '' --appendonly no"
+    server = sandbox.process("redis", ["redis-server", *options.replace("''", "").split(" ")])
     server.start()
     eventually("the process is ready", lambda: "Ready to accept" in server.tail(), server)
     return f"redis://127.0.0.1:{port}/0"
 
 
 @pytest.fixture(scope="module", params=BACKENDS)
-def backend(request: pytest.FixtureRequest, ground: Sandbox, urls: Callable[[str], str]) -> Backend:
-    return Backend(request.param, urls(request.param), ground)
+def backend(request: pytest.FixtureRequest, sandbox: Sandbox, urls: Callable[[str], str]) -> Backend:
+    return Backend(request.param, urls(request.param), sandbox)
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from celery import Celery, signals
 app = Celery("listening", broker=os.environ["GUIDE_URL"], backend=os.environ["GUIDE_URL"])
 app.conf.update(broker_connection_retry_on_startup=True, task_default_queue="listening")
 
-OF_TASKS = [
+TASK_SIGNALS = [
     "task_prerun",
     "task_postrun",
     "task_retry",
@@ -18,18 +18,18 @@ OF_TASKS = [
     "task_received",
     "task_revoked",
 ]
-OF_WORKERS = [
+WORKER_SIGNALS = [
     "celeryd_init", "celeryd_after_setup", "import_modules", "worker_init", "worker_before_create_process",
     "worker_process_init", "worker_ready", "worker_shutting_down", "worker_process_shutdown", "worker_shutdown",
     "after_setup_logger", "after_setup_task_logger",
 ]  # fmt: skip
 
 
-def note(signal=None, **said):
-    os.write(1, f"signal {signal.name}\n".encode())  # also where the log is closed
+def note(signal=None, **kwargs):
+    os.write(1, f"signal {signal.name}\n".encode())  # works even after logging has shut down
 
 
-for name in OF_TASKS + OF_WORKERS:
+for name in TASK_SIGNALS + WORKER_SIGNALS:
     getattr(signals, name).connect(note, weak=False)
 
 

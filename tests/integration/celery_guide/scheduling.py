@@ -12,7 +12,7 @@ app.conf.update(broker_connection_retry_on_startup=True, task_default_queue="sch
 
 
 class Every(schedule):
-    """One's own kind."""
+    """A custom schedule class."""
 
 
 @app.on_after_configure.connect

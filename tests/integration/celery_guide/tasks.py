@@ -34,7 +34,7 @@ def done_and_killed():
 
 
 @signals.task_postrun.connect(sender=done_and_killed)
-def kill(**said):
+def kill(**kwargs):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -58,7 +58,7 @@ def publish(pictures):
 @app.task(bind=True)
 def progress(self):
     self.update_state(state="PROGRESS", meta={"done": 50})
-    time.sleep(1)  # so long that who asks sees this state
+    time.sleep(1)  # long enough for the caller to see this state
     return "done"
 
 
@@ -79,7 +79,7 @@ def again(self, number):
     return number
 
 
-# ---- of the page itself ------------------------------------------------------------------------------------
+# ---- examples from the guide ----
 
 logger = get_task_logger(__name__)
 
@@ -205,21 +205,21 @@ def rejects():
 
 @app.task(track_started=True)
 def tracked():
-    time.sleep(1)  # so long that who asks sees it started
+    time.sleep(1)  # long enough for the caller to see STARTED
     return "done"
 
 
 @app.task(soft_time_limit=0.5)
 def soft():
     try:
-        time.sleep(60)  # longer than its limit, which is to end it
+        time.sleep(60)  # The time limit must interrupt this sleep.
     except SoftTimeLimitExceeded:
         return "cleaned up"
 
 
 @app.task(time_limit=1)
 def hard():
-    time.sleep(60)  # longer than its limit, which is to end it
+    time.sleep(60)  # The time limit must interrupt this sleep.
 
 
 @app.task

@@ -18,10 +18,10 @@ def test_each_signal_is_sent(page: GuideApp) -> None:
     with pytest.raises(ValueError, match="no"):
         page.fail.delay().get(timeout=TIMEOUT_S)
     page.add.apply_async((1, 1), expires=-1)
-    for name in page.OF_TASKS:
+    for name in page.TASK_SIGNALS:
         page.wait_for_log(f"signal {name}\n", worker)
     worker.stop(TIMEOUT_S)
-    for name in page.OF_WORKERS:
+    for name in page.WORKER_SIGNALS:
         assert f"signal {name}\n" in worker.log.read_text()
     page.workers.clear()
 

@@ -19,10 +19,10 @@ def test_signed_messages(backend: Backend, tmp_path: Path) -> None:
     environ = {URL_VARIABLE: backend.url, "GUIDE_FOLDER": str(tmp_path)}
     name = "tests.integration.celery_guide.signing"
     argv = [sys.executable, "-m", "celery", "-A", name, "worker", "-c", "1", "-l", "INFO"]
-    worker = backend.ground.process(f"signing-{backend.name}", argv, [ROOT], environ)
+    worker = backend.sandbox.process(f"signing-{backend.name}", argv, [ROOT], environ)
     worker.start()
     eventually("the process is ready", lambda: " ready." in worker.log.read_text(), worker)
-    caller = backend.ground.process(f"signed-{backend.name}", [sys.executable, "-m", name], [ROOT], environ)
+    caller = backend.sandbox.process(f"signed-{backend.name}", [sys.executable, "-m", name], [ROOT], environ)
     caller.start()
     assert caller.wait(60) == 0, caller.tail() + worker.tail()
     assert "the sum is 4" in caller.log.read_text()

@@ -19,16 +19,16 @@ def add(x, y):
 
 @app.task
 def sleep(seconds):
-    time.sleep(seconds)  # a task that takes its time: workers are stopped meanwhile
+    time.sleep(seconds)  # Tests stop the worker during this sleep.
     return "rested"
 
 
 @app.task(acks_late=True)
 def sleep_late(seconds, marker):
-    """Only once."""
+    """Sleep only on the first run."""
     if not os.path.exists(marker):
         open(marker, "x").close()
-        time.sleep(seconds)  # its worker is lost meanwhile
+        time.sleep(seconds)  # The test ends the worker during this sleep.
     return "rested"
 
 

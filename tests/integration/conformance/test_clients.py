@@ -122,21 +122,21 @@ def kind(request: pytest.FixtureRequest) -> ClientKind:
 
 
 @pytest.fixture(scope="module")
-def ground() -> Iterator[Sandbox]:
-    with Sandbox("tq-clients-") as ground:
-        yield ground
+def sandbox() -> Iterator[Sandbox]:
+    with Sandbox("tq-clients-") as sandbox:
+        yield sandbox
 
 
 @pytest.fixture(scope="module")
-def broker(ground: Sandbox) -> Broker:
-    broker = ground.broker(SHORT_LEASES)
+def broker(sandbox: Sandbox) -> Broker:
+    broker = sandbox.broker(SHORT_LEASES)
     broker.start_ready()
     return broker
 
 
 @pytest.fixture(scope="module")
-def nodes(ground: Sandbox) -> list[Broker]:
-    nodes = ground.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
+def nodes(sandbox: Sandbox) -> list[Broker]:
+    nodes = sandbox.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
     start_all(nodes)
     return nodes
 
@@ -833,8 +833,8 @@ def test_closed_client_raises(kind: ClientKind, broker: Broker) -> None:
 
 
 @pytest.fixture(scope="module")
-def full_broker(ground: Sandbox) -> Broker:
-    broker = ground.broker({"limits": {"disk_free_min_bytes": 1 << 60}}, name="full")
+def full_broker(sandbox: Sandbox) -> Broker:
+    broker = sandbox.broker({"limits": {"disk_free_min_bytes": 1 << 60}}, name="full")
     broker.start_ready()
     return broker
 

@@ -39,8 +39,8 @@ if verb == "exec" and "tq-restore" in rest:
 
 
 def test_documented_steps_restore_the_backup(tmp_path: Path) -> None:
-    with Sandbox() as ground:
-        broker = ground.broker({"limits": {"disk_free_min_bytes": 0}})
+    with Sandbox() as sandbox:
+        broker = sandbox.broker({"limits": {"disk_free_min_bytes": 0}})
         broker.start_ready()
         with Client(broker.address) as client:
             client.submit("t")

@@ -1,7 +1,7 @@
-/* Records the system calls that change files, as libc is asked for them. See preload.py, which reads what it writes.
+/* Records the libc calls that change files. preload.py reads the output.
 
-   A record: kind u8, descriptor i32, number i64, length u32 and bytes of two texts. It is written after the call has
-   succeeded. The process must make such calls from one thread. */
+   A record is: kind u8, descriptor i32, number i64, two lengths u32, and two byte strings. It is written after the
+   call has succeeded. The process must make all such calls from one thread. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -23,15 +23,15 @@ __attribute__((constructor)) static void begin(void) {
     const char *path = getenv("TQ_RECORD_TO");
     if (path) {
         int fd = syscall(SYS_openat, AT_FDCWD, path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
-        record_fd = fcntl(fd, F_DUPFD_CLOEXEC, 500); /* out of the way of the numbers that the process expects */
+        record_fd = fcntl(fd, F_DUPFD_CLOEXEC, 500); /* keep the low descriptor numbers free */
         syscall(SYS_close, fd);
     }
 }
 
 static void put(const struct iovec *parts, int count) {
-    size_t whole = 0;
-    for (int i = 0; i < count; i++) whole += parts[i].iov_len;
-    if (syscall(SYS_writev, record_fd, parts, count) != (long)whole) {
+    size_t total = 0;
+    for (int i = 0; i < count; i++) total += parts[i].iov_len;
+    if (syscall(SYS_writev, record_fd, parts, count) != (long)total) {
         static const char text[] = "preload: the record cannot be written\n";
         syscall(SYS_write, 2, text, sizeof text - 1);
         _exit(99);
@@ -50,7 +50,7 @@ static void record(char kind, int fd, int64_t number, const char *a, uint32_t a_
     errno = error;
 }
 
-static void of_file(char kind, int fd, int64_t number, const struct iovec *data, int count) {
+static void record_file(char kind, int fd, int64_t number, const struct iovec *data, int count) {
     char link[64], path[4096];
     if (record_fd < 0) return;
     int error = errno;
@@ -60,7 +60,7 @@ static void of_file(char kind, int fd, int64_t number, const struct iovec *data,
     if (size > 0 && path[0] == '/') record(kind, fd, number, path, size, data, count);
 }
 
-static void of_path(char kind, const char *path, const char *other) {
+static void record_path(char kind, const char *path, const char *other) {
     struct iovec second = {(void *)other, other ? strlen(other) : 0};
     record(kind, -1, 0, path, strlen(path), &second, other ? 1 : 0);
 }
@@ -72,7 +72,7 @@ static void of_path(char kind, const char *path, const char *other) {
         va_list list; va_start(list, flags); int mode = va_arg(list, int); va_end(list); \
         REAL(int, #name, const char *, int, ...); \
         int fd = real(path, flags, mode); \
-        if (fd >= 0) of_file('o', fd, flags, 0, 0); \
+        if (fd >= 0) record_file('o', fd, flags, 0, 0); \
         return fd; \
     }
 OPEN(open)
@@ -83,7 +83,7 @@ OPEN(open64)
         va_list list; va_start(list, flags); int mode = va_arg(list, int); va_end(list); \
         REAL(int, #name, int, const char *, int, ...); \
         int fd = real(directory, path, flags, mode); \
-        if (fd >= 0) of_file('o', fd, flags, 0, 0); \
+        if (fd >= 0) record_file('o', fd, flags, 0, 0); \
         return fd; \
     }
 OPENAT(openat)
@@ -98,7 +98,7 @@ ssize_t write(int fd, const void *data, size_t size) {
     errno = error;
     ssize_t done = real(fd, data, size);
     struct iovec part = {(void *)data, done > 0 ? done : 0};
-    if (done > 0) of_file('w', fd, at, &part, 1);
+    if (done > 0) record_file('w', fd, at, &part, 1);
     return done;
 }
 
@@ -108,7 +108,7 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
     int64_t at = position(fd);
     errno = error;
     ssize_t done = real(fd, parts, count);
-    if (done > 0) of_file('w', fd, at, parts, count);
+    if (done > 0) record_file('w', fd, at, parts, count);
     return done;
 }
 
@@ -117,7 +117,7 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
         REAL(ssize_t, #name, int, const void *, size_t, off_t); \
         ssize_t done = real(fd, data, size, at); \
         struct iovec part = {(void *)data, done > 0 ? done : 0}; \
-        if (done > 0) of_file('w', fd, at, &part, 1); \
+        if (done > 0) record_file('w', fd, at, &part, 1); \
         return done; \
     }
 PWRITE(pwrite)
@@ -127,39 +127,39 @@ PWRITE(pwrite64)
     ssize_t name(int fd, const struct iovec *parts, int count, off_t at) { \
         REAL(ssize_t, #name, int, const struct iovec *, int, off_t); \
         ssize_t done = real(fd, parts, count, at); \
-        if (done > 0) of_file('w', fd, at, parts, count); \
+        if (done > 0) record_file('w', fd, at, parts, count); \
         return done; \
     }
 PWRITEV(pwritev)
 PWRITEV(pwritev64)
 
 #define OF_FILE(name, kind) \
-    int name(int fd) { REAL(int, #name, int); int done = real(fd); if (!done) of_file(kind, fd, 0, 0, 0); return done; }
+    int name(int fd) { REAL(int, #name, int); int done = real(fd); if (!done) record_file(kind, fd, 0, 0, 0); return done; }
 OF_FILE(fsync, 's')
 OF_FILE(fdatasync, 's')
 
 #define TRUNCATE(name) \
     int name(int fd, off_t size) { \
-        REAL(int, #name, int, off_t); int done = real(fd, size); if (!done) of_file('t', fd, size, 0, 0); return done; \
+        REAL(int, #name, int, off_t); int done = real(fd, size); if (!done) record_file('t', fd, size, 0, 0); return done; \
     }
 TRUNCATE(ftruncate)
 TRUNCATE(ftruncate64)
 
 #define OF_PATH(name, kind) \
-    int name(const char *path) { REAL(int, #name, const char *); int done = real(path); if (!done) of_path(kind, path, 0); return done; }
+    int name(const char *path) { REAL(int, #name, const char *); int done = real(path); if (!done) record_path(kind, path, 0); return done; }
 OF_PATH(unlink, 'd')
 OF_PATH(rmdir, 'd')
 
 int mkdir(const char *path, mode_t mode) {
     REAL(int, "mkdir", const char *, mode_t);
     int done = real(path, mode);
-    if (!done) of_path('m', path, 0);
+    if (!done) record_path('m', path, 0);
     return done;
 }
 
 int rename(const char *old, const char *new) {
     REAL(int, "rename", const char *, const char *);
     int done = real(old, new);
-    if (!done) of_path('r', old, new);
+    if (!done) record_path('r', old, new);
     return done;
 }

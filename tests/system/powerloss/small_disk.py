@@ -22,18 +22,18 @@ from tq.errors import DiskFull
 MIB = 1 << 20
 
 
-def disk(ground: Sandbox, mib: int) -> Path:
+def disk(sandbox: Sandbox, mib: int) -> Path:
     """Mount an empty file system of ``mib`` MiB and return its path."""
-    folder = ground.folder / "disk"
+    folder = sandbox.folder / "disk"
     folder.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mib}m", "small", str(folder)], check=True)
     return folder
 
 
-def broker_on(ground: Sandbox, mib: int, free_mib: int) -> Broker:
+def broker_on(sandbox: Sandbox, mib: int, free_mib: int) -> Broker:
     """Start a broker on a small disk, with its free-space watermark at ``free_mib``."""
-    node = {"data_dir": str(disk(ground, mib) / "data")}
-    broker = ground.broker({"node": node, "limits": {"disk_free_min_bytes": free_mib * MIB}})
+    node = {"data_dir": str(disk(sandbox, mib) / "data")}
+    broker = sandbox.broker({"node": node, "limits": {"disk_free_min_bytes": free_mib * MIB}})
     broker.start_ready()
     return broker
 
@@ -93,8 +93,8 @@ def try_complete(session: Session, grant: Grant, result: bytes) -> bool:
 
 def submissions() -> None:
     """Submitted tasks fill the disk."""
-    with Sandbox("tq-small-") as ground:
-        broker = broker_on(ground, 200, 32)
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 200, 32)
         with Client(broker.address) as client:
             count = fill(client, MIB)
             restart(broker, kill=True)
@@ -109,12 +109,12 @@ def submissions() -> None:
 
 def others() -> None:
     """Another program fills the disk completely."""
-    with Sandbox("tq-small-") as ground:
-        broker = broker_on(ground, 200, 32)
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 200, 32)
         with Client(broker.address) as client:
             count = len(client.submit_many([TaskSpec("echo", bytes(10_000)) for _ in range(500)]))
             broker.kill()
-            junk = fill_up(ground.folder / "disk")
+            junk = fill_up(sandbox.folder / "disk")
             broker.start_ready()
             session = client.register_worker(["echo"])
             for grant in session.claim(max_n=100, wait=5):
@@ -129,8 +129,8 @@ def others() -> None:
 
 def member() -> None:
     """Another program fills one node's disk. The node still restarts and counts towards the quorum."""
-    with Sandbox("tq-small-") as ground:
-        n1, n2, n3 = nodes = ground.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
+    with Sandbox("tq-small-") as sandbox:
+        n1, n2, n3 = nodes = sandbox.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         n3.data.mkdir(parents=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", str(n3.data)], check=True)
         start_all(nodes)
@@ -150,8 +150,8 @@ def member() -> None:
 
 def straggler() -> None:
     """A node is paused briefly while low disk space forces log compaction and leaves no space for a snapshot."""
-    with Sandbox("tq-small-") as ground:
-        nodes = ground.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
+    with Sandbox("tq-small-") as sandbox:
+        nodes = sandbox.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         for node in nodes:
             node.data.mkdir(parents=True)
             subprocess.run(["mount", "-t", "tmpfs", "-o", "size=300m", "small", str(node.data)], check=True)
@@ -180,8 +180,8 @@ def is_caught_up(client: Client) -> bool:
 
 def results(size: int) -> None:
     """Results fill the disk. Those that do not fit are rejected and can be reported again."""
-    with Sandbox("tq-small-") as ground:
-        broker = broker_on(ground, 160, 128)
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 160, 128)
         with Client(broker.address) as client:
             count = len(client.submit_many([TaskSpec("echo") for _ in range(200)]))
             session = client.register_worker(["echo"])
@@ -197,9 +197,9 @@ def results(size: int) -> None:
 
 def crowd() -> None:
     """Several clients fill the disk concurrently, and another program also uses it."""
-    with Sandbox("tq-small-") as ground:
-        broker = broker_on(ground, 300, 32)
-        (ground.folder / "disk" / "other").write_bytes(bytes(90 * MIB))
+    with Sandbox("tq-small-") as sandbox:
+        broker = broker_on(sandbox, 300, 32)
+        (sandbox.folder / "disk" / "other").write_bytes(bytes(90 * MIB))
 
         def submit_until_full(_number: int) -> int:
             with Client(broker.address) as client:

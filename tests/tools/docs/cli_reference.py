@@ -38,37 +38,38 @@ EXAMPLE = re.compile(r"^Example: (tq .*)$", re.MULTILINE)
 
 
 def commands() -> Iterator[tuple[str, Any]]:
-    """``("queues pause", command)`` of each, in the order of the help. A group that
-    does something itself is one, too."""
+    """Yield ``("queues pause", command)`` for each command in help order, including groups that run without a
+    subcommand.
+    """
     root: Any = get_command(new_app())
     for name, command in root.commands.items():
-        parts = getattr(command, "commands", None)
-        if parts is None or command.invoke_without_command:
+        subcommands = getattr(command, "commands", None)
+        if subcommands is None or command.invoke_without_command:
             yield name, command
-        for part, inner in (parts or {}).items():
-            if not inner.hidden:  # another name of a command
-                yield f"{name} {part}", inner
+        for subname, subcommand in (subcommands or {}).items():
+            if not subcommand.hidden:  # Hidden commands are aliases.
+                yield f"{name} {subname}", subcommand
 
 
 def examples(command: Any) -> list[str]:
-    """The lines that its help shows."""
+    """Return the example command lines in a command's help."""
     return EXAMPLE.findall(command.help or "")
 
 
 def generated() -> str:
-    """All commands, in Markdown."""
+    """Return the Markdown for all commands."""
     return "\n".join([f"{MARK}\n", *(_section(name, command) for name, command in commands())])
 
 
 def renewed(page: str) -> str:
-    """The page with what is generated in its place. Raises ValueError: it has no mark."""
-    kept, mark, _old = page.partition(MARK)
+    """Return the page with its generated part replaced. Raises ``ValueError`` if it has no marker."""
+    manual_text, mark, _old = page.partition(MARK)
     if mark:
-        return kept + generated()
-    kept, mark, rest = page.partition(config_reference.BEGIN)
+        return manual_text + generated()
+    manual_text, mark, rest = page.partition(config_reference.BEGIN)
     _old, end, tail = rest.partition(config_reference.END)
     if mark and end:
-        return kept + config_reference.generated() + tail
+        return manual_text + config_reference.generated() + tail
     raise ValueError(
         f"the page contains neither the marker {MARK} nor the markers {config_reference.BEGIN} and "
         f"{config_reference.END}"
@@ -124,8 +125,12 @@ def _help(param: Any) -> str:
     default = param.default
     if default in (None, "", False, True) or not param.show_default or callable(default) or "[default" in text:
         return text
-    shown = getattr(default, "value", default)
-    return f"{text} [default: {shown:g}]" if isinstance(shown, float) else f"{text} [default: {shown}]"
+    default_value = getattr(default, "value", default)
+    return (
+        f"{text} [default: {default_value:g}]"
+        if isinstance(default_value, float)
+        else f"{text} [default: {default_value}]"
+    )
 
 
 def _escaped(text: str) -> str:

@@ -44,8 +44,8 @@ def _section(section: str, cls: type) -> str:
     lines = [f"## [{section}]\n", f"{inspect.getdoc(cls)}\n"]
     lines += ["| Setting | Type | Default | Description |", "|---|---|---|---|"]
     for field in attrs.fields(attrs.resolve_types(cls)):
-        words = " ".join(filter(None, (field.metadata["comment"], field.metadata["more"])))
-        cells = (f"`{field.name}`", kind(field), default(field), words.replace("|", "\\|"))
+        description = " ".join(filter(None, (field.metadata["comment"], field.metadata["more"])))
+        cells = (f"`{field.name}`", kind(field), default(field), description.replace("|", "\\|"))
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join([*lines, ""])
 
@@ -53,8 +53,8 @@ def _section(section: str, cls: type) -> str:
 def kind(field: attrs.Attribute[Any]) -> str:
     """Describe the valid values of a setting."""
     if field.type == tuple[config.PeerEntry, ...]:
-        *most, largest = (str(size) for size in config.CLUSTER_SIZES if size)
-        return f"{', '.join(most)} or {largest} nodes"
+        *smaller, largest = (str(size) for size in config.CLUSTER_SIZES if size)
+        return f"{', '.join(smaller)} or {largest} nodes"
     if get_origin(field.type) is Literal:
         return ", ".join(f'`"{choice}"`' for choice in get_args(field.type))
     if isinstance(field.validator, config.Between):

@@ -1,8 +1,8 @@
-"""``python -m tests.tools.docs.protocol_vectors``: write docs/protocol.json, for whoever writes a client in another
-language.
+"""Writes docs/protocol.json for authors of clients in other languages. Run ``python -m
+tests.tools.docs.protocol_vectors``.
 
-Every message with its number, its fields, and frames with the values that they hold. Bytes are ``{"hex": "00ff"}``.
-Options of tasks that docs/protocol.md lacks get their row there, if they are one text or one duration.
+The file lists every message with its number, its fields, and example frames with their values. Bytes appear as
+``{"hex": "00ff"}``. String and duration task options that are missing from docs/protocol.md also get a row there.
 """
 
 from __future__ import annotations
@@ -66,17 +66,17 @@ def text() -> str:
 
 
 def completed(page: str) -> str:
-    """The page with a row for each option."""
-    before, head, behind = page.partition("\n| Number | Option | Value | Default |\n")
-    table, end, rest = behind.partition("\n\n")
+    """Return the page with a row for each scalar task option."""
+    before, head, after = page.partition("\n| Number | Option | Value | Default |\n")
+    table, end, rest = after.partition("\n\n")
     for option, form in SCALAR_OPTIONS.items():
         row = f"| {option.value} | {option.name.lower()} |"
         if row not in table:
-            words = (
+            value_text = (
                 f"text of 1 … {form.chars_max:,} characters" if isinstance(form, Text) else f"ms ≥ {form.minimum_ms}"
             )
-            shown = "; `task` of GET_TASK has it, too" if option in OPAQUE_OPTIONS else ""
-            table += f"\n{row} {words}{shown} | none |"
+            note = "; `task` of GET_TASK has it, too" if option in OPAQUE_OPTIONS else ""
+            table += f"\n{row} {value_text}{note} | none |"
     return "".join([before, head, table, end, rest])
 
 

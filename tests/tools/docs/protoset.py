@@ -1,8 +1,8 @@
-"""``tq.proto`` beside what it speaks of, and compiled.
+"""Keeps ``tq.proto`` consistent with the HTTP operations, and compiles it.
 
-``python -m tests.tools.docs.protoset`` adds the fields that an operation has and its message lacks, with the next
-number, and writes what the server reads, and what grpcurl can, too. New operations, and fields that are records, are
-written by hand.
+``python -m tests.tools.docs.protoset`` adds each field that an operation has but its message lacks, with the next free
+number. It then writes the descriptor set that the server and grpcurl read. Add new operations and message-typed fields
+manually.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from tq.web.api.schemas import Array, Base64, Nullable, OneOf, Record, SingleLin
 
 SOURCE = protobuf.PROTOSET.with_suffix(".proto")
 METHODS: list[MethodDescriptor] = list(protobuf.load_service(DescriptorPool()).methods)
-Meant = Iterator[tuple[Descriptor, dict[str, Any]]]
-"""Messages, each with the names of the fields that it should have, and what they are: a kind of HTTP, or a hint."""
+ExpectedFields = Iterator[tuple[Descriptor, dict[str, Any]]]
+"""Messages with their expected fields. Each field maps to an HTTP validator or a type hint."""
 
 
 def compile_to(*options: str) -> None:
@@ -38,22 +38,22 @@ def compile_to(*options: str) -> None:
 
 
 def compiled() -> bytes:
-    with tempfile.TemporaryDirectory() as folder:
-        target = Path(folder, "set")
+    with tempfile.TemporaryDirectory() as directory:
+        target = Path(directory, "set")
         compile_to("--include_imports", f"--descriptor_set_out={target}")
         return target.read_bytes()
 
 
-# ---- what messages should have -------------------------------------------------------------------------------
+# ---- expected fields ----
 
 
-def said(method: MethodDescriptor) -> Meant:
-    """All that are in a call or its answer."""
+def said(method: MethodDescriptor) -> ExpectedFields:
+    """Yield the expected fields of every message in a method's request and response."""
     yield from taken(method)
     yield from answered(method)
 
 
-def taken(method: MethodDescriptor) -> Meant:
+def taken(method: MethodDescriptor) -> ExpectedFields:
     operation = find_operation(method.name)
     kinds: dict[str, Any] = dict(operation.validators)
     if operation.raw_body_parameter is not None:
@@ -65,16 +65,16 @@ def taken(method: MethodDescriptor) -> Meant:
             kinds = {n: kind for n, kind in kinds.items() if n not in group} | {name: group}
         else:
             kinds["reset"] = None
-    yield from of_kinds(method.input_type, kinds)
+    yield from expected_from_validators(method.input_type, kinds)
 
 
-def of_kinds(message: Descriptor, kinds: dict[str, Any]) -> Meant:
+def expected_from_validators(message: Descriptor, kinds: dict[str, Any]) -> ExpectedFields:
     in_bytes = {name.removesuffix("_base64"): kind for name, kind in kinds.items() if name.endswith("_base64")}
-    meant = {name: kind for name, kind in kinds.items() if not name.endswith("_base64")} | in_bytes
-    yield message, meant
+    expected = {name: kind for name, kind in kinds.items() if not name.endswith("_base64")} | in_bytes
+    yield message, expected
     for field in message.fields:
-        if is_record(field) and field.name in meant:
-            yield from of_kinds(field.message_type, fields_of(meant[field.name]))
+        if is_record(field) and field.name in expected:
+            yield from expected_from_validators(field.message_type, fields_of(expected[field.name]))
 
 
 def is_record(field: FieldDescriptor) -> bool:
@@ -83,7 +83,7 @@ def is_record(field: FieldDescriptor) -> bool:
 
 
 def fields_of(kind: Any) -> dict[str, Any]:
-    """Of the object that it reads, perhaps among others."""
+    """Return the fields of the object that a validator accepts, possibly as one of several alternatives."""
     while not isinstance(kind, (Record, dict)):
         kind = (
             kind.validators["object"]
@@ -95,24 +95,26 @@ def fields_of(kind: Any) -> dict[str, Any]:
     return kind.validators if isinstance(kind, Record) else kind
 
 
-def answered(method: MethodDescriptor) -> Meant:
-    answer = get_type_hints(find_operation(method.name).handler)["return"]
+def answered(method: MethodDescriptor) -> ExpectedFields:
+    return_hint = get_type_hints(find_operation(method.name).handler)["return"]
     if method.name == "SubmitTasks":
         (field,) = method.output_type.fields
-        yield from of_hint(field.message_type, Submitted)
+        yield from expected_from_hint(field.message_type, Submitted)
     elif method.name == "StreamParts":
-        yield from of_hint(method.output_type, Part)
+        yield from expected_from_hint(method.output_type, Part)
     elif method.server_streaming:
-        yield from of_hint(method.output_type, TaskEvent, {"cursor", "gap"}, {"index", "ordinal"})
+        yield from expected_from_hint(method.output_type, TaskEvent, {"cursor", "gap"}, {"index", "ordinal"})
     else:
-        yield from of_hint(method.output_type, answer)
+        yield from expected_from_hint(method.output_type, return_hint)
 
 
 LEFT_OUT = {"more", "raw_id", "detail", "task"}
-"""Of records: what is for this client alone, or can be anything."""
+"""Record fields that are specific to the Python client or have no fixed type."""
 
 
-def of_hint(message: Descriptor, hint: Any, added: Set[str] = frozenset(), left_out: Set[str] = frozenset()) -> Meant:
+def expected_from_hint(
+    message: Descriptor, hint: Any, added: Set[str] = frozenset(), left_out: Set[str] = frozenset()
+) -> ExpectedFields:
     hints: dict[str, Any] = {}
     for record in records_of(hint):
         if issubclass(record, TqError):
@@ -120,15 +122,15 @@ def of_hint(message: Descriptor, hint: Any, added: Set[str] = frozenset(), left_
         else:
             hints |= get_type_hints(record) | ({"id": str} if hasattr(record, "id") else {})
     if hints:
-        kept = {name: one for name, one in hints.items() if name not in LEFT_OUT | left_out}
-        yield message, dict.fromkeys(added) | kept
+        included = {name: field_hint for name, field_hint in hints.items() if name not in LEFT_OUT | left_out}
+        yield message, dict.fromkeys(added) | included
     for field in message.fields:
         if is_record(field) and field.name in hints:
-            yield from of_hint(field.message_type, hints[field.name])
+            yield from expected_from_hint(field.message_type, hints[field.name])
 
 
 def records_of(hint: Any) -> list[type]:
-    """In a list, beside None; a tuple has none, and is compared by nobody."""
+    """Return the record classes in a type hint, including those in lists and unions. Plain tuples are not compared."""
     if isinstance(hint, type) and (attrs.has(hint) or issubclass(hint, TqError)):
         return [hint]
     return [record for part in get_args(hint) for record in records_of(part)]
@@ -142,30 +144,32 @@ TYPES = {
 }  # fmt: skip
 
 
-def type_of(meant: Any) -> str:
-    """Raises KeyError: it is more than one value, or a list of them."""
-    if isinstance(meant, Nullable):
-        return type_of(meant.inner)
-    if isinstance(meant, Array):
-        return f"repeated {TYPES[meant.item.schema['type']]}"
-    if hasattr(meant, "schema"):
-        return f"optional {TYPES[meant.schema['type']]}"
-    if get_origin(meant) in (tuple, list):
-        return f"repeated {TYPES[get_args(meant)[0]]}"
-    kinds = [kind for kind in get_args(meant) if kind is not type(None)]
-    return f"optional {TYPES[kinds[0]]}" if kinds else TYPES[meant]
+def type_of(expected: Any) -> str:
+    """Return the protobuf type of a field. Raises ``KeyError`` unless it is a scalar or a list of scalars."""
+    if isinstance(expected, Nullable):
+        return type_of(expected.inner)
+    if isinstance(expected, Array):
+        return f"repeated {TYPES[expected.item.schema['type']]}"
+    if hasattr(expected, "schema"):
+        return f"optional {TYPES[expected.schema['type']]}"
+    if get_origin(expected) in (tuple, list):
+        return f"repeated {TYPES[get_args(expected)[0]]}"
+    kinds = [kind for kind in get_args(expected) if kind is not type(None)]
+    return f"optional {TYPES[kinds[0]]}" if kinds else TYPES[expected]
 
 
 def completed(source: str) -> str:
-    """``tq.proto`` with what its messages lack."""
-    all_meant = {message.name: (message, meant) for method in METHODS for message, meant in said(method)}
-    for name, (message, meant) in all_meant.items():
-        missing = [field for field in meant if field not in message.fields_by_name]
+    """Return the text of ``tq.proto`` with the missing fields added."""
+    expected_by_message = {
+        message.name: (message, expected) for method in METHODS for message, expected in said(method)
+    }
+    for name, (message, expected) in expected_by_message.items():
+        missing = [field for field in expected if field not in message.fields_by_name]
         first = max([field.number for field in message.fields], default=0) + 1
-        lines = [f"  {type_of(meant[field])} {field} = {number};\n" for number, field in enumerate(missing, first)]
+        lines = [f"  {type_of(expected[field])} {field} = {number};\n" for number, field in enumerate(missing, first)]
         before, head, rest = source.partition(f"message {name} {{\n")
-        fields, end, behind = rest.partition("}\n")
-        source = "".join([before, head, fields, *lines, end, behind])
+        fields, end, after = rest.partition("}\n")
+        source = "".join([before, head, fields, *lines, end, after])
     return source
 
 

@@ -454,7 +454,7 @@ MUTANTS = (
     ),
     _broker(
         "a wait's deadline outlives the wait",
-        ("statemachine/tasks/transitions.py", "if task.reason == Reason.ASLEEP and task.due_ms:", "if False:"),
+        ("statemachine/tasks/transitions.py", "if task.reason in SUSPENDED_REASONS and task.due_ms:", "if False:"),
     ),
     _broker(
         "a promise accepts a second value",

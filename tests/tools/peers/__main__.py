@@ -1,7 +1,7 @@
-"""``python -m tests.tools.peers``, behind ``make bench-peers``: tq beside other programs, in one run on one machine.
+"""Benchmarks tq against other systems in one run on one machine. Run it with ``make bench-peers``.
 
-Each does the same with the settings that suit it best. Needs redis-server, rabbitmq-server, PostgreSQL, Restate's
-server from npm, and what requirements.txt has.
+Each system runs the same workload with the settings that suit it best. Requires redis-server, rabbitmq-server,
+PostgreSQL, Restate's server from npm, and the packages in requirements.txt.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ def main() -> int:
     parser.add_argument("--only", default="", help="measure only the systems whose name contains this text")
     options = parser.parse_args()
     interrupt_on_sigterm()
-    wanted = [PARTS[options.part]] if options.part else list(PARTS.values())
-    for program in (program for _table, _mark, programs in wanted for program in programs):
+    selected = [PARTS[options.part]] if options.part else list(PARTS.values())
+    for program in (program for _table, _mark, programs in selected for program in programs):
         if shutil.which(program) is None:
             print(f"{program} is not installed", file=sys.stderr)
             return 1
-    for table, mark, _programs in wanted:
+    for table, mark, _programs in selected:
         lines = []
         for line in chain(table(options.only), slow_python()):
             print(line, flush=True)
@@ -50,7 +50,7 @@ def main() -> int:
 
 
 def slow_python() -> list[str]:
-    """What a reader must know if this Python is slower than those of most users."""
+    """Return a note for the report if this Python was built without optimizations."""
     if is_optimized(sys.executable):
         return []
     return ["", "Measured with a Python that was built without optimizations."]

@@ -1,4 +1,4 @@
-"""What both comparisons need: tq's nodes, and the pipe that counts."""
+"""Helpers for both benchmarks: starting tq nodes and counting task runs."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ SILENT_SECONDS_MAX = 30.0
 
 
 class Runs:
-    """The pipe into which each task or step writes when it runs."""
+    """A named pipe that receives one byte for each task or step that runs."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / "runs"
         os.mkfifo(self.path)
-        self._pipe = os.open(self.path, os.O_RDWR)  # so that it never ends
+        self._pipe = os.open(self.path, os.O_RDWR)  # Also open for writing, so that reads never reach end of file.
 
-    def some(self, most: int, process: Process) -> int:
-        """How many more have run, when at least one has."""
+    def read_count(self, limit: int, process: Process) -> int:
+        """Wait for at least one run, and return the number of new runs, up to ``limit``."""
         if not select.select([self._pipe], [], [], SILENT_SECONDS_MAX)[0] or not process.alive:
             raise ProcessFailed(f"{process.name} exited or stopped running tasks\n{process.tail()}")
-        return len(os.read(self._pipe, most))
+        return len(os.read(self._pipe, limit))
 
     def wait(self, count: int, process: Process) -> None:
-        """Until so many more have run."""
+        """Wait for ``count`` more runs."""
         while count:
-            count -= self.some(count, process)
+            count -= self.read_count(count, process)
 
 
-def tq(ground: Sandbox, count: int) -> str:
-    """The addresses of so many nodes, the leader's first."""
+def tq(sandbox: Sandbox, count: int) -> str:
+    """Start ``count`` nodes and return their addresses, with the leader's first."""
     settings = {"limits": {"disk_free_min_bytes": 0}}
-    nodes = [ground.broker(settings)] if count == 1 else ground.brokers(count, settings)
+    nodes = [sandbox.broker(settings)] if count == 1 else sandbox.brokers(count, settings)
     start_all(nodes)
     return ",".join(node.address for node in sorted(nodes, key=lambda node: not node.is_leader()))

@@ -1,10 +1,10 @@
-"""What the task does in every queue: a byte into a pipe, so that all are counted alike."""
+"""The benchmark task for every system. It writes one byte to a pipe, so that all systems are counted the same way."""
 
 from __future__ import annotations
 
 import os
 
-_pipes: dict[int, int] = {}  # by process: some of them fork
+_pipes: dict[int, int] = {}  # by process ID, because some workers fork
 
 
 def ran() -> None:

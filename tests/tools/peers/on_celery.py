@@ -8,7 +8,7 @@ from tests.tools.peers import mark
 
 app = Celery("peers", broker=os.environ["PEERS_BROKER"])
 app.conf.task_ignore_result = True
-app.conf.broker_transport_options = {"confirm_publish": True}  # RabbitMQ answers only if it is asked to
+app.conf.broker_transport_options = {"confirm_publish": True}  # RabbitMQ confirms only on request.
 
 
 @app.task(acks_late=True)

@@ -1,5 +1,4 @@
-"""RabbitMQ has queues, and leaves tasks to others: here a message is a task, and
-``python -m tests.tools.peers.on_rabbitmq`` its worker."""
+"""Uses plain RabbitMQ messages as tasks. ``python -m tests.tools.peers.on_rabbitmq`` is the worker."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ import pika
 from tests.tools.peers import mark
 
 QUEUE = "peers"
-REFUSALS_MAX = 10_000
+NACKS_MAX = 10_000
 PREFETCHED = 500
 
 
@@ -25,11 +24,11 @@ _publishing: list[Any] = []
 
 
 def submit() -> None:
-    """Returns when a majority of the nodes has synced it."""
+    """Publish a message, and return when a quorum has synced it."""
     if not _publishing:
         _publishing.append(_channel())
         _publishing[0].confirm_delivery()
-        for _ in range(REFUSALS_MAX):  # while a new queue has no leader
+        for _ in range(NACKS_MAX):  # A new queue rejects messages until it has a leader.
             try:
                 _publish()
                 return

@@ -1,5 +1,4 @@
-"""Nodes of RabbitMQ on this machine, that know and harm nobody else: own ports,
-cookie, folders and port mapper (epmd)."""
+"""Starts isolated RabbitMQ nodes with their own ports, cookie, directories and port mapper (epmd)."""
 
 from __future__ import annotations
 
@@ -16,22 +15,22 @@ ERLANG = "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}"
 
 
 def _scripts() -> Path:
-    """Debian's ``rabbitmq-server`` in the path changes the user, and writes its log below /var."""
-    found = shutil.which("rabbitmq-server", path="/usr/lib/rabbitmq/bin") or shutil.which("rabbitmq-server")
-    if found is None:
+    """Return the directory of RabbitMQ's own scripts. Debian's wrapper would switch users and log to /var."""
+    path = shutil.which("rabbitmq-server", path="/usr/lib/rabbitmq/bin") or shutil.which("rabbitmq-server")
+    if path is None:
         raise ProcessFailed("rabbitmq-server is not installed")
-    return Path(found).parent
+    return Path(path).parent
 
 
 def version() -> str:
-    """Its folder has it: ``rabbitmqctl version`` leaves a port mapper behind."""
+    """Return the version from the directory name, because ``rabbitmqctl version`` leaves epmd running."""
     return (_scripts() / "rabbitmq-server").resolve().parents[1].name.removeprefix("rabbitmq_server-")
 
 
-def start(ground: Sandbox, count: int) -> str:
-    """So many nodes. Returns the address of the first one, when all have joined. Raises ProcessFailed."""
+def start(sandbox: Sandbox, count: int) -> str:
+    """Start ``count`` nodes, and return the first one's URL once all have joined. Raises ``ProcessFailed``."""
     scripts = _scripts()
-    home = ground.folder / "home"
+    home = sandbox.folder / "home"
     home.mkdir()
     cookie = home / ".erlang.cookie"
     cookie.touch(0o600)
@@ -39,7 +38,7 @@ def start(ground: Sandbox, count: int) -> str:
     cookie.chmod(0o400)
     mapper_port, tool_port, *ports = find_free_ports(2 + 2 * count)
     names = [f"tq{number}@localhost" for number in range(1, count + 1)]
-    config = ground.folder / "rabbitmq.conf"
+    config = sandbox.folder / "rabbitmq.conf"
     lines = ["cluster_formation.peer_discovery_backend = classic_config", "log.console = true", "log.file = false"]
     lines += [f"cluster_formation.classic_config.nodes.{at} = {name}" for at, name in enumerate(names, 1)]
     config.write_text("\n".join([*lines, ""]))
@@ -51,31 +50,31 @@ def start(ground: Sandbox, count: int) -> str:
         "RABBITMQ_CONFIG_FILE": str(config),
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(home / "plugins"),
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": ERLANG,
-        "RUNNING_UNDER_SYSTEMD": "true",  # the script becomes the node, and does not wait for it
+        "RUNNING_UNDER_SYSTEMD": "true",  # makes the script exec the node
         "RABBITMQ_CTL_ERL_ARGS": ERLANG,
         "RABBITMQ_CTL_DIST_PORT_MIN": str(tool_port),
         "RABBITMQ_CTL_DIST_PORT_MAX": str(tool_port),
     }
-    ground.process("epmd", ["epmd"], environ=environ).start()
+    sandbox.process("epmd", ["epmd"], environ=environ).start()
     nodes = []
-    for name, port, own_port in zip(names, ports[:count], ports[count:], strict=True):
-        folder = ground.folder / name
-        own = {
+    for name, port, distribution_port in zip(names, ports[:count], ports[count:], strict=True):
+        folder = sandbox.folder / name
+        node_environ = {
             "RABBITMQ_NODENAME": name,
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_NODE_PORT": str(port),
-            "RABBITMQ_DIST_PORT": str(own_port),
+            "RABBITMQ_DIST_PORT": str(distribution_port),
             "RABBITMQ_MNESIA_BASE": str(folder),
             "RABBITMQ_LOG_BASE": str(folder),
         }
-        nodes.append(ground.process(name, [str(scripts / "rabbitmq-server")], environ={**environ, **own}))
+        nodes.append(sandbox.process(name, [str(scripts / "rabbitmq-server")], environ={**environ, **node_environ}))
         nodes[-1].start()
     _wait_joined([str(scripts / "rabbitmqctl"), "--node", names[0], "await_online_nodes", str(count)], nodes[0])
     return f"amqp://guest:guest@127.0.0.1:{ports[0]}/%2F"
 
 
 def _wait_joined(argv: list[str], first: Process) -> None:
-    end = time.monotonic() + READY_SECONDS_MAX
+    deadline = time.monotonic() + READY_SECONDS_MAX
     while subprocess.run(argv, env=first.environ, capture_output=True, check=False).returncode:
-        if time.monotonic() > end or not first.alive:
+        if time.monotonic() > deadline or not first.alive:
             raise ProcessFailed(f"RabbitMQ did not start\n{first.tail()}")

@@ -1,5 +1,8 @@
-"""``python -m tests.tools.peers.submitting MODULE SECONDS``: one task a call for so long; prints how
-many. 0 seconds: one for each line read."""
+"""Submits one task per call for a given time, and prints the count.
+
+Run it as ``python -m tests.tools.peers.submitting MODULE SECONDS``. With 0 seconds, it submits one task for each line
+of input.
+"""
 
 from __future__ import annotations
 

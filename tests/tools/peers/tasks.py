@@ -1,5 +1,8 @@
-"""Tasks of one byte. Redis syncs its log before each answer, as tq does; RabbitMQ has a quorum queue, or confirms what
-Celery sends. So accepted means on a disk everywhere."""
+"""Compares task queues with minimal tasks.
+
+In every system, an accepted task is on disk. Redis syncs its log before each response, as tq does. RabbitMQ uses a
+quorum queue, or publisher confirms with Celery.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,14 @@ from tests.tools.peers.common import ROOT, Runs, tq
 from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
 SECONDS = 4.0
-LONE_CALLS = 200
+LATENCY_SAMPLES = 200
 READY_SECONDS_MAX = 30.0
 BIN = Path(sys.executable).parent
 
 
 @attrs.frozen
 class Peer:
-    """packages: whose versions are told."""
+    """A system to measure. The report lists the versions of ``packages``."""
 
     name: str
     module: str
@@ -39,15 +42,15 @@ def peers() -> list[Peer]:
     tq_worker = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
     celery = [str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR", "-c", "2"]
     return [
-        Peer("tq", "on_tq", tq_worker, lambda ground: tq(ground, 1)),
-        Peer("tq, three nodes", "on_tq", tq_worker, lambda ground: tq(ground, 3)),
+        Peer("tq", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 1)),
+        Peer("tq, three nodes", "on_tq", tq_worker, lambda sandbox: tq(sandbox, 3)),
         Peer(
             "RabbitMQ, three nodes", "on_rabbitmq", [sys.executable, "-m", "tests.tools.peers.on_rabbitmq"],
-            lambda ground: rabbitmq.start(ground, 3), ("pika",),
+            lambda sandbox: rabbitmq.start(sandbox, 3), ("pika",),
         ),
-        Peer("Celery on tq", "on_celery", celery, lambda ground: f"tq://{tq(ground, 1)}", ("celery",)),
+        Peer("Celery on tq", "on_celery", celery, lambda sandbox: f"tq://{tq(sandbox, 1)}", ("celery",)),
         Peer("Celery on Redis", "on_celery", celery, redis, ("celery",)),
-        Peer("Celery on RabbitMQ", "on_celery", celery, lambda ground: rabbitmq.start(ground, 1), ("celery",)),
+        Peer("Celery on RabbitMQ", "on_celery", celery, lambda sandbox: rabbitmq.start(sandbox, 1), ("celery",)),
         Peer(
             "Dramatiq on Redis", "on_dramatiq",
             [str(BIN / "dramatiq"), "tests.tools.peers.on_dramatiq", "--processes", "2", "--threads", "4"], redis, ("dramatiq",),
@@ -64,18 +67,23 @@ def peers() -> list[Peer]:
 
 @attrs.frozen
 class Figures:
-    """submits: one call after the other, a second. runs: tasks a second through a worker.
-    lone_ms: from a submit until it runs."""
+    """The results for one system.
+
+    Attributes:
+        submits: Sequential submissions per second.
+        runs: Tasks per second through one worker.
+        start_latency_ms: The time from a submission until the task runs.
+    """
 
     submits: float
     runs: float
-    lone_ms: float
+    start_latency_ms: float
 
 
-def measured(peer: Peer) -> Figures:
-    with Sandbox("tq-peers-") as ground:
-        address = peer.broker(ground)
-        runs = Runs(ground.folder)
+def measure(peer: Peer) -> Figures:
+    with Sandbox("tq-peers-") as sandbox:
+        address = peer.broker(sandbox)
+        runs = Runs(sandbox.folder)
         environ = {
             "PEERS_PIPE": str(runs.path),
             "PEERS_BROKER": address,
@@ -85,7 +93,7 @@ def measured(peer: Peer) -> Figures:
 
         def worker(name: str) -> Process:
             argv = peer.worker + (["--url", address] if peer.module == "on_rq" else [])
-            process = ground.process(name, argv, [ROOT], {**environ, "RQ_REDIS_URL": address})
+            process = sandbox.process(name, argv, [ROOT], {**environ, "RQ_REDIS_URL": address})
             process.start()
             return process
 
@@ -105,33 +113,35 @@ def measured(peer: Peer) -> Figures:
             return process
 
         first = worker("first")
-        with submitter(0) as one:
-            runs.wait(1, first)  # it is awake
-            lone_ms = statistics.median([lone_call(one, runs, first) for _ in range(LONE_CALLS)])
-            one.communicate()
+        with submitter(0) as single_submitter:
+            runs.wait(1, first)  # The worker is now ready.
+            start_latency_ms = statistics.median(
+                [measure_start_latency(single_submitter, runs, first) for _ in range(LATENCY_SAMPLES)]
+            )
+            single_submitter.communicate()
         first.stop()
-        with submitter(SECONDS) as many:
-            count = int(many.communicate()[0])
+        with submitter(SECONDS) as bulk_submitter:
+            count = int(bulk_submitter.communicate()[0])
         second = worker("second")
         runs.wait(1, second)
-        begun = time.perf_counter()
-        runs.wait(count, second)  # and the one that connected
-        return Figures(count / SECONDS, count / (time.perf_counter() - begun), lone_ms)
+        started_s = time.perf_counter()
+        runs.wait(count, second)  # The submitter's warm-up task was the one counted above.
+        return Figures(count / SECONDS, count / (time.perf_counter() - started_s), start_latency_ms)
 
 
-def lone_call(submitter: subprocess.Popen[str], runs: Runs, worker: Process) -> float:
+def measure_start_latency(submitter: subprocess.Popen[str], runs: Runs, worker: Process) -> float:
     assert submitter.stdin is not None
-    begun = time.perf_counter()
+    started_s = time.perf_counter()
     submitter.stdin.write("\n")
     submitter.stdin.flush()
     runs.wait(1, worker)
-    return (time.perf_counter() - begun) * 1000
+    return (time.perf_counter() - started_s) * 1000
 
 
-def redis(ground: Sandbox) -> str:
+def redis(sandbox: Sandbox) -> str:
     (port,) = find_free_ports(1)
-    options = f"--port {port} --bind 127.0.0.1 --dir {ground.folder} --appendonly yes --appendfsync always"
-    server = ground.process("redis", ["redis-server", *options.split()])
+    options = f"--port {port} --bind 127.0.0.1 --dir {sandbox.folder} --appendonly yes --appendfsync always"
+    server = sandbox.process("redis", ["redis-server", *options.split()])
     server.start()
     end = time.monotonic() + READY_SECONDS_MAX
     while "Ready to accept" not in server.tail():
@@ -146,14 +156,14 @@ def output(*argv: str) -> str:
 
 
 def table(only: str) -> Iterator[str]:
-    """Of the peers whose name has this text."""
+    """Yield the result table for the systems whose name contains ``only``."""
     yield "| System | Single submissions (tasks/s) | Worker throughput (tasks/s) | Start latency (ms) |"
     yield "|---|---|---|---|"
-    wanted = [peer for peer in peers() if only in peer.name]
-    for peer in wanted:
-        found = measured(peer)
-        yield f"| {peer.name} | {found.submits:,.0f} | {found.runs:,.0f} | {found.lone_ms:.1f} |"
-    names = sorted({name for peer in wanted for name in peer.packages})
+    selected = [peer for peer in peers() if only in peer.name]
+    for peer in selected:
+        figures = measure(peer)
+        yield f"| {peer.name} | {figures.submits:,.0f} | {figures.runs:,.0f} | {figures.start_latency_ms:.1f} |"
+    names = sorted({name for peer in selected for name in peer.packages})
     servers = (
         f"Redis {output('redis-server', '--version').split()[2].removeprefix('v=')} · RabbitMQ {rabbitmq.version()}"
     )

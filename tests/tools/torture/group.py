@@ -35,23 +35,23 @@ SETTLE_TRIES = 5
 class Group:
     """The brokers and their links. Leaving the ``with`` block closes the links. The sandbox owns the processes."""
 
-    def __init__(self, ground: Sandbox, nodes: int, profile: str, *, on_hosts: bool = False) -> None:
+    def __init__(self, sandbox: Sandbox, nodes: int, profile: str, *, on_hosts: bool = False) -> None:
         self.links: Links | None = None
         self.hosts: Hosts | None = None
         settings: Settings = SETTINGS
         if nodes > 1:
             settings = {**SETTINGS, "cluster": {"profile": profile}, "storage": {"log_keep_bytes": LOG_KEEP_BYTES}}
         if on_hosts:
-            self.links = self.hosts = Hosts(ground)
+            self.links = self.hosts = Hosts(sandbox)
             self.brokers = self.hosts.brokers(nodes, settings)
         elif nodes > 1:
             self.links = proxies = Proxies()
-            self.brokers = ground.brokers(nodes, settings, proxies.ways.add)
+            self.brokers = sandbox.brokers(nodes, settings, proxies.ways.add)
         else:
-            self.brokers = [ground.broker(settings)]
+            self.brokers = [sandbox.broker(settings)]
         self.machines: dict[str, Machine] = {}  # empty for a single node, or if machine faults are unavailable
         if nodes > 1 and why_not() is None:
-            machines = Machines(ground.folder)
+            machines = Machines(sandbox.folder)
             self.machines = {broker.name: machines.under(broker) for broker in self.brokers}
         self.by_name = {broker.name: broker for broker in self.brokers}
         self.addresses = ",".join(broker.address for broker in self.brokers)

@@ -37,10 +37,10 @@ class Hosts:
     The thread that calls ``brokers`` stays in that network permanently.
     """
 
-    def __init__(self, ground: Sandbox) -> None:
-        self._folder = ground.folder / "hosts"
+    def __init__(self, sandbox: Sandbox) -> None:
+        self._folder = sandbox.folder / "hosts"
         self._folder.mkdir()
-        self._ground = ground
+        self._sandbox = sandbox
         self._network = Network(self._folder)
         self._hosts: dict[str, Host] = {}
         self._nodes: list[Host] = []
@@ -60,7 +60,7 @@ class Hosts:
         self._hosts = {name: self._network.host(name) for name in names}
         self._nodes = list(self._hosts.values())
         brokers: list[Broker] = [HostBroker(host, folder / host.name, settings) for host in self._nodes]
-        self._ground.processes.extend(brokers)
+        self._sandbox.processes.extend(brokers)
         self._addresses = ",".join(broker.address for broker in brokers)
         self._network.host("judge").enter()
         os.environ["TQ_CA_FILE"] = str(folder / "ca.pem")

@@ -104,7 +104,7 @@ class Report:
 
 
 def torture(
-    ground: Sandbox,
+    sandbox: Sandbox,
     seconds: float,
     seed: int,
     log: Callable[[str], None],
@@ -117,13 +117,13 @@ def torture(
     ``ProcessFailed``.
     """
     report = Report()
-    with Group(ground, nodes, profile, on_hosts=on_hosts) as group:
+    with Group(sandbox, nodes, profile, on_hosts=on_hosts) as group:
         group.start()
         deadline = time.monotonic() + seconds
         while not report.breaches and (report.rounds == 0 or time.monotonic() < deadline - 5):
             remaining_s = max(5.0, deadline - time.monotonic())
             length = min(remaining_s * 0.6 if remaining_s < ROUND_SECONDS_MAX else ROUND_SECONDS_MAX, ROUND_SECONDS_MAX)
-            round_ = _Round(ground, group, report, length, seed + report.rounds, log)
+            round_ = _Round(sandbox, group, report, length, seed + report.rounds, log)
             history = round_.run()
             report.add(history)
             report.breaches = check(history, drained=True, fence_floor=report.fence_floor)
@@ -142,16 +142,16 @@ def torture(
 
 class _Round:
     def __init__(
-        self, ground: Sandbox, group: Group, report: Report, seconds: float, seed: int, log: Callable[[str], None]
+        self, sandbox: Sandbox, group: Group, report: Report, seconds: float, seed: int, log: Callable[[str], None]
     ) -> None:
-        self._ground = ground
+        self._sandbox = sandbox
         self._group = group
         self._report = report
         self._seconds = seconds
         self._seed = seed
         self._log = log
         self._name = f"r{report.rounds}"
-        self._folder = ground.folder / f"{self._name}-history"
+        self._folder = sandbox.folder / f"{self._name}-history"
         self._folder.mkdir()
         self._environ = {"TQ_TORTURE_HISTORY": str(self._folder), "TQ_TORTURE_SEED": str(seed)}
         self._answers = Answers(Ledger(self._folder), f"{self._name}-drain")
@@ -201,7 +201,7 @@ class _Round:
             if not idle:
                 return
             if time.monotonic() > deadline:
-                tails = "\n".join(process.tail(10) for process in self._ground.processes if process.name in idle)
+                tails = "\n".join(process.tail(10) for process in self._sandbox.processes if process.name in idle)
                 raise TortureFailed(f"{idle} did not start within {BEGIN_SECONDS_MAX:g} s\n{tails}")
             time.sleep(0.1)
 
@@ -216,7 +216,7 @@ class _Round:
 
     def _worker(self, module: str, name: str, number: int, queues: Sequence[str], slots: int) -> Process:
         options = ("--queues", ",".join(queues), "--concurrency", str(slots), "--name", name)
-        return self._ground.worker(
+        return self._sandbox.worker(
             self._addresses(number),
             f"tests.tools.torture.{module}",
             *options,
@@ -235,7 +235,7 @@ class _Round:
     def _python(self, module: str, name: str, number: int, *more: str) -> Process:
         argv = [sys.executable, "-m", f"tests.tools.torture.{module}", "--brokers", self._addresses(number)]
         argv += ["--history", str(self._folder), "--by", name, "--seed", str(self._seed * 1_000 + number), *more]
-        return self._ground.process(name, argv, path=[ROOT], environ=self._environ)
+        return self._sandbox.process(name, argv, path=[ROOT], environ=self._environ)
 
     def _inject_faults(self, workers: dict[str, Process], clients: dict[str, Process]) -> None:
         """Inject the round's faults. All processes are running again when this returns."""
@@ -329,16 +329,16 @@ def main(seconds: float, seed: int | None, nodes: int = 1, profile: str = "fast"
     """Run and print a summary. On a violation or a failure, keep the logs and return 1 or raise."""
     chosen = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     print(f"torture: {nodes} {'node' if nodes == 1 else 'nodes'}, {seconds:g} s, seed {chosen}", flush=True)
-    with Sandbox("tq-torture-") as ground:
+    with Sandbox("tq-torture-") as sandbox:
         try:
             report = torture(
-                ground, seconds, chosen, lambda line: print(line, flush=True), nodes, profile, on_hosts=on_hosts
+                sandbox, seconds, chosen, lambda line: print(line, flush=True), nodes, profile, on_hosts=on_hosts
             )
         except BaseException:
-            print(f"failed; seed {chosen}; logs and histories are in {ground.keep()}", flush=True)
+            print(f"failed; seed {chosen}; logs and histories are in {sandbox.keep()}", flush=True)
             raise
         print("\n".join(report.lines()), flush=True)
         if report.breaches:
-            print(f"seed {chosen}; logs and histories are in {ground.keep()}", flush=True)
+            print(f"seed {chosen}; logs and histories are in {sandbox.keep()}", flush=True)
             return 1
     return 0

@@ -1,2 +1,2 @@
 FUNCTIONS = 50
-"""So many at a time."""
+"""The number of durable functions that run concurrently."""

@@ -1,6 +1,6 @@
-"""Functions that remember, on tq and on others: some of five steps, 50 at a time, then long ones alone.
+"""Compares durable execution in tq and other systems: 50 concurrent five-step functions, then single long ones.
 
-Each step is the same byte, and on a disk before the next one begins, everywhere.
+In every system, each step writes one byte to a pipe, and its result is on disk before the next step starts.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ POSTGRESQL = "-c max_connections=300 -c shared_buffers=1GB -c max_wal_size=8GB"
 
 @attrs.frozen
 class Server:
-    """pids: of what is no process of the ground."""
+    """A running server. ``pids`` are its processes that the sandbox does not own."""
 
     address: str
     pids: tuple[int, ...] = ()
@@ -43,8 +43,12 @@ class Server:
 
 @attrs.frozen
 class Peer:
-    """server: what runs before a function is started, given the environment of workers. queued: so many functions wait
-    for one of the slots, where workers have slots; elsewhere each runs at once."""
+    """A system to measure.
+
+    Attributes:
+        server: Starts the server and the workers, given the workers' environment.
+        queued: The number of extra functions to keep queued, for systems whose workers have slots.
+    """
 
     name: str
     module: str
@@ -54,19 +58,25 @@ class Peer:
 
 @attrs.frozen
 class Figures:
-    """steps: a second, with 50 functions at a time. processor_ms: of a step, with its part of all else.
-    in_turn_ms: a step of one function alone. write_ms: one task a call, on tq; else 0."""
+    """The results for one system.
+
+    Attributes:
+        steps: Steps per second with 50 concurrent functions.
+        cpu_ms: The CPU time of all processes per step.
+        step_latency_ms: The latency per step of a single function.
+        write_ms: The latency of a single submission in tq, or 0 for other systems.
+    """
 
     steps: float
-    processor_ms: float
-    in_turn_ms: float
+    cpu_ms: float
+    step_latency_ms: float
     write_ms: float
 
 
 def peers() -> list[Peer]:
     return [
-        Peer("tq", "on_tq", lambda ground, environ: on_tq(ground, environ, 1), queued=FUNCTIONS),
-        Peer("tq, three nodes", "on_tq", lambda ground, environ: on_tq(ground, environ, 3), queued=FUNCTIONS),
+        Peer("tq", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 1), queued=FUNCTIONS),
+        Peer("tq, three nodes", "on_tq", lambda sandbox, environ: on_tq(sandbox, environ, 3), queued=FUNCTIONS),
         Peer("Absurd", "on_absurd", on_absurd, queued=FUNCTIONS),
         Peer("DBOS", "on_dbos", on_dbos),
         Peer("Restate", "on_restate", on_restate),
@@ -74,8 +84,8 @@ def peers() -> list[Peer]:
 
 
 @contextmanager
-def on_tq(ground: Sandbox, environ: dict[str, str], nodes: int) -> Iterator[Server]:
-    address = tq(ground, nodes)
+def on_tq(sandbox: Sandbox, environ: dict[str, str], nodes: int) -> Iterator[Server]:
+    address = tq(sandbox, nodes)
     argv = [
         *TQ_COMMAND,
         "worker",
@@ -85,30 +95,30 @@ def on_tq(ground: Sandbox, environ: dict[str, str], nodes: int) -> Iterator[Serv
         "--brokers",
         address,
     ]
-    ground.process("worker", argv, environ=environ).start()
+    sandbox.process("worker", argv, environ=environ).start()
     yield Server(address)
 
 
 @contextmanager
-def on_absurd(ground: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
+def on_absurd(sandbox: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
     with postgresql.postgresql(POSTGRESQL) as server:
         for command in (["init"], ["create-queue", "default"]):
             argv = [str(Path(sys.executable).with_name("absurdctl")), *command, "--database", server.url]
             subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
         argv = [sys.executable, "-m", "tests.tools.peers.steps.on_absurd"]
-        ground.process("worker", argv, environ={**environ, "PEERS_BROKER": server.url}).start()
+        sandbox.process("worker", argv, environ={**environ, "PEERS_BROKER": server.url}).start()
         yield Server(server.url, (server.pid,))
 
 
 @contextmanager
-def on_dbos(_ground: Sandbox, _environ: dict[str, str]) -> Iterator[Server]:
+def on_dbos(_sandbox: Sandbox, _environ: dict[str, str]) -> Iterator[Server]:
     with postgresql.postgresql(POSTGRESQL) as server:
         yield Server(server.url, (server.pid,))
 
 
 @contextmanager
-def on_restate(ground: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
-    yield Server(restate.start(ground, environ))
+def on_restate(sandbox: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
+    yield Server(restate.start(sandbox, environ))
 
 
 class Functions:
@@ -121,34 +131,33 @@ class Functions:
         self._pipe.write(f"{steps}\n" * count)
         self._pipe.flush()
 
-    def many(self, queued: int, pids: Sequence[int]) -> tuple[float, float]:
-        """Steps a second, and the processor time of one, in milliseconds. When a function has come to its last step,
-        the next one is started."""
+    def measure_throughput(self, queued: int, pids: Sequence[int]) -> tuple[float, float]:
+        """Return steps per second and CPU milliseconds per step. Each finished function is replaced."""
         started = ran = 0
-        looks = []
+        samples = []
         for seconds in (WARM_SECONDS, SECONDS):
-            end = time.perf_counter() + seconds
-            while time.perf_counter() < end:
+            deadline = time.perf_counter() + seconds
+            while time.perf_counter() < deadline:
                 due = FUNCTIONS + queued + ran // STEPS - started
                 self.start(due, STEPS)
                 started += due
-                ran += self._runs.some(FUNCTIONS * STEPS, self._starter)
-            looks.append((ran, time.perf_counter(), processor_seconds(pids)))
+                ran += self._runs.read_count(FUNCTIONS * STEPS, self._starter)
+            samples.append((ran, time.perf_counter(), cpu_seconds(pids)))
         self._runs.wait(started * STEPS - ran, self._starter)
-        count, taken, spent = (last - first for first, last in zip(*looks, strict=True))
-        return count / taken, spent / count * 1000
+        count, elapsed_s, cpu_s = (last - first for first, last in zip(*samples, strict=True))
+        return count / elapsed_s, cpu_s / count * 1000
 
-    def in_turn(self) -> float:
-        """Milliseconds from one step to the next."""
+    def measure_latency(self) -> float:
+        """Return the milliseconds between consecutive steps of a single function."""
         self.start(1, LONG_STEPS)
         self._runs.wait(1, self._starter)
-        begun = time.perf_counter()
+        started_s = time.perf_counter()
         self._runs.wait(LONG_STEPS - 1, self._starter)
-        return (time.perf_counter() - begun) / (LONG_STEPS - 1) * 1000
+        return (time.perf_counter() - started_s) / (LONG_STEPS - 1) * 1000
 
 
 def table(only: str) -> Iterator[str]:
-    """Of the peers whose name has this text."""
+    """Yield the result table for the systems whose name contains ``only``."""
     yield (
         "| System | Throughput with 50 concurrent functions (steps/s) | CPU time per step (ms) | Latency per step "
         "(ms) |"
@@ -156,10 +165,10 @@ def table(only: str) -> Iterator[str]:
     yield "|---|---|---|---|"
     writes = []
     for peer in (peer for peer in peers() if only in peer.name):
-        found = measured(peer)
-        yield f"| {peer.name} | {found.steps:,.0f} | {found.processor_ms:.2f} | {found.in_turn_ms:.2f} |"
-        if found.write_ms:
-            writes.append(f"{found.write_ms:.2f} ms ({peer.name})")
+        figures = measure(peer)
+        yield f"| {peer.name} | {figures.steps:,.0f} | {figures.cpu_ms:.2f} | {figures.step_latency_ms:.2f} |"
+        if figures.write_ms:
+            writes.append(f"{figures.write_ms:.2f} ms ({peer.name})")
     yield ""
     if writes:
         yield f"A single submission took {', '.join(writes)}."
@@ -168,13 +177,13 @@ def table(only: str) -> Iterator[str]:
     yield f"{packages} · PostgreSQL {postgresql.version()} · Restate {restate.version()}"
 
 
-def measured(peer: Peer) -> Figures:
-    with Sandbox("tq-peers-") as ground:
-        runs = Runs(ground.folder)
-        calls = ground.folder / "calls"
+def measure(peer: Peer) -> Figures:
+    with Sandbox("tq-peers-") as sandbox:
+        runs = Runs(sandbox.folder)
+        calls = sandbox.folder / "calls"
         os.mkfifo(calls)
         environ = {"PEERS_PIPE": str(runs.path), "PYTHONPATH": str(ROOT)}
-        with peer.server(ground, environ) as server, open(os.open(calls, os.O_RDWR), "w") as pipe:
+        with peer.server(sandbox, environ) as server, open(os.open(calls, os.O_RDWR), "w") as pipe:
             environ |= {"PEERS_BROKER": server.address, "TQ_BROKERS": server.address}
             argv = [
                 sys.executable,
@@ -183,28 +192,30 @@ def measured(peer: Peer) -> Figures:
                 f"tests.tools.peers.steps.{peer.module}",
                 str(calls),
             ]
-            starter = ground.process("starter", argv, environ=environ)
+            starter = sandbox.process("starter", argv, environ=environ)
             starter.start()
             functions = Functions(pipe, runs, starter)
-            pids = [*(process.pid for process in ground.processes), *server.pids]
-            steps, processor_ms = functions.many(peer.queued, pids)
-            rounds = [(functions.in_turn(), write_ms(environ) if peer.module == "on_tq" else 0) for _ in range(ROUNDS)]
-            return Figures(steps, processor_ms, *map(statistics.median, zip(*rounds, strict=True)))
+            pids = [*(process.pid for process in sandbox.processes), *server.pids]
+            steps, cpu_ms = functions.measure_throughput(peer.queued, pids)
+            rounds = [
+                (functions.measure_latency(), write_ms(environ) if peer.module == "on_tq" else 0) for _ in range(ROUNDS)
+            ]
+            return Figures(steps, cpu_ms, *map(statistics.median, zip(*rounds, strict=True)))
 
 
 def write_ms(environ: dict[str, str]) -> float:
-    """Of one task a call, which is one write."""
+    """Return the latency of a single submission, which is one log write."""
     argv = [sys.executable, "-m", "tests.tools.peers.submitting", "tests.tools.peers.on_tq", str(WRITE_SECONDS)]
-    done = subprocess.run(argv, env={**os.environ, **environ}, stdout=subprocess.PIPE, text=True, check=True)
-    return WRITE_SECONDS / int(done.stdout.split()[-1]) * 1000
+    process = subprocess.run(argv, env={**os.environ, **environ}, stdout=subprocess.PIPE, text=True, check=True)
+    return WRITE_SECONDS / int(process.stdout.split()[-1]) * 1000
 
 
-def processor_seconds(pids: Sequence[int]) -> float:
-    """What these processes and their children have used."""
+def cpu_seconds(pids: Sequence[int]) -> float:
+    """Return the CPU time that these processes and their children have used."""
     total = 0.0
     for pid in pids:
         process = psutil.Process(pid)
-        for each in (process, *process.children(recursive=True)):
+        for member in (process, *process.children(recursive=True)):
             with suppress(psutil.NoSuchProcess):
-                total += sum(each.cpu_times()[:4])
+                total += sum(member.cpu_times()[:4])
     return total

@@ -1,4 +1,4 @@
-"""A client of Absurd has one connection, so each of 50 functions has a client of its own."""
+"""An Absurd client has only one connection, so each concurrent function uses its own client."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from absurd_sdk import Absurd
 from tests.tools.peers import mark
 from tests.tools.peers.steps import FUNCTIONS
 
-_own = threading.local()
+_thread_state = threading.local()
 
 
 def _client() -> Absurd:
-    if not hasattr(_own, "client"):
-        _own.client = Absurd(os.environ["PEERS_BROKER"])
-        _own.client.register_task("steps")(steps)
-    return _own.client
+    if not hasattr(_thread_state, "client"):
+        _thread_state.client = Absurd(os.environ["PEERS_BROKER"])
+        _thread_state.client.register_task("steps")(steps)
+    return _thread_state.client
 
 
 def steps(count: Any, context: Any) -> None:

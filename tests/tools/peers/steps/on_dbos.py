@@ -1,4 +1,4 @@
-"""DBOS runs functions in the process that starts them, in threads."""
+"""DBOS runs workflows in threads of the process that starts them."""
 
 from __future__ import annotations
 

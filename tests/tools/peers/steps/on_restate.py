@@ -18,13 +18,13 @@ async def steps(context: restate.Context, count: int) -> None:
 
 
 app = restate.app([service])
-_own = threading.local()
+_thread_state = threading.local()
 
 
 def start(count: int) -> None:
-    if not hasattr(_own, "connection"):
-        _own.connection = http.client.HTTPConnection(os.environ["PEERS_BROKER"])
-    _own.connection.request("POST", "/peers/steps/send", str(count), {"content-type": "application/json"})
-    response = _own.connection.getresponse()
-    answer = response.read()
-    assert response.status == 202, answer
+    if not hasattr(_thread_state, "connection"):
+        _thread_state.connection = http.client.HTTPConnection(os.environ["PEERS_BROKER"])
+    _thread_state.connection.request("POST", "/peers/steps/send", str(count), {"content-type": "application/json"})
+    response = _thread_state.connection.getresponse()
+    body = response.read()
+    assert response.status == 202, body

@@ -1,4 +1,4 @@
-"""Restate's server with a worker that it knows, on ports of their own. It sends no statistics to its makers."""
+"""Starts a Restate server and registers a worker, on free ports and with telemetry disabled."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ def version() -> str:
     return subprocess.run([PROGRAM, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
 
 
-def start(ground: Sandbox, environ: dict[str, str]) -> str:
-    """Returns the address that takes calls. environ: of the worker. Raises ProcessFailed."""
+def start(sandbox: Sandbox, environ: dict[str, str]) -> str:
+    """Start both and return the ingress address. ``environ`` is for the worker. Raises ``ProcessFailed``."""
     node, ingress, admin, worker = find_free_ports(4)
-    server = ground.process(
+    server = sandbox.process(
         "restate",
         [str(PROGRAM), "--no-logo"],
         environ={
             "RESTATE_DISABLE_TELEMETRY": "true",
-            "RESTATE_BASE_DIR": str(ground.folder / "restate-data"),
+            "RESTATE_BASE_DIR": str(sandbox.folder / "restate-data"),
             "RESTATE_NODE_NAME": "peers",
-            "RESTATE_DEFAULT_NUM_PARTITIONS": "2",  # one a core: they share no write
+            "RESTATE_DEFAULT_NUM_PARTITIONS": "2",  # one per core, because partitions do not share writes
             "RESTATE_LISTEN_MODE": "tcp",
             "RESTATE_BIND_IP": "127.0.0.1",
             "RESTATE_ADVERTISED_HOST": "127.0.0.1",
@@ -47,18 +47,18 @@ def start(ground: Sandbox, environ: dict[str, str]) -> str:
         f"127.0.0.1:{worker}",
         "tests.tools.peers.steps.on_restate:app",
     ]
-    ground.process("restate-worker", argv, environ=environ).start()
+    sandbox.process("restate-worker", argv, environ=environ).start()
     body = json.dumps({"uri": f"http://127.0.0.1:{worker}"})
-    end = time.monotonic() + READY_SECONDS_MAX
+    deadline = time.monotonic() + READY_SECONDS_MAX
     while not _registered(admin, body):
-        if time.monotonic() > end or not server.alive:
-            raise ProcessFailed(f"Restate did not start\n{server.tail()}\n{ground.processes[-1].tail()}")
+        if time.monotonic() > deadline or not server.alive:
+            raise ProcessFailed(f"Restate did not start\n{server.tail()}\n{sandbox.processes[-1].tail()}")
         pause_while_alive(server)
     return f"127.0.0.1:{ingress}"
 
 
 def _registered(admin: int, body: str) -> bool:
-    """Whether the server has found the worker's functions."""
+    """Try to register the worker's functions, and return whether that succeeded."""
     connection = http.client.HTTPConnection("127.0.0.1", admin, timeout=READY_SECONDS_MAX)
     try:
         connection.request("POST", "/deployments", body, {"content-type": "application/json"})

@@ -1,5 +1,7 @@
-"""``python -m tests.tools.peers.steps.starting MODULE CALLS``: starts a function for each line in the pipe CALLS, which
-says how many steps it has."""
+"""Starts one durable function for each line in a pipe. The line is its number of steps.
+
+Run it as ``python -m tests.tools.peers.steps.starting MODULE PIPE``.
+"""
 
 from __future__ import annotations
 
