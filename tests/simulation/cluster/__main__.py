@@ -1,9 +1,8 @@
-"""``python -m tests.simulation.cluster``, behind ``make sim``: play simulated stories for hours, new seeds one after
-the other.
+"""The runner behind ``make sim``, which runs simulation scenarios with consecutive seeds for a long time.
 
-A failure is told with its seed, and the run goes on; at the end it counts, and this ends with 1. How many stories of
-each kind ran, and of which seeds, is told in between and at the end (Ctrl-C and SIGTERM end it, too). Each kind gets
-the same time, and begins at the same seed: a run that begins where another one ended repeats nothing.
+A failure is reported with its seed, and the run continues. The exit status is 1 if any seed failed. The counts and seed
+ranges are printed periodically and at the end, including after Ctrl-C or SIGTERM. Each scenario kind gets the same
+amount of time and starts at the same seed, so a run that starts where another one ended repeats nothing.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ CRITICAL = 50
 
 @attrs.define
 class Kind:
-    """One kind of story. ``play`` raises if something is wrong, and returns how often it was tried."""
+    """A kind of scenario. ``play`` runs one seed and returns the number of trials, or raises on a failure."""
 
     name: str
-    what: str  # is counted
+    what: str  # What a trial is, for the report
     play: Callable[[int], int]
     seeds: int = 0
     tries: int = 0
@@ -73,21 +72,22 @@ def _journal(seed: int) -> int:
 
 def kinds() -> list[Kind]:
     return [
-        Kind("cluster", "stories of three brokers", _cluster),
-        Kind("group", "stories of three to seven members of Raft", _group),
-        Kind("growth", "stories of members that come and go", _growth),
-        Kind("broker", "stories of one broker", _broker),
+        Kind("cluster", "three-broker scenarios", _cluster),
+        Kind("group", "Raft scenarios with three to seven members", _group),
+        Kind("growth", "membership change scenarios", _growth),
+        Kind("broker", "single-broker scenarios", _broker),
         Kind("node", "power losses of a broker", _node),
         Kind("journal", "power losses of a journal", _journal),
     ]
 
 
 class Runner:
-    """
+    """A scheduler that shares time equally between scenario kinds.
+
     Args:
-        seed: the first of each kind.
-        seeds_max: of each kind; None: until the time is over.
-        failures_max: a kind that failed so often is not played any more.
+        seed: The first seed of each kind.
+        seeds_max: The number of seeds for each kind, or None to run until ``end_s``.
+        failures_max: The number of failures after which a kind is no longer run.
     """
 
     def __init__(
@@ -109,27 +109,27 @@ class Runner:
                 self.tell(time.strftime("%H:%M:%S"))
 
     def _next(self) -> Kind | None:
-        """The one that had the least time; None: all is done."""
+        """Return the kind that has had the least time, or None if the run is finished."""
         if time.monotonic() >= self.end_s:
             return None
-        left = [
+        remaining = [
             kind
             for kind in self.kinds
             if len(kind.failed) < self.failures_max and (self.seeds_max is None or kind.seeds < self.seeds_max)
         ]
-        return min(left, key=lambda kind: kind.seconds, default=None)
+        return min(remaining, key=lambda kind: kind.seconds, default=None)
 
     def _play(self, kind: Kind) -> None:
         seed = self.seed + kind.seeds
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         try:
             kind.tries += kind.play(seed)
-        except Exception:  # noqa: BLE001 - whatever it is, it is what this looks for
+        except Exception:  # noqa: BLE001  # - any exception is a finding
             kind.failed.append(seed)
             print(traceback.format_exc())
             print(f"FAILED {kind.name} seed {seed}: make sim KIND={kind.name} SEED={seed} RUNS=1", flush=True)
         kind.seeds += 1
-        kind.seconds += time.monotonic() - began_s
+        kind.seconds += time.monotonic() - start_s
 
     def tell(self, title: str) -> None:
         print(title)
@@ -146,12 +146,12 @@ class Runner:
 def main(arguments: list[str] | None = None) -> int:
     names = [kind.name for kind in kinds()]
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.cluster", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=10.0, help="in all")
-    parser.add_argument("--seed", type=int, help="the first; else one by the clock")
-    parser.add_argument("--runs", type=int, help="seeds of each kind, instead of minutes")
-    parser.add_argument("--kind", action="append", choices=names, help="only these; may be given several times")
-    parser.add_argument("--failures", type=int, default=20, help="a kind that failed so often is played no more")
-    parser.add_argument("--every", type=float, default=60.0, help="seconds between counts")
+    parser.add_argument("--minutes", type=float, default=10.0, help="total run time")
+    parser.add_argument("--seed", type=int, help="first seed (default: derived from the current time)")
+    parser.add_argument("--runs", type=int, help="number of seeds for each kind, instead of --minutes")
+    parser.add_argument("--kind", action="append", choices=names, help="run only this kind (repeatable)")
+    parser.add_argument("--failures", type=int, default=20, help="stop running a kind after this many failures")
+    parser.add_argument("--every", type=float, default=60.0, help="seconds between progress reports")
     options = parser.parse_args(arguments)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(CRITICAL))
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -1,4 +1,4 @@
-"""What random runs share."""
+"""Fixtures for the randomized simulations."""
 
 from __future__ import annotations
 

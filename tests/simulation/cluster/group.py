@@ -1,11 +1,10 @@
-"""A group of nodes in one world: virtual clocks, simulated disks, a simulated network, and checkers that watch.
+"""A simulated Raft group with virtual clocks, simulated disks, a simulated network and checkers.
 
-Each member has a disk that outlives its processes. A process is a ``Node`` with what a broker keeps beside it: a state
-machine (the list of what it was given) that is checkpointed now and then. Time jumps from event to event. The same
-seed gives the same run.
-
-The checkers look after every turn of every node: one leader a term, log matching, leader completeness, what is
-committed is synced on a majority, each proposal ends once and as told, reads are linearizable.
+Each member has a disk that outlives its processes. A process is a ``Node`` with a minimal state machine (the list of
+applied entries) that is checkpointed occasionally. Time jumps from event to event, and the same seed gives the same
+run. After every turn of every node, the checkers verify election safety, log matching and leader completeness. They
+also verify that committed entries are synced on a quorum, that each proposal has one correctly reported outcome, and
+that reads are linearizable.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A network that does what networks do: it delays, loses, repeats and reorders messages, and lets only some pass.
+"""A message network that delays, loses, duplicates and reorders messages, and can be partitioned.
 
-Every message draws its own delay, so two of them can overtake each other. A cut is one-way and hits what is under way
-too. What was under way to a process that died can still reach the one that comes after it: harsher than TCP.
+Each message has its own random delay, so messages can overtake each other. A cut is one-way and also drops messages in
+transit. A message sent to a process that has died can reach its successor, which is harsher than TCP.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""A whole node under simulation: the broker on its journal and store, a client and a worker that write a history.
+"""A simulated single node: a broker with its journal and store, and a client and worker that record a history.
 
-``World`` is what outlives a process: the disk, the store with its last checkpoint, the clock, and what client and
-worker were told. ``Life`` is one process. A reply counts as told when its bytes are handed to the socket; a record of
-it goes into the history at that moment, so ``tq.sim.checkers`` can judge the run. A world without a life can be copied:
-each copy then loses its power in another way. ``tests/system/powerloss`` runs the same on a real disk.
+``World`` holds what outlives a process: the disk, the store's last checkpoint, the clock, and the responses that the
+client and worker have received. ``Life`` is one process. A response counts as received, and is recorded for
+``tq.sim.checkers``, as soon as its bytes are passed to the socket. A ``World`` without a process can be copied, so that
+each copy can lose power differently. ``tests/system/powerloss`` runs the same workload on a real disk.
 """
 
 from __future__ import annotations

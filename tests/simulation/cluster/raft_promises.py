@@ -1,4 +1,4 @@
-"""What was proposed stands where that was said, or nowhere; each read sees all that was committed before it came."""
+"""Checks that a proposal commits at its assigned index or not at all, and that reads see all earlier commits."""
 
 from __future__ import annotations
 

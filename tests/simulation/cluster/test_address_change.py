@@ -1,4 +1,4 @@
-"""Nodes listen elsewhere after a restart: their own configuration says so, and nobody else's."""
+"""Nodes restart at a new address that only their own configuration contains."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def addresses(cluster: SimCluster, name: str) -> dict[str, tuple[str, ...]]:
 
 
 @pytest.mark.parametrize("who", ["leader", "voter", "follower"])
-def test_the_log_has_the_new_address_and_the_old_role(who: str) -> None:
+def test_address_change_keeps_role(who: str) -> None:
     cluster = started()
     leader, voter, _ = leader_and_followers(cluster)
     add(cluster, "n4")
@@ -69,7 +69,7 @@ def test_the_log_has_the_new_address_and_the_old_role(who: str) -> None:
     equal_at_the_end(cluster)
 
 
-def test_a_cluster_that_never_grew_finds_those_that_moved_one_after_the_other() -> None:
+def test_static_cluster_finds_nodes_that_move_one_at_a_time() -> None:
     cluster = started()
     for name in ("n1", "n2"):
         move(cluster, name)
@@ -83,7 +83,7 @@ def test_a_cluster_that_never_grew_finds_those_that_moved_one_after_the_other() 
     Talk(cluster, cluster.elect()).submit(1)
 
 
-def test_all_move_at_once_and_all_files_say_so() -> None:
+def test_all_nodes_move_with_updated_configuration() -> None:
     """The log has the old addresses alone."""
     cluster = started()
     add(cluster, "n4")
@@ -97,7 +97,7 @@ def test_all_move_at_once_and_all_files_say_so() -> None:
     assert all(host.reachable for host in cluster.hosts.values())
 
 
-def test_a_lost_node_comes_back_on_another_machine() -> None:
+def test_lost_node_returns_on_another_machine() -> None:
     cluster = started()
     leader, lost, _ = leader_and_followers(cluster)
     lose_disk(cluster, lost)
@@ -109,7 +109,7 @@ def test_a_lost_node_comes_back_on_another_machine() -> None:
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_node_that_did_not_move_changes_nothing(is_lost: bool) -> None:
+def test_unchanged_address_writes_nothing(is_lost: bool) -> None:
     cluster = started()
     for name in list(cluster.hosts):
         cluster.kill(name)
@@ -125,7 +125,7 @@ def test_a_node_that_did_not_move_changes_nothing(is_lost: bool) -> None:
         assert not any(addresses(cluster, name).values()), "an older version can go on"
 
 
-def test_who_has_nothing_of_the_log_yet_finds_a_leader_that_has_moved() -> None:
+def test_node_with_empty_log_finds_moved_leader() -> None:
     cluster = started()
     leader, moved, _ = leader_and_followers(cluster)
     add(cluster, "n4")

@@ -1,4 +1,4 @@
-"""Whole brokers with real handshakes: a cluster gets more nodes while it works, and lets others go."""
+"""Adding and removing nodes in a working cluster of complete brokers with real handshakes."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def standings(status: dict[str, Any]) -> dict[str, str]:
     return {node["id"]: node["standing"] for node in status["nodes"]}
 
 
-def test_three_become_five_and_three_others_are_left() -> None:
+def test_cluster_grows_to_five_and_shrinks_to_other_three() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader, *_ = leader_and_followers(cluster)
@@ -98,7 +98,7 @@ def test_three_become_five_and_three_others_are_left() -> None:
     equal_at_the_end(cluster)
 
 
-def test_who_was_down_follows_a_leader_that_was_added_meanwhile() -> None:
+def test_restarted_node_follows_leader_added_during_downtime() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -116,7 +116,7 @@ def test_who_was_down_follows_a_leader_that_was_added_meanwhile() -> None:
     equal_at_the_end(cluster)
 
 
-def test_a_removal_that_was_never_committed_does_not_keep_a_node_from_its_leader() -> None:
+def test_uncommitted_removal_does_not_isolate_node() -> None:
     """Where the log has no addresses: nobody was ever added."""
     cluster = SimCluster(1, size=5)
     cluster.start_all()
@@ -136,7 +136,7 @@ def test_a_removal_that_was_never_committed_does_not_keep_a_node_from_its_leader
     equal_at_the_end(cluster)
 
 
-def test_a_node_without_a_vote_is_not_to_lead() -> None:
+def test_non_voter_cannot_become_leader() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -153,7 +153,7 @@ def test_a_node_without_a_vote_is_not_to_lead() -> None:
         cluster.run_until(lambda old=old: cluster.leader() not in (None, old), 150, "another leader")  # type: ignore[misc]
 
 
-def test_the_disk_of_a_node_without_a_vote_refuses_nothing() -> None:
+def test_non_voter_disk_state_causes_no_rejections() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader, follower, _ = leader_and_followers(cluster)
@@ -165,7 +165,7 @@ def test_the_disk_of_a_node_without_a_vote_refuses_nothing() -> None:
         assert not leadership.is_disk_full()
 
 
-def test_metrics_tell_of_the_cluster_while_a_node_waits() -> None:
+def test_metrics_report_cluster_while_node_waits_to_join() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader = cluster.elect()
@@ -177,7 +177,7 @@ def test_metrics_tell_of_the_cluster_while_a_node_waits() -> None:
     assert cluster.broker(leader).status.cached_cluster_status() is not None
 
 
-def test_who_was_removed_learns_it_though_no_leader_says_so() -> None:
+def test_removed_node_learns_of_removal_without_leader() -> None:
     """Whoever led may have died before it could. Then it is heard no more."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -191,7 +191,7 @@ def test_who_was_removed_learns_it_though_no_leader_says_so() -> None:
     assert cluster.hosts["n4"].reachable == []
 
 
-def test_what_cannot_be_done_is_refused_in_words() -> None:
+def test_invalid_changes_are_rejected_with_reason() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -203,7 +203,7 @@ def test_what_cannot_be_done_is_refused_in_words() -> None:
         change(cluster, "plan", "", remove=["n9"])
 
 
-def test_the_opposite_comes_after_what_is_not_written_yet() -> None:
+def test_opposite_change_is_ordered_after_pending_change() -> None:
     """Else it finds nothing to take back, says that this is done, and the first change follows."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -224,7 +224,7 @@ def test_the_opposite_comes_after_what_is_not_written_yet() -> None:
     cluster.run_until(lambda: "n4" not in voting.members, 1_000, "n4 is gone")
 
 
-def test_a_voter_stays_when_the_only_spare_is_down() -> None:
+def test_voter_stays_when_only_standby_is_down() -> None:
     """Three would become two."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -244,7 +244,7 @@ def test_a_voter_stays_when_the_only_spare_is_down() -> None:
     cluster.run_until(lambda: "n4" in voters(cluster) and gone not in voters(cluster), 2 * READY_MS, "n4 votes")
 
 
-def test_who_is_added_tells_older_copies_of_the_others_from_then_on() -> None:
+def test_added_node_detects_rolled_back_peers() -> None:
     """They told it their marks while it waited."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -261,7 +261,7 @@ def test_who_is_added_tells_older_copies_of_the_others_from_then_on() -> None:
     assert "runs on an older copy of its data directory" in str(new.validate_peer(old.build_ident()))
 
 
-def test_of_eight_that_join_by_themselves_seven_vote() -> None:
+def test_at_most_seven_of_eight_joining_nodes_vote() -> None:
     """Their files name the first three alone, and any may lead."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -279,7 +279,7 @@ def test_of_eight_that_join_by_themselves_seven_vote() -> None:
     assert len(cluster.broker("n5").node.membership.members) == 8
 
 
-def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
+def test_node_with_unreachable_address_is_not_added() -> None:
     """A slip of the pen harms nobody, also where one node votes alone."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -293,7 +293,7 @@ def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
     assert cluster.broker("n1").node.membership.members == ["n1", "n2", "n3"]
 
 
-def test_an_image_from_before_one_became_three_is_refused() -> None:
+def test_vm_snapshot_from_before_growth_is_rejected() -> None:
     """It would lead alone, beside the others. It may be a few seconds old."""
     cluster = SimCluster(1, size=1)
     alone = cluster.hosts["n1"]
@@ -317,7 +317,7 @@ def test_an_image_from_before_one_became_three_is_refused() -> None:
         assert "runs on an older copy of its data directory" in str(host.identity.validate_peer(old.build_ident()))
 
 
-def test_one_that_votes_alone_outlives_a_mistyped_address() -> None:
+def test_single_voter_survives_mistyped_address() -> None:
     """With a majority of two it would never lead again."""
     cluster = SimCluster(1, size=1)
     alone = cluster.hosts["n1"]
@@ -339,7 +339,7 @@ def test_one_that_votes_alone_outlives_a_mistyped_address() -> None:
     assert voters(cluster) == ("n1",)
 
 
-def test_who_cannot_be_reached_by_another_member_stays_outside_as_long_as_that_is_there() -> None:
+def test_node_unreachable_from_a_member_is_not_added() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader, other, _ = leader_and_followers(cluster)
@@ -356,7 +356,7 @@ def test_who_cannot_be_reached_by_another_member_stays_outside_as_long_as_that_i
     change(cluster, "add", "n4")
 
 
-def test_who_was_just_added_hinders_nobody() -> None:
+def test_newly_added_node_does_not_block_additions() -> None:
     """It has neither dialed the next one yet, nor said what it can read."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -378,7 +378,7 @@ def test_who_was_just_added_hinders_nobody() -> None:
     assert cluster.broker(leader).node.membership.members == ["n1", "n2", "n3", "n4", "n5"]
 
 
-def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
+def test_dead_member_does_not_block_its_replacement() -> None:
     """It may be of a version that cannot read the new list: then it stops there, if it ever comes back."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -401,7 +401,7 @@ def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
     cluster.run_until(lambda: "n4" in voters(cluster) and dead not in voters(cluster), 3 * READY_MS, "n4 votes")
 
 
-def test_a_member_of_an_older_version_hinders_nobody() -> None:
+def test_older_version_member_does_not_block_additions() -> None:
     """It passes over what it is asked."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -410,7 +410,7 @@ def test_a_member_of_an_older_version_hinders_nobody() -> None:
     add(cluster, "n4")
 
 
-def test_the_power_fails_at_each_step_of_coming_in() -> None:
+def test_power_loss_at_each_step_of_joining() -> None:
     for step in range(1, 16):  # then it has its log
         cluster = SimCluster(step)
         cluster.start_all()
@@ -427,7 +427,7 @@ def test_the_power_fails_at_each_step_of_coming_in() -> None:
         cluster.run_until(lambda new=new: len(new.reachable) == 3 and new.broker is not None, 5_000, f"step {step}")  # type: ignore[misc]
 
 
-def test_a_wrong_clock_moves_nothing_when_a_node_is_added() -> None:
+def test_wrong_clock_has_no_effect_when_node_is_added() -> None:
     """The first such list has the addresses of all."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -446,7 +446,7 @@ def test_a_wrong_clock_moves_nothing_when_a_node_is_added() -> None:
     assert "n4" not in broker.node.clock_offsets_ms, "only voters count"
 
 
-def test_a_mistyped_name_is_told_with_those_that_wait() -> None:
+def test_mistyped_name_error_lists_waiting_nodes() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -457,7 +457,7 @@ def test_a_mistyped_name_is_told_with_those_that_wait() -> None:
         change(cluster, "add", "m4")
 
 
-def test_who_says_the_address_of_another_node_stays_outside() -> None:
+def test_node_with_duplicate_address_is_not_added() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -470,7 +470,7 @@ def test_who_says_the_address_of_another_node_stays_outside() -> None:
 
 
 @pytest.mark.parametrize("is_founder", [False, True])
-def test_who_was_removed_puts_its_files_aside_and_can_be_added_again(is_founder: bool) -> None:
+def test_removed_node_moves_its_files_and_can_be_added_again(is_founder: bool) -> None:
     """With its old directory; by itself it never comes back."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -504,7 +504,7 @@ def test_who_was_removed_puts_its_files_aside_and_can_be_added_again(is_founder:
     equal_at_the_end(cluster)
 
 
-def test_a_member_that_comes_with_an_empty_disk_is_added_under_its_old_name() -> None:
+def test_member_with_empty_disk_is_added_under_old_name() -> None:
     """By a person: perhaps the disk is only not mounted."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -525,7 +525,7 @@ def test_a_member_that_comes_with_an_empty_disk_is_added_under_its_old_name() ->
 
 
 @pytest.mark.parametrize("old", ["cluster.peers", "raft/members"])
-def test_an_old_list_of_members_brings_nobody_back(old: str) -> None:
+def test_old_membership_list_restores_no_member(old: str) -> None:
     """The log is newer: who was removed stays outside, and who got a vote keeps it."""
     cluster = SimCluster(1)
     cluster.start_all()

@@ -1,12 +1,12 @@
-"""The whole broker at random: clients and workers at full speed, while everything happens to it that may.
+"""A single broker under a random workload and random faults.
 
-The power goes at any write or sync, the process is killed, stopped or paused, the wall clock jumps, the disk fails and
-fills, the store's map is full, connections vanish or stop reading. Then all work is done, and the checker of
-histories judges what clients and workers asked and heard. In between, whenever the broker is at rest, its memory must
-agree with its store, and no claim may sleep while a task that it could take is ready.
+The power fails at any write or sync. The process is killed, stopped or paused, the wall clock jumps, the disk fails or
+fills up, the store's map fills up, and connections are reset or stop reading. All work is then finished, and the
+history checker validates what the clients and workers observed. Whenever the broker is idle, its in-memory state must
+match its store, and no claim may wait while a matching task is ready.
 
-The seed is the run: a failure prints it, and ``make sim KIND=broker`` plays it again, or new ones. TQ_LONG=1 plants
-rarer bugs, too.
+A failure prints its seed. ``make sim KIND=broker`` reruns seeds or runs new ones. TQ_LONG=1 also tests mutations that
+are rarely triggered.
 """
 
 from __future__ import annotations
@@ -276,8 +276,8 @@ def run_seed(seed: int, steps: int = STEPS) -> Run:
     run = Run(seed, steps)
     try:
         run.play()
-        breaches = run.judge()
-        assert not breaches, "\n".join(map(str, breaches[:20]))
+        violations = run.judge()
+        assert not violations, "\n".join(map(str, violations[:20]))
     except BaseException as error:
         error.add_note(f"seed {seed}, {steps} steps: make sim KIND=broker SEED={seed} RUNS=1 plays it again")
         raise
@@ -293,7 +293,7 @@ def test_random_runs(seed):
     assert run.queues.seen["created under a bound"] > 10, "hardly a queue was bounded"
 
 
-def test_a_seed_is_the_run():
+def test_same_seed_gives_same_run():
     first, second = Run(4, 80), Run(4, 80)
     first.play()
     second.play()
@@ -480,13 +480,13 @@ def _is_found(seeds: int) -> bool:
 
 
 @pytest.mark.parametrize("plant", PLANTS, ids=lambda plant: plant.__name__.strip("_"))
-def test_a_planted_bug_is_found(plant, monkeypatch):
+def test_mutation_is_detected(plant, monkeypatch):
     plant(monkeypatch)
     assert _is_found(10), "ten runs have not noticed"
 
 
 @pytest.mark.skipif(not LONG, reason="TQ_LONG is not set")
 @pytest.mark.parametrize("plant", RARE_PLANTS, ids=lambda plant: plant.__name__.strip("_"))
-def test_a_planted_bug_that_shows_rarely_is_found(plant, monkeypatch):
+def test_rare_mutation_is_detected(plant, monkeypatch):
     plant(monkeypatch)
     assert _is_found(80), "eighty runs have not noticed"

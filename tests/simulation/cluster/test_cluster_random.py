@@ -1,7 +1,7 @@
-"""Three whole brokers at random, ``tq/sim/scenario.py``: a story a seed.
+"""Random scenarios for three complete brokers (see ``tq/sim/scenario.py``).
 
-A failure prints the seed. ``make sim KIND=cluster SEED=n RUNS=1`` plays it again, RUNS=m that and the ones behind it,
-MINUTES=m as many as fit; ``tq verify`` does the same for people who have no sources.
+A failure prints its seed. ``make sim KIND=cluster SEED=n RUNS=1`` reproduces it. RUNS=m runs m consecutive seeds, and
+MINUTES=m runs for m minutes. ``tq verify`` does the same without a source checkout.
 """
 
 from __future__ import annotations
@@ -30,35 +30,39 @@ def play(seed: int) -> Scenario:
 
 @pytest.mark.timeout(1_800)  # of a machine that does other things
 def test_short():
-    stories = [play(seed) for seed in SHORT_SEEDS]
+    scenarios = [play(seed) for seed in SHORT_SEEDS]
     faults: Counter[str] = Counter()
     errors: Counter[str] = Counter()
-    for story in stories:
-        faults += story.faults.counts
-        for actor in story.actors:
+    for scenario in scenarios:
+        faults += scenario.faults.counts
+        for actor in scenario.actors:
             errors += actor.errors
-    assert set(faults) == set(stories[0].faults.kinds), "some trouble never came"
-    assert errors["UNAVAILABLE"] > len(stories), "hardly anything was in flight when a leader was lost"
-    assert sum(story.cluster.installations for story in stories) > 3, "hardly a node was brought back by a snapshot"
-    assert sum(len(story.workload.ids) for story in stories) > 30 * len(stories), "little was submitted"
-    assert sum(story.queues.seen["pauses"] for story in stories) > len(stories), "hardly a queue was paused"
-    assert sum(story.queues.seen["created under a bound"] for story in stories) > len(stories), (
+    assert set(faults) == set(scenarios[0].faults.kinds), "some trouble never came"
+    assert errors["UNAVAILABLE"] > len(scenarios), "hardly anything was in flight when a leader was lost"
+    assert sum(scenario.cluster.installations for scenario in scenarios) > 3, (
+        "hardly a node was brought back by a snapshot"
+    )
+    assert sum(len(scenario.workload.ids) for scenario in scenarios) > 30 * len(scenarios), "little was submitted"
+    assert sum(scenario.queues.seen["pauses"] for scenario in scenarios) > len(scenarios), "hardly a queue was paused"
+    assert sum(scenario.queues.seen["created under a bound"] for scenario in scenarios) > len(scenarios), (
         "hardly a queue was bounded"
     )
-    assert sum(story.queues.seen["started under a bound"] for story in stories) > len(stories), (
+    assert sum(scenario.queues.seen["started under a bound"] for scenario in scenarios) > len(scenarios), (
         "hardly a queue had a limit"
     )
-    assert sum(story.schedules.runs for story in stories) > len(stories), "schedules hardly ran"
-    taken = [line for story in stories for line in story.workload.recorder.lines if '"call": "take"' in line]
-    assert len(taken) > len(stories), "hardly a task got results of others"
-    assert sum(len(story.workload.promises) for story in stories) > len(stories), "functions hardly waited"
-    assert sum(story.listener.events for story in stories) > 30 * len(stories), "little was heard"
-    growers = [story.membership_changer for story in stories if story.membership_changer is not None]
+    assert sum(scenario.schedules.runs for scenario in scenarios) > len(scenarios), "schedules hardly ran"
+    taken = [line for scenario in scenarios for line in scenario.workload.recorder.lines if '"call": "take"' in line]
+    assert len(taken) > len(scenarios), "hardly a task got results of others"
+    assert sum(len(scenario.workload.promises) for scenario in scenarios) > len(scenarios), "functions hardly waited"
+    assert sum(scenario.listener.events for scenario in scenarios) > 30 * len(scenarios), "little was heard"
+    growers = [scenario.membership_changer for scenario in scenarios if scenario.membership_changer is not None]
     assert sum(grower.changes for grower in growers) > len(growers), "nodes hardly came and went"
-    assert sum(len(story.cluster.leaders.by_term) for story in stories) > 2 * len(stories), "leaders hardly changed"
+    assert sum(len(scenario.cluster.leaders.by_term) for scenario in scenarios) > 2 * len(scenarios), (
+        "leaders hardly changed"
+    )
 
 
-def test_a_seed_is_the_story():
+def test_same_seed_gives_same_run():
     first, second = Scenario(4, 2_000), Scenario(4, 2_000)
     first.play()
     second.play()

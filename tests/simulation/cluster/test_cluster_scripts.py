@@ -1,7 +1,7 @@
-"""Scripts for three whole brokers: what clients and workers see while leaders
-change, networks fail and clocks are wrong.
+"""Scripted tests of what clients and workers observe during leader changes, network faults and clock errors.
 
-All is real but disks, clocks, sockets and time itself (tq/sim/cluster.py); every checker of the cluster looks on.
+The three brokers are real. Only disks, clocks, sockets and time are simulated (see ``tq/sim/cluster.py``), and all
+cluster checkers are active.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def equal_at_the_end(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])
-def test_any_node_answers_everything(size):
+def test_any_node_serves_all_requests(size):
     cluster = started(size=size)
     for number, name in enumerate(cluster.hosts):
         talk = Talk(cluster, name)
@@ -139,7 +139,7 @@ def lose_power_at_every_step(cluster: SimCluster, steps: int) -> None:
         cluster.run(300)
 
 
-def test_it_forms_though_power_fails_at_every_step_of_it():
+def test_cluster_forms_despite_power_loss_at_each_step():
     """Each start of a node loses power at its next write, until all have promised and formed."""
     cluster = SimCluster(3)
     lose_power_at_every_step(cluster, 12)
@@ -150,7 +150,7 @@ def test_it_forms_though_power_fails_at_every_step_of_it():
     equal_at_the_end(cluster)
 
 
-def test_a_node_whose_disk_was_lost_stays_outside():
+def test_node_with_lost_disk_is_not_admitted():
     cluster = started()
     _leader, near, _other = leader_and_followers(cluster)
     cluster.kill(near)
@@ -169,7 +169,7 @@ def test_a_node_whose_disk_was_lost_stays_outside():
 
 
 @pytest.mark.parametrize("how", ["kill", "power", "cut"])
-def test_a_change_of_leader_is_a_short_pause(how):
+def test_leader_change_causes_short_pause(how):
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -183,7 +183,7 @@ def test_a_change_of_leader_is_a_short_pause(how):
 
 @pytest.mark.parametrize(("election_ms", "heartbeat_ms"), [(ELECTION_MS, HEARTBEAT_MS), ((600, 1_200), 150)])
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_leader_whose_process_ends_is_replaced_before_any_timer(seed, election_ms, heartbeat_ms):
+def test_exited_leader_is_replaced_before_election_timeout(seed, election_ms, heartbeat_ms):
     cluster = SimCluster(seed)
     for host in cluster.hosts.values():
         host.election_ms, host.heartbeat_ms = election_ms, heartbeat_ms
@@ -198,7 +198,7 @@ def test_a_leader_whose_process_ends_is_replaced_before_any_timer(seed, election
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_what_comes_while_nobody_leads_is_held_and_done(seed):
+def test_request_without_leader_is_held_then_processed(seed):
     """No client is sent away to wait: the request is answered when the new leader serves."""
     cluster = started(seed)
     cluster.run(1_500)
@@ -212,7 +212,7 @@ def test_what_comes_while_nobody_leads_is_held_and_done(seed):
     equal_at_the_end(cluster)
 
 
-def test_what_is_held_is_refused_when_no_leader_comes():
+def test_held_request_is_rejected_if_no_leader_is_elected():
     cluster = started()
     cluster.run(1_500)
     leader, near, other = leader_and_followers(cluster)
@@ -230,7 +230,7 @@ def test_what_is_held_is_refused_when_no_leader_comes():
     equal_at_the_end(cluster)
 
 
-def test_connections_that_break_again_and_again_change_no_leader():
+def test_repeated_connection_resets_do_not_change_leader():
     """All at once, as a router does that forgets them; each is made anew."""
     cluster = started()
     leader, _near, _other = leader_and_followers(cluster)
@@ -244,7 +244,7 @@ def test_connections_that_break_again_and_again_change_no_leader():
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_follower_that_stops_brings_back_the_answers_of_the_leader(seed):
+def test_stopping_follower_relays_pending_responses(seed):
     """Else they would be told that nobody knows whether it was done."""
     cluster = started(seed)
     _leader, near, _other = leader_and_followers(cluster)
@@ -263,7 +263,7 @@ def test_a_follower_that_stops_brings_back_the_answers_of_the_leader(seed):
 
 @pytest.mark.parametrize("how", ["kill", "power"])
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_node_that_comes_back_takes_requests_at_once(seed, how):
+def test_restarted_node_accepts_requests_immediately(seed, how):
     """The others have not reached it for so long that they try once a second: its own call ends that pause."""
     cluster = started(seed)
     leader, near, _other = leader_and_followers(cluster)
@@ -296,7 +296,7 @@ def fail(cluster: SimCluster, leader: str, how: str) -> int:
 
 
 @pytest.mark.parametrize("how", ["kill", "pause", "cut"])
-def test_a_parked_claim_at_a_follower_is_told_and_goes_on_at_the_new_leader(how):
+def test_waiting_claim_at_follower_continues_with_new_leader(how):
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, near)
@@ -317,7 +317,7 @@ def test_a_parked_claim_at_a_follower_is_told_and_goes_on_at_the_new_leader(how)
 
 
 @pytest.mark.parametrize("wait_ms", [0, 50])
-def test_a_leader_that_is_cut_off_does_not_say_that_nothing_is_ready(wait_ms):
+def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
     """It cannot know: the others may have got tasks since."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -337,7 +337,7 @@ def test_a_leader_that_is_cut_off_does_not_say_that_nothing_is_ready(wait_ms):
     equal_at_the_end(cluster)
 
 
-def test_a_parked_claim_at_the_old_leader_is_told_who_leads():
+def test_waiting_claim_at_old_leader_is_redirected():
     cluster = started()
     leader, _near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, leader)
@@ -354,7 +354,7 @@ def test_a_parked_claim_at_the_old_leader_is_told_who_leads():
     equal_at_the_end(cluster)
 
 
-def test_a_submission_in_flight_is_unknown_and_sent_again_a_duplicate_or_new():
+def test_in_flight_submission_is_unknown_and_safe_to_resend():
     """The leader is cut off with it: the log of the others decides."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -373,7 +373,7 @@ def test_a_submission_in_flight_is_unknown_and_sent_again_a_duplicate_or_new():
     equal_at_the_end(cluster)
 
 
-def test_a_submission_whose_place_in_the_log_another_leader_took_is_unknown():
+def test_overwritten_submission_has_unknown_outcome():
     """The old leader stands still with it in flight, and wakes up to a log that has something else there."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -395,7 +395,7 @@ def test_a_submission_whose_place_in_the_log_another_leader_took_is_unknown():
     equal_at_the_end(cluster)
 
 
-def test_what_was_committed_and_not_answered_is_a_duplicate():
+def test_resent_committed_submission_is_duplicate():
     """The leader dies when the others have the entry, before it can tell."""
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
@@ -415,7 +415,7 @@ def test_what_was_committed_and_not_answered_is_a_duplicate():
     equal_at_the_end(cluster)
 
 
-def test_a_follower_gives_no_answer_of_its_own_to_what_the_leader_decides():
+def test_follower_leaves_decisions_to_leader():
     """No leader, no majority: NOT_LEADER, soon, and nothing was done."""
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
@@ -435,7 +435,7 @@ def test_a_follower_gives_no_answer_of_its_own_to_what_the_leader_decides():
 # ---- queues --------------------------------------------------------------------------------------------
 
 
-def test_a_queue_that_was_paused_through_a_follower_is_paused_for_the_next_leader():
+def test_pause_through_follower_survives_leader_change():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -461,7 +461,7 @@ def test_a_queue_that_was_paused_through_a_follower_is_paused_for_the_next_leade
 # ---- reads ---------------------------------------------------------------------------------------------
 
 
-def test_a_leader_that_is_cut_off_gives_no_linearizable_read():
+def test_partitioned_leader_serves_no_linearizable_read():
     """It believes to lead, and its answer would be old: it may say nothing before it knows better."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -480,7 +480,7 @@ def test_a_leader_that_is_cut_off_gives_no_linearizable_read():
     equal_at_the_end(cluster)
 
 
-def test_a_leader_whose_network_was_slow_for_a_moment_answers_linearizable_reads():
+def test_leader_serves_linearizable_reads_after_network_delay():
     cluster = started()
     leader, _near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, leader)
@@ -512,7 +512,7 @@ def test_a_follower_waits_for_the_index_that_a_client_has_seen():
         assert reader.answer(rid).index >= index
 
 
-def test_a_wait_at_a_follower_is_woken_by_the_end_of_its_task():
+def test_wait_at_follower_returns_when_task_finishes():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker, reader = Talk(cluster, leader), Talk(cluster, near)
@@ -525,7 +525,7 @@ def test_a_wait_at_a_follower_is_woken_by_the_end_of_its_task():
     assert reader.answer(waiting).ended
 
 
-def test_events_go_on_at_a_node_that_is_behind():
+def test_subscription_resumes_on_lagging_node():
     """Nothing twice, nothing missed: the listener comes from a node that had applied more."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -543,7 +543,7 @@ def test_events_go_on_at_a_node_that_is_behind():
     assert [row[3] for row in more if row[2] == 0] == [task_id(5)]
 
 
-def test_a_snapshot_tells_who_waits_and_who_listens_at_the_node_that_takes_it():
+def test_snapshot_installation_notifies_waiters_and_subscribers():
     """What lies in between was never applied there: waits are over, and a listener knows that there is a gap."""
     cluster = SimCluster(1)
     for host in cluster.hosts.values():
@@ -574,7 +574,7 @@ def test_a_snapshot_tells_who_waits_and_who_listens_at_the_node_that_takes_it():
     equal_at_the_end(cluster)
 
 
-def test_who_listens_at_a_node_that_catches_up_hears_what_is_new():
+def test_subscriber_on_catching_up_node_receives_new_events():
     """What happened while the node was away is no news, though the node itself sees it only now."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -598,7 +598,7 @@ def test_who_listens_at_a_node_that_catches_up_hears_what_is_new():
     assert heard == {task_id(30)}
 
 
-def test_a_node_is_ready_when_it_has_what_its_leader_has():
+def test_node_is_ready_after_catching_up():
     """It knows its leader long before: who restarts one node after the other must not believe that to be enough."""
     cluster = SimCluster(1)
     for host in cluster.hosts.values():
@@ -624,7 +624,7 @@ def test_a_node_is_ready_when_it_has_what_its_leader_has():
     assert cluster.broker(near).applied_index >= writer.last_index
 
 
-def test_a_node_that_starts_is_not_ready_before_it_has_what_was_accepted():
+def test_starting_node_is_not_ready_until_it_has_accepted_tasks():
     """Neither when it comes back to a leader, nor with a new one, who does not know at first what is committed."""
     cluster = SimCluster(1)
     cluster.start_all()
@@ -649,7 +649,7 @@ def test_a_node_that_starts_is_not_ready_before_it_has_what_was_accepted():
     cluster.run_until(lambda: all(is_ready(name) for name in cluster.hosts), 10_000, "all are ready")
 
 
-def test_a_node_without_room_for_a_snapshot_says_so_and_serves_what_it_has():
+def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
     cluster = SimCluster(1)
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = 2_000, 0
@@ -705,7 +705,7 @@ def test_a_new_leader_gives_each_lease_one_full_term():
     equal_at_the_end(cluster)
 
 
-def test_a_worker_that_goes_on_keeps_its_lease_over_many_leaders():
+def test_live_worker_keeps_lease_across_leader_changes():
     cluster = started()
     worker = Talk(cluster, cluster.followers()[0])
     session = worker.register()
@@ -730,7 +730,7 @@ def test_a_worker_that_goes_on_keeps_its_lease_over_many_leaders():
 
 
 @pytest.mark.parametrize("how", ["kill", "power"])
-def test_a_checkpoint_survives_the_leader_that_took_it(how):
+def test_checkpoint_survives_leader_change(how):
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, near)
@@ -755,7 +755,7 @@ def test_a_checkpoint_survives_the_leader_that_took_it(how):
     equal_at_the_end(cluster)
 
 
-def test_progress_is_known_to_the_leader_and_said_anew_to_the_next_one():
+def test_progress_is_reported_again_to_new_leader():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
     worker, reader = Talk(cluster, near), Talk(cluster, other)
@@ -782,7 +782,7 @@ def test_progress_is_known_to_the_leader_and_said_anew_to_the_next_one():
     assert at_the_leader()["progress"]["done"] == 4
 
 
-def test_each_node_knows_whether_there_is_a_worker():
+def test_every_node_reports_worker_availability():
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
     worker = Talk(cluster, near)
@@ -799,7 +799,7 @@ def test_each_node_knows_whether_there_is_a_worker():
         assert told.facts["has_worker"] is True
 
 
-def test_a_cancel_survives_the_leader_that_took_it():
+def test_cancellation_survives_leader_change():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, near)
@@ -833,7 +833,7 @@ def test_a_cancel_is_pushed_through_the_relay():
 # ---- the relay ----------------------------------------------------------------------------------------
 
 
-def test_a_relayed_reply_that_is_lost_is_answered_as_unknown():
+def test_lost_relayed_reply_gives_unknown_outcome():
     """The way back is reset with the reply in it; the way there holds."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -854,7 +854,7 @@ def test_a_relayed_reply_that_is_lost_is_answered_as_unknown():
     equal_at_the_end(cluster)
 
 
-def test_a_relayed_reply_that_cannot_be_sent_is_answered_when_the_way_back_is_there_again():
+def test_unsendable_relayed_reply_is_resolved_after_reconnect():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -875,7 +875,7 @@ def test_a_relayed_reply_that_cannot_be_sent_is_answered_when_the_way_back_is_th
 
 
 @pytest.mark.parametrize("way", ["there", "back"])
-def test_a_way_that_is_dead_for_long_is_given_up(way):
+def test_long_dead_relay_route_is_abandoned(way):
     """No end and no reset is heard: silence alone tells."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -891,7 +891,7 @@ def test_a_way_that_is_dead_for_long_is_given_up(way):
     equal_at_the_end(cluster)
 
 
-def test_a_client_that_leaves_a_follower_takes_its_parked_claim_with_it():
+def test_disconnect_from_follower_cancels_waiting_claim():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, near)
@@ -904,7 +904,7 @@ def test_a_client_that_leaves_a_follower_takes_its_parked_claim_with_it():
     assert len(cluster.broker(leader).leadership.claims) == 0
 
 
-def test_a_grant_whose_way_is_lost_goes_back_uncounted():
+def test_undeliverable_grant_is_released_without_counting():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, near)
@@ -950,7 +950,7 @@ def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, who, seed):
     assert cluster.log_time_ms() < cluster.true_wall_ms + 100
 
 
-def test_a_node_whose_clock_was_wrong_before_it_heard_of_others_leads_by_the_right_time():
+def test_leader_corrects_clock_that_was_wrong_at_startup():
     """It told its time to whoever asked, while it knew of no other clock; that must not stay with it."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
@@ -1016,7 +1016,7 @@ def test_all_nodes_lose_power_at_once():
 # ---- handing over ---------------------------------------------------------------------------------------
 
 
-def test_leadership_that_is_handed_over_loses_no_request():
+def test_leadership_transfer_loses_no_request():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -1035,7 +1035,7 @@ def test_leadership_that_is_handed_over_loses_no_request():
     equal_at_the_end(cluster)
 
 
-def test_a_node_that_is_stopped_hands_over_first():
+def test_shutdown_transfers_leadership_first():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     direct, relayed = Talk(cluster, leader), Talk(cluster, near)
@@ -1055,7 +1055,7 @@ def test_a_node_that_is_stopped_hands_over_first():
 # ---- the watch itself ------------------------------------------------------------------------------------
 
 
-def test_a_request_that_nobody_answers_is_noticed(monkeypatch):
+def test_unanswered_request_is_detected(monkeypatch):
     cluster = started()
     talk = Talk(cluster, "n1")
     monkeypatch.setattr(type(talk.client.broker), "request", lambda self, connection, message: None)
@@ -1064,7 +1064,7 @@ def test_a_request_that_nobody_answers_is_noticed(monkeypatch):
         cluster.run(30_000)
 
 
-def test_nodes_that_make_different_things_of_an_entry_are_noticed():
+def test_diverging_apply_results_are_detected():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     machine = cluster.broker(near).replica.applier.machine

@@ -1,5 +1,4 @@
-"""Schedules in a cluster of three whole brokers: each time runs once, over ten changes
-of leader and clocks that are set back."""
+"""A schedule runs once for each scheduled time, across ten leader changes and clocks that are set back."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ def times(cluster: SimCluster) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_each_time_runs_once_over_ten_changes_of_leader(seed: int) -> None:
+def test_schedule_runs_once_per_time_across_leader_changes(seed: int) -> None:
     cluster = SimCluster(seed)
     cluster.start_all()
     cluster.elect()

@@ -1,4 +1,4 @@
-"""Groups of three whole brokers whose leader dies in the middle: no end of a member is lost, and none counts twice."""
+"""Task groups count every finished member exactly once, even if the leader fails."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def counted(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("told_ms", [0, 1, 3, 20], ids=lambda ms: f"dies after {ms} ms")
-def test_who_waits_for_all_is_told_once_whoever_leads(told_ms: int) -> None:
+def test_group_waiter_is_notified_once_across_leader_changes(told_ms: int) -> None:
     cluster = started()
     leader, near, _ = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -57,7 +57,7 @@ def test_who_waits_for_all_is_told_once_whoever_leads(told_ms: int) -> None:
     counted(cluster)
 
 
-def test_what_is_done_to_all_goes_on_at_the_next_leader() -> None:
+def test_group_operation_continues_on_next_leader() -> None:
     cluster = started()
     leader, near, _ = leader_and_followers(cluster)
     talk = Talk(cluster, near)

@@ -1,5 +1,4 @@
-"""Keys in a cluster of three whole brokers: any node lets in who has one, the
-leader judges, and nobody outlives his key."""
+"""API keys in a cluster: any node authenticates, the leader authorizes, and no session outlives its key."""
 
 from __future__ import annotations
 
@@ -49,7 +48,7 @@ def guarded(seed: int = 1, required: Literal["true", "false"] = "true") -> SimCl
     return cluster
 
 
-def test_a_key_is_good_at_every_node_at_once() -> None:
+def test_new_key_is_immediately_valid_on_every_node() -> None:
     cluster = guarded()
     _leader, near, other = leader_and_followers(cluster)
     admin = Guest(cluster, near, ADMIN)
@@ -64,7 +63,7 @@ def test_a_key_is_good_at_every_node_at_once() -> None:
     equal_at_the_end(cluster)
 
 
-def test_a_login_is_good_at_every_node_also_without_a_leader() -> None:
+def test_login_is_valid_on_every_node_without_leader() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
     key = Guest(cluster, near, ADMIN).make_key("ci", "submit", "read")
@@ -78,7 +77,7 @@ def test_a_login_is_good_at_every_node_also_without_a_leader() -> None:
     assert Guest(cluster, other, login).call(m.WhoAmI).name == "ci"
 
 
-def test_the_leader_judges_by_its_own_state() -> None:
+def test_leader_authorizes_from_its_own_state() -> None:
     """The node between has not applied that the key was revoked; nothing is written through it all the same."""
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
@@ -99,7 +98,7 @@ def test_the_leader_judges_by_its_own_state() -> None:
     assert [row["id"] for row in listed] == [task_id(1)]
 
 
-def test_who_is_parted_with_does_not_come_back_as_somebody_without_a_key() -> None:
+def test_disconnected_key_holder_does_not_become_anonymous() -> None:
     """Where none is asked for, that would be somebody who may do everything."""
     cluster = guarded(required="false")
     leader, near, _other = leader_and_followers(cluster)
@@ -116,7 +115,7 @@ def test_who_is_parted_with_does_not_come_back_as_somebody_without_a_key() -> No
     assert [row["id"] for row in admin.call(m.ListTasks, {}).tasks] == [task_id(1)]
 
 
-def test_what_the_key_may_not_do_is_refused_through_any_node() -> None:
+def test_forbidden_request_is_rejected_through_any_node() -> None:
     cluster = guarded()
     leader, near, _other = leader_and_followers(cluster)
     key = Guest(cluster, near, ADMIN).make_key("ci", "submit")
@@ -128,7 +127,7 @@ def test_what_the_key_may_not_do_is_refused_through_any_node() -> None:
             client.call(m.ListTasks, {}, linearizable=True)
 
 
-def test_without_a_leader_only_the_file_lets_anybody_in_whom_the_node_does_not_know() -> None:
+def test_without_leader_only_key_file_admits_unknown_keys() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
     key = Guest(cluster, leader, ADMIN).make_key("ci", "submit", "read")
@@ -142,7 +141,7 @@ def test_without_a_leader_only_the_file_lets_anybody_in_whom_the_node_does_not_k
         Guest(cluster, near, api_keys.new(cluster.random))
 
 
-def test_a_worker_at_another_node_loses_its_session_with_its_key() -> None:
+def test_revocation_ends_worker_session_on_another_node() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
     admin = Guest(cluster, other, ADMIN)
@@ -160,7 +159,7 @@ def test_a_worker_at_another_node_loses_its_session_with_its_key() -> None:
     assert (shown["state"], shown["attempt"], shown["crashes"]) == ("pending", 0, 0)
 
 
-def test_who_changed_what_is_known_by_name_and_address_through_any_node() -> None:
+def test_audit_records_name_and_address_through_any_node() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
     admin = Guest(cluster, near, ADMIN)
@@ -173,7 +172,7 @@ def test_who_changed_what_is_known_by_name_and_address_through_any_node() -> Non
     ]
 
 
-def test_that_another_node_leads_is_written_down_by_the_one_that_goes() -> None:
+def test_old_leader_audits_leadership_transfer() -> None:
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
     admin = Guest(cluster, other, ADMIN)

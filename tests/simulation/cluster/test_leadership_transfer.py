@@ -1,4 +1,4 @@
-"""Who gives leadership away, to whom, and how short the pause is: three whole brokers in a simulated world."""
+"""Leadership transfer between three simulated brokers: when it happens, to which node, and how long it takes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def leader(cluster: SimCluster) -> str:
     return found
 
 
-def test_nobody_waits_for_an_election(cluster: SimCluster) -> None:
+def test_transfer_does_not_wait_for_election_timeout(cluster: SimCluster) -> None:
     old = leader(cluster)
     term = cluster.broker(old).node.term
     assert cluster.broker(old).leadership.transfer.try_start("it stops")
@@ -39,7 +39,7 @@ def test_nobody_waits_for_an_election(cluster: SimCluster) -> None:
     assert cluster.broker(leader(cluster)).node.term == term + 1
 
 
-def test_a_follower_and_a_leader_without_others_have_nothing_to_hand_over(cluster: SimCluster) -> None:
+def test_follower_and_single_node_have_nothing_to_transfer(cluster: SimCluster) -> None:
     old = leader(cluster)
     for follower in cluster.followers():
         assert not cluster.broker(follower).leadership.transfer.try_start("it stops")
@@ -49,7 +49,7 @@ def test_a_follower_and_a_leader_without_others_have_nothing_to_hand_over(cluste
     assert not cluster.broker(old).leadership.transfer.try_start("it stops")
 
 
-def test_it_goes_to_a_node_that_can_be_reached(cluster: SimCluster) -> None:
+def test_transfer_chooses_reachable_node(cluster: SimCluster) -> None:
     old = leader(cluster)
     dead, alive = cluster.followers()
     cluster.kill(dead)
@@ -58,7 +58,7 @@ def test_it_goes_to_a_node_that_can_be_reached(cluster: SimCluster) -> None:
     cluster.run_until(lambda: cluster.leader() == alive, 1_000, "the one that is there leads")
 
 
-def test_a_leader_whose_clock_is_wrong_gives_way_and_stays_out(cluster: SimCluster) -> None:
+def test_leader_with_wrong_clock_steps_down_and_stays_follower(cluster: SimCluster) -> None:
     old = leader(cluster)
     cluster.hosts[old].clock.jump_wall_ms(FAR_MS)
     cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * POLL_INTERVAL_MS, "a leader with a right clock")
@@ -75,7 +75,7 @@ def test_a_leader_whose_clock_is_wrong_gives_way_and_stays_out(cluster: SimClust
     assert cluster.broker(old).remote_nodes.clock_skew.state is ClockState.OK
 
 
-def test_it_is_not_given_to_a_node_whose_clock_is_wrong(cluster: SimCluster) -> None:
+def test_transfer_avoids_node_with_wrong_clock(cluster: SimCluster) -> None:
     old = leader(cluster)
     wrong, right = cluster.followers()
     cluster.hosts[wrong].clock.jump_wall_ms(-FAR_MS)
@@ -85,7 +85,7 @@ def test_it_is_not_given_to_a_node_whose_clock_is_wrong(cluster: SimCluster) -> 
     cluster.run_until(lambda: cluster.leader() == right, 1_000, "the one with a right clock leads")
 
 
-def test_a_leader_with_a_wrong_clock_leads_on_if_no_other_can(cluster: SimCluster) -> None:
+def test_leader_with_wrong_clock_stays_without_alternative(cluster: SimCluster) -> None:
     old = leader(cluster)
     wrong, dead = cluster.followers()
     cluster.kill(dead)
@@ -114,7 +114,7 @@ def ask(cluster: SimCluster, node: str, before: str | None, to: Any, change: str
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-def test_the_node_that_is_asked_for_leads(cluster: SimCluster, at: str) -> None:
+def test_requested_node_becomes_leader(cluster: SimCluster, at: str) -> None:
     old = leader(cluster)
     first, second = cluster.followers()
     for to in (first, second):
@@ -125,14 +125,14 @@ def test_the_node_that_is_asked_for_leads(cluster: SimCluster, at: str) -> None:
         old = to
 
 
-def test_without_a_name_it_is_one_of_the_others(cluster: SimCluster) -> None:
+def test_transfer_without_target_chooses_another_node(cluster: SimCluster) -> None:
     old = leader(cluster)
     target = ask(cluster, old, old, None)["to"]
     assert target in cluster.followers()
     cluster.run_until(lambda: cluster.leader() == target, 1_000, "it leads")
 
 
-def test_who_asks_again_does_not_move_it_on(cluster: SimCluster) -> None:
+def test_repeated_request_does_not_transfer_again(cluster: SimCluster) -> None:
     """The answer may be lost together with the leader that gave it."""
     old = leader(cluster)
     ask(cluster, old, old, None)
@@ -144,7 +144,7 @@ def test_who_asks_again_does_not_move_it_on(cluster: SimCluster) -> None:
     assert leader(cluster) == new
 
 
-def test_while_one_is_on_its_way_no_other_can_be_asked_for(cluster: SimCluster) -> None:
+def test_concurrent_transfer_is_rejected(cluster: SimCluster) -> None:
     old = leader(cluster)
     first, second = cluster.followers()
     cluster.streams.cut(first, old)  # it cannot catch up as far as the leader hears
@@ -157,7 +157,7 @@ def test_while_one_is_on_its_way_no_other_can_be_asked_for(cluster: SimCluster) 
     cluster.elect()
 
 
-def test_a_node_that_should_not_lead_is_refused_with_the_reason(cluster: SimCluster) -> None:
+def test_unsuitable_target_is_rejected_with_reason(cluster: SimCluster) -> None:
     old = leader(cluster)
     first, second = cluster.followers()
     with pytest.raises(InvalidRequest, match="one of the other voters"):

@@ -1,4 +1,4 @@
-"""A member loses its disk and comes back under its name with an empty one, while the lost one may come back too."""
+"""A member rejoins under its name with an empty disk, while its lost disk may also reappear."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def payloads(entries: list[Entry]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("compact", [False, True], ids=["by log", "by snapshot"])
-def test_it_gets_everything_and_makes_a_majority_with_any_other(compact):
+def test_rebuilt_member_catches_up_and_forms_quorum(compact):
     group = started(segment_bytes=600)
     for number in range(50):
         group.commit(b"%d " % number + bytes(100))
@@ -56,7 +56,7 @@ def test_it_gets_everything_and_makes_a_majority_with_any_other(compact):
     assert group.members[lost].applied == group.members[group.elect()].applied
 
 
-def test_what_only_the_lost_disk_and_the_leader_had_is_on_another_before_the_new_one_votes():
+def test_entries_are_replicated_again_before_rebuilt_member_votes():
     """n1 and n2 have it, n2 is lost, n1 dies as soon as n2 votes again: n2 and n3 must have it."""
     group = started()
     leader = group.elect()
@@ -76,7 +76,7 @@ def test_what_only_the_lost_disk_and_the_leader_had_is_on_another_before_the_new
     assert payloads(group.members[lost].applied)[:1] == [b"accepted"]
 
 
-def test_the_next_leader_gives_the_vote_if_the_one_that_admitted_it_dies_in_between():
+def test_next_leader_completes_promotion():
     group = started(5)
     leader = group.elect()
     lost = others(group, leader)[0]
@@ -94,7 +94,7 @@ def test_the_next_leader_gives_the_vote_if_the_one_that_admitted_it_dies_in_betw
     group.finish()
 
 
-def test_a_follower_rests_when_the_leader_dies_between_the_two_lists():
+def test_follower_is_idle_after_leader_dies_between_membership_entries():
     group = started(5, seed=0)
     leader = group.elect()
     group.commit(b"x")
@@ -114,7 +114,7 @@ def test_a_follower_rests_when_the_leader_dies_between_the_two_lists():
     assert [name for name in others(group, leader) if group.members[name].node and group.node(name)._needs_tick] == []
 
 
-def test_an_admission_that_only_the_dead_leader_had_is_undone_and_the_old_disk_counts_again():
+def test_uncommitted_admission_is_reverted():
     """It was not committed: the truncated tail takes the list with it, and what the old disk promised holds."""
     group = started()
     old_leader = group.elect()
@@ -139,7 +139,7 @@ def test_an_admission_that_only_the_dead_leader_had_is_undone_and_the_old_disk_c
     group.finish()
 
 
-def test_the_old_disk_is_heard_by_nobody_once_another_is_admitted():
+def test_old_disk_is_ignored_after_replacement():
     group = started()
     leader = group.elect()
     lost = others(group, leader)[0]
@@ -157,7 +157,7 @@ def test_the_old_disk_is_heard_by_nobody_once_another_is_admitted():
     assert b"the last one" not in payloads(disk.applied)
 
 
-def test_the_old_disk_and_one_that_is_behind_cannot_lead_beside_the_new_one():
+def test_old_disk_and_lagging_member_cannot_elect_second_leader():
     """Both steps in one list would allow it: the old disk and n1 are a majority of the old
     list, the new one and n3 of the new list."""
     for seed in range(8):
@@ -194,7 +194,7 @@ def test_the_old_disk_and_one_that_is_behind_cannot_lead_beside_the_new_one():
         group.finish()
 
 
-def test_who_is_behind_hears_a_leader_that_it_does_not_know_and_does_not_count_it():
+def test_lagging_member_follows_unknown_leader_without_counting_it():
     """It has neither list: for it the name still has the old disk."""
     group = started(5)
     leader = group.elect()
@@ -215,7 +215,7 @@ def test_who_is_behind_hears_a_leader_that_it_does_not_know_and_does_not_count_i
     group.finish()
 
 
-def test_a_disk_is_lost_twice_and_others_after_it():
+def test_repeated_disk_losses():
     group = started()
     for number in range(6):
         group.commit(b"%d" % number)
@@ -231,7 +231,7 @@ def test_a_disk_is_lost_twice_and_others_after_it():
     assert payloads(group.members["n1"].applied)[:6] == [b"%d" % number for number in range(6)]
 
 
-def test_an_empty_disk_that_nobody_admitted_does_not_take_part():
+def test_unadmitted_empty_disk_does_not_participate():
     group = started()
     lost = others(group, group.elect())[0]
     group.lose_disk(lost)

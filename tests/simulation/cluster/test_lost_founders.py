@@ -1,6 +1,6 @@
 """The founders of a cluster lose their disks after it has grown, and their configuration still lists only themselves.
 
-``SimCluster`` raises a breach as soon as a broker starts with a second cluster id.
+``SimCluster`` raises ``InvariantViolation`` as soon as a broker starts with a second cluster ID.
 """
 
 from __future__ import annotations

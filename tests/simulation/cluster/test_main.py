@@ -1,4 +1,4 @@
-"""The runner of long simulations: each seed once, each kind as long as the others, failures told and survived."""
+"""The ``make sim`` runner runs each seed once, shares time between kinds, and continues after failures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_each_kind_plays_each_seed_once():
     assert first.seeds == second.seeds == [100, 101, 102, 103, 104]
 
 
-def test_failures_are_told_with_their_seed_and_the_run_goes_on(capsys):
+def test_failure_is_reported_with_seed_and_run_continues(capsys):
     play = Played(fails=(101, 103), tries=7)
     run = runner(play)
     run.run()
@@ -44,13 +44,13 @@ def test_failures_are_told_with_their_seed_and_the_run_goes_on(capsys):
     assert "seeds 100 to 104; 2 FAILED: [101, 103]" in output
 
 
-def test_who_fails_again_and_again_is_left():
+def test_repeatedly_failing_kind_is_dropped():
     broken, sound = Played(fails=tuple(range(200))), Played()
     runner(broken, sound, failures=2).run()
     assert (broken.seeds, len(sound.seeds)) == ([100, 101], 5)
 
 
-def test_it_ends_in_time():
+def test_run_stops_at_time_limit():
     play = Played()
     runner(play, runs=None, minutes=0).run()
     assert play.seeds == []
@@ -66,7 +66,7 @@ def test_the_kind_that_had_least_time_is_next():
     assert (len(fast.seeds), len(slow.seeds)) == (3, 0)
 
 
-def test_a_real_story_of_the_short_kinds():
+def test_short_kinds_run_real_scenarios():
     for kind in kinds():
         if kind.name in ("group", "broker"):
             assert kind.play(3) == 1

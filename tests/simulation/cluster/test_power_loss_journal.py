@@ -1,11 +1,11 @@
-"""The power goes at every write and every sync of a run of a group of one.
+"""A single-node Raft group loses power at every write and sync.
 
-The run proposes, checkpoints, compacts, rolls segments and restarts. Afterwards the node must start, and:
-every entry that was handed out as committed and is not in the store's checkpoint is handed out again, with the same
-term and bytes; nothing comes twice or out of order; nothing comes that was not proposed; no term is led twice.
-The power goes a second time while the node recovers or soon after.
+The run proposes, checkpoints, compacts, rolls segments and restarts. The power fails a second time during or soon after
+recovery. The node must then start and deliver every committed entry after the store's checkpoint again, with the same
+term and bytes. No entry may be duplicated, reordered or invented, and no term may be led twice.
 
-Here it goes at each third of them; TQ_LONG=1 tries all, and many more runs; ``make sim KIND=journal`` new seeds.
+By default, every third step is tested. TQ_LONG=1 tests every step and more runs. ``make sim KIND=journal`` runs new
+seeds.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""The power goes at every write, sync and checkpoint of a run of a whole node.
+"""A complete node loses power at every write, sync and checkpoint.
 
-The run (``one_node.py``) submits, claims, reports, cancels, reads and lets time pass; the process is killed and stopped
-in between, and the store's map fills up. After the power loss, and a second one while the node recovers or soon after,
-everything is brought to its end, and then:
+The run (see ``one_node.py``) submits, claims, reports, cancels, reads and advances time. The process is killed and
+stopped along the way, and the store's map fills up. The power fails a second time during or soon after recovery. After
+all work has finished:
 
-- the checker of histories finds no breach: nothing that was told is lost or undone, no fence is given twice;
-- what was handed out as committed is handed out again, the same, and nothing is missing between;
-- the store is equal to the one of a machine that applied the same entries and never stopped;
-- no term is led twice.
+- The history has no violations: nothing acknowledged is lost or reverted, and no fencing token is reused.
+- Committed entries are delivered again, unchanged and without gaps.
+- The store equals that of a state machine that applied the same entries without interruption.
+- No term is led twice.
 
-Here it goes at each third of them; TQ_LONG=1 tries all, and many more runs; ``make sim KIND=node`` new seeds.
+By default, every third step is tested. TQ_LONG=1 tests every step and more runs. ``make sim KIND=node`` runs new seeds.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
     return len(steps) * LOSSES
 
 
-def test_a_map_that_is_full_at_the_checkpoint_itself() -> None:
+def test_store_map_fills_during_checkpoint() -> None:
     world = World(3, late=False)
     life = Life(world)
     for _ in range(20):
@@ -117,7 +117,7 @@ def test_a_map_that_is_full_at_the_checkpoint_itself() -> None:
     judge(world)
 
 
-def test_the_checks_see_what_a_lying_disk_loses() -> None:
+def test_checks_detect_data_lost_by_skipped_syncs() -> None:
     """The tests above can fail: on a disk whose syncs do nothing most power losses break a promise."""
     found = 0
     for step in range(20, 60):

@@ -1,7 +1,7 @@
-"""The power goes at every step of making, receiving and installing a snapshot, in a group of whole brokers.
+"""Complete brokers lose power at every step of creating, receiving and installing a snapshot.
 
-Afterwards everything is brought to its end: all members hold the same state, it has every task that was accepted, and
-nothing is left of the snapshot. TQ_LONG=1 tries many more ways to lose power.
+Afterwards, all members must have the same state, with every accepted task and no leftover snapshot files. TQ_LONG=1
+tests many more power loss outcomes.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def start_until_it_is_there(brokers: Brokers, name: str, losses: int) -> int:
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["inline", "thread"])
-def test_who_is_behind_is_sent_a_snapshot(late: bool) -> None:
+def test_lagging_member_receives_snapshot(late: bool) -> None:
     brokers, behind = with_one_behind(1, late=late)
     leader = brokers[brokers.elect()]
     brokers.start(behind)
@@ -100,7 +100,7 @@ def test_who_is_behind_is_sent_a_snapshot(late: bool) -> None:
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["inline", "thread"])
-def test_the_power_goes_where_it_is_received_and_installed(late: bool) -> None:
+def test_power_loss_during_receipt_and_installation(late: bool) -> None:
     brokers, behind = with_one_behind(2, late=late)
     before = brokers[behind].disk.steps
     assert start_until_it_is_there(brokers, behind, 0) == 0
@@ -145,7 +145,7 @@ def on_loss(brokers: Brokers, name: str, met: set[str]) -> None:
     brokers.lose_power = noting  # type: ignore[method-assign]
 
 
-def test_the_power_goes_twice_where_it_is_installed() -> None:
+def test_two_power_losses_during_installation() -> None:
     for seed in range(40 if LONG else 8):
         brokers, behind = with_one_behind(3)
         brokers.random = SeededRandom(seed)
@@ -169,7 +169,7 @@ def test_the_power_goes_twice_where_it_is_installed() -> None:
         check(brokers)
 
 
-def test_the_power_goes_where_it_is_made() -> None:
+def test_power_loss_during_creation() -> None:
     """Another leads then, with one member that has no more than it had: it must make its own before it can commit."""
     for step in range(1, 60, EVERY):
         brokers, behind = with_one_behind(4)
@@ -191,7 +191,7 @@ def test_the_power_goes_where_it_is_made() -> None:
             raise
 
 
-def test_who_waits_for_an_index_is_answered_by_the_new_state() -> None:
+def test_index_waiter_is_served_from_installed_state() -> None:
     brokers, behind = with_one_behind(5)
     brokers.start(behind)
     brokers.run_until(lambda: brokers[behind].node.leader_id is not None, "it follows")  # type: ignore[union-attr]
@@ -222,7 +222,7 @@ def holding(brokers: Brokers, name: str) -> list[HeldRunner]:
     return works
 
 
-def test_who_is_elected_while_it_installs_serves_when_it_has_installed() -> None:
+def test_leader_elected_during_installation_serves_afterwards() -> None:
     """Before that it knows nothing of what it would lead."""
     brokers, behind = with_one_behind(6)
     works = holding(brokers, behind)
@@ -244,7 +244,7 @@ def test_who_is_elected_while_it_installs_serves_when_it_has_installed() -> None
     check(brokers)
 
 
-def test_a_second_one_arrives_while_the_first_is_installed() -> None:
+def test_second_snapshot_arrives_during_installation() -> None:
     brokers, behind = with_one_behind(7)
     works = holding(brokers, behind)
     first = brokers[behind].node.commit_queue.pending_snapshot  # type: ignore[union-attr]
@@ -270,7 +270,7 @@ def test_a_second_one_arrives_while_the_first_is_installed() -> None:
     check(brokers)
 
 
-def test_log_time_goes_on_from_that_of_the_state() -> None:
+def test_log_time_continues_from_snapshot() -> None:
     """A leader that came to its state by a snapshot never proposes an earlier time than is in it."""
     brokers, behind = with_one_behind(8)
     brokers.start(behind)
@@ -282,7 +282,7 @@ def test_log_time_goes_on_from_that_of_the_state() -> None:
     assert member.broker.replica.log_time.now_ms() >= state_ms
 
 
-def test_who_listens_is_told_that_there_is_a_gap() -> None:
+def test_subscriber_is_notified_of_gap() -> None:
     brokers, behind = with_one_behind(9)
     works = holding(brokers, behind)
     peer = brokers.peer(behind)

@@ -1,4 +1,4 @@
-"""Scripts for a whole group: nodes, disks and network are simulated, the rest is what runs in production."""
+"""Scripted tests for a Raft group. The production Raft code runs on simulated hosts, disks and networks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_group_forms_and_commits(size):
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_it_goes_on_while_a_majority_lives_and_no_further(size):
+def test_group_commits_only_with_quorum(size):
     group = started(size)
     for number in range(size // 2):
         leader = group.elect()
@@ -63,7 +63,7 @@ def test_a_change_of_leader_takes_about_an_election():
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
-def test_a_leader_whose_process_ends_is_replaced_at_once(size):
+def test_exited_leader_is_replaced_immediately(size):
     for seed in range(20):
         group = started(size, seed)
         group.commit(b"x")
@@ -73,7 +73,7 @@ def test_a_leader_whose_process_ends_is_replaced_at_once(size):
         assert len(group.leaders.by_term) == 2, seed
 
 
-def test_who_is_told_of_an_end_that_is_none_deposes_nobody():
+def test_false_leader_exit_notice_causes_no_leader_change():
     """Again and again, at one of them: the others hear the leader."""
     group = started()
     leader = group.elect()
@@ -84,7 +84,7 @@ def test_who_is_told_of_an_end_that_is_none_deposes_nobody():
     group.finish()
 
 
-def test_who_is_cut_off_and_told_of_an_end_that_is_none_deposes_nobody():
+def test_false_exit_notice_on_partitioned_node_causes_no_leader_change():
     group = started()
     leader = group.elect()
     away = others(group, leader)[0]
@@ -96,7 +96,7 @@ def test_who_is_cut_off_and_told_of_an_end_that_is_none_deposes_nobody():
     group.finish()
 
 
-def test_untruths_all_around_cost_elections_and_nothing_else():
+def test_false_exit_notices_everywhere_only_cause_elections():
     """Terms begun are few, too: a word is good for one round of turns."""
     group = started()
     for number in range(100):
@@ -115,7 +115,7 @@ def test_an_idle_group_keeps_its_leader():
     assert len(group.leaders.by_term) == 1
 
 
-def test_a_node_that_comes_back_from_a_partition_deposes_nobody():
+def test_node_returning_from_partition_does_not_disrupt_leader():
     """H16."""
     group = started()
     leader = group.elect()
@@ -129,7 +129,7 @@ def test_a_node_that_comes_back_from_a_partition_deposes_nobody():
     group.finish()
 
 
-def test_a_node_that_only_hears_deposes_nobody():
+def test_receive_only_node_does_not_disrupt_leader():
     """It hears the leader, and nobody hears it; then the other way round, as a switch may fail."""
     group = started(5)
     leader = group.elect()
@@ -144,7 +144,7 @@ def test_a_node_that_only_hears_deposes_nobody():
     group.finish()
 
 
-def test_a_leader_that_is_cut_off_steps_down_and_its_tail_is_replaced():
+def test_partitioned_leader_steps_down_and_its_tail_is_replaced():
     """H9: its reads end, and nobody reads what is old."""
     group = started()
     old = group.elect()
@@ -163,7 +163,7 @@ def test_a_leader_that_is_cut_off_steps_down_and_its_tail_is_replaced():
     assert b"tail 0" not in [entry.data for entry in group.committed.entries.values()]
 
 
-def test_a_leader_that_hears_nobody_but_is_heard_steps_down():
+def test_send_only_leader_steps_down():
     """One-way: its heartbeats keep the others quiet until check-quorum ends it."""
     group = started()
     old = group.elect()
@@ -188,7 +188,7 @@ def test_a_paused_leader_comes_back_to_another_term():
     group.finish()
 
 
-def test_all_disks_keep_what_was_told_when_the_power_goes_everywhere():
+def test_acknowledged_entries_survive_cluster_wide_power_loss():
     group = started(5)
     for number in range(30):
         group.commit(b"%d" % number)
@@ -233,7 +233,7 @@ def test_a_node_with_an_empty_log_catches_up_under_load():
     group.finish()
 
 
-def test_catching_up_costs_about_what_is_missing():
+def test_catch_up_traffic_is_proportional_to_lag():
     """H2, H14: nothing is sent again and again."""
     group = started()
     late = others(group, group.elect())[0]
@@ -264,7 +264,7 @@ def test_large_entries_pass(size):
     assert group.committed.entries[index].data == bytes(size)
 
 
-def test_slow_disks_cost_no_leader():
+def test_slow_disks_cause_no_leader_change():
     """Signs of life do not wait for a sync, even if it takes longer than an election."""
     group = SimGroup(3, 3)
     for member in group.members.values():
@@ -313,7 +313,7 @@ def test_a_full_disk_acknowledges_nothing():
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_disk_that_skips_most_syncs_is_found_or_does_no_harm(seed):
+def test_skipped_syncs_are_detected_or_harmless(seed):
     """It may lose what was acknowledged, and then cannot be safe; what can be known is told, and nothing is forged:
     a node that lost entries refuses to start, is told by the leader, or has lost only what the others still have."""
     group = SimGroup(seed, 3, expected=(DataDamaged, InternalError))
@@ -378,7 +378,7 @@ def left_behind(group: SimGroup) -> str:
     return late
 
 
-def test_a_member_that_needs_what_is_compacted_gets_a_snapshot():
+def test_member_behind_compacted_log_receives_snapshot():
     group = started(segment_bytes=600)
     late = left_behind(group)
     group.start(late)
@@ -414,7 +414,7 @@ def test_a_member_catches_up_while_large_entries_keep_coming():
     group.finish()
 
 
-def test_a_snapshot_is_sent_in_parts_and_goes_on_after_a_restart_of_the_receiver(monkeypatch):
+def test_snapshot_transfer_resumes_after_receiver_restart(monkeypatch):
     monkeypatch.setattr(limits, "SNAPSHOT_SYNC_BYTES", 1)  # what is synced is kept
     group = started(segment_bytes=600)
     late = left_behind(group)
@@ -446,7 +446,7 @@ def test_a_snapshot_survives_a_change_of_leader():
     assert group.installations >= 1
 
 
-def test_an_installation_that_is_cut_short_is_finished_at_whatever_step():
+def test_interrupted_installation_is_completed_from_any_step():
     """H6, H10: the power goes at each change and sync of the disk from the first
     part to the end of the installation."""
     seen = set()
@@ -469,7 +469,7 @@ def test_an_installation_that_is_cut_short_is_finished_at_whatever_step():
     assert seen == {"part", "whole"}
 
 
-def test_a_store_that_took_the_snapshot_before_the_crash_does_not_take_it_twice():
+def test_snapshot_installed_before_crash_is_not_installed_twice():
     group = started(segment_bytes=600)
     late = left_behind(group)
     group.start(late)
@@ -491,7 +491,7 @@ def test_a_store_that_took_the_snapshot_before_the_crash_does_not_take_it_twice(
     group.finish()
 
 
-def test_a_store_that_did_not_take_a_pending_snapshot_is_told_to():
+def test_uninstalled_pending_snapshot_is_reported():
     group = started(segment_bytes=600)
     late = left_behind(group)
     group.start(late)
@@ -516,7 +516,7 @@ def test_a_store_that_did_not_take_a_pending_snapshot_is_told_to():
     ("keep", "spared", "is_kept"),
     [(20_000, None, True), (0, None, False), (1 << 30, 20_000, True), (1 << 30, 0, False)],
 )
-def test_the_log_is_kept_for_members_that_were_away_for_a_while(keep, spared, is_kept):
+def test_log_is_retained_for_unavailable_members(keep, spared, is_kept):
     """As much as was configured, and as the disk has room for."""
     group = SimGroup(1, 3, segment_bytes=600)
     group.keep_bytes = keep
@@ -534,7 +534,7 @@ def test_the_log_is_kept_for_members_that_were_away_for_a_while(keep, spared, is
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_member_without_room_for_a_snapshot_goes_on_without_it_and_gets_it_when_there_is_room(seed):
+def test_member_without_space_receives_snapshot_after_space_is_freed(seed):
     group = started(seed=seed, segment_bytes=600)
     late = left_behind(group)
     disk = group.members[late].disk
@@ -552,7 +552,7 @@ def test_a_member_without_room_for_a_snapshot_goes_on_without_it_and_gets_it_whe
     assert group.node(late).incoming_snapshot.rejection is None
 
 
-def test_the_group_notices_what_it_is_there_to_notice():
+def test_checkers_detect_injected_violations():
     """The watch itself: an entry that is handed out and is on one disk only."""
     group = started()
     group.commit(b"x")
@@ -564,7 +564,7 @@ def test_the_group_notices_what_it_is_there_to_notice():
         group.run_until(lambda: False, 100, "never")
 
 
-def test_the_same_seed_is_the_same_story():
+def test_same_seed_gives_same_run():
     def story() -> list[object]:
         group = started(5, 9)
         group.network.loss_permille = 50
@@ -577,7 +577,7 @@ def test_the_same_seed_is_the_same_story():
     assert story() == story()
 
 
-def test_no_entry_is_handed_out_before_the_store_has_the_snapshot():
+def test_no_entry_is_delivered_before_snapshot_is_installed():
     group = started(segment_bytes=600)
     late = left_behind(group)
     group.start(late)
@@ -595,7 +595,7 @@ def test_no_entry_is_handed_out_before_the_store_has_the_snapshot():
     group.finish()
 
 
-def test_a_jump_of_its_own_clock_is_not_taken_for_one_of_a_member_that_is_silent():
+def test_local_clock_jump_is_not_attributed_to_silent_member():
     """Else the median of the clocks moves with it, and log time jumps."""
     group = started()
     leader = group.elect()

@@ -1,4 +1,4 @@
-"""A group grows, shrinks and is replaced machine by machine, while it works and in trouble."""
+"""A Raft group grows, shrinks and has its machines replaced, under load and with faults."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_one_becomes_three_five_and_three_again_under_load():
     assert len(group.members["n3"].applied) >= 80
 
 
-def test_one_and_one_more_stay_one_voter_and_a_follower_that_has_everything():
+def test_second_node_is_non_voter_with_full_log():
     group = started()
     group.arrive("n2")
     group.run_until(lambda: group.admit("n2"), 5_000, "admitted")
@@ -62,7 +62,7 @@ def test_one_and_one_more_stay_one_voter_and_a_follower_that_has_everything():
     group.finish()
 
 
-def test_who_votes_alone_leads_again_though_the_one_that_it_added_never_answers():
+def test_single_voter_is_reelected_when_added_node_is_silent():
     group = started()
     group.arrive("n2")
     group.run_until(lambda: group.admit("n2"), 5_000, "admitted")
@@ -74,7 +74,7 @@ def test_who_votes_alone_leads_again_though_the_one_that_it_added_never_answers(
     group.finish()
 
 
-def test_new_ones_vote_when_both_have_kept_up_for_a_while():
+def test_new_members_vote_after_both_keep_up():
     group = started(3)
     for name in ("n4", "n5"):
         group.arrive(name)
@@ -101,7 +101,7 @@ def test_all_machines_are_replaced():
     assert [entry.data for entry in group.members["n5"].applied if entry.data][:1] == [b"before n4"]
 
 
-def test_those_that_are_to_go_vote_until_their_successors_do():
+def test_leaving_members_vote_until_successors_do():
     group = started(3)
     stays = group.elect()
     gone = [name for name in group.members if name != stays]
@@ -119,7 +119,7 @@ def test_those_that_are_to_go_vote_until_their_successors_do():
 
 
 @pytest.mark.parametrize("silent", ["n4", "the one that goes"])
-def test_the_one_that_goes_votes_until_its_successor_does_though_one_of_them_is_slow(silent):
+def test_leaving_member_votes_until_slow_successor_does(silent):
     group = started(3)
     gone = next(name for name in group.members if name != group.leader())
     group.arrive("n4")
@@ -136,7 +136,7 @@ def test_the_one_that_goes_votes_until_its_successor_does_though_one_of_them_is_
     assert len(voters(group)) == 3
 
 
-def test_a_name_comes_ten_times_with_a_new_disk_and_its_old_ones_count_no_more():
+def test_old_disks_do_not_count_after_ten_rebuilds():
     group = started(3)
     for number in range(10):
         group.arrive("n4")
@@ -157,7 +157,7 @@ def test_a_name_comes_ten_times_with_a_new_disk_and_its_old_ones_count_no_more()
     group.finish()
 
 
-def test_a_dead_voter_is_removed_and_the_spare_votes():
+def test_standby_replaces_removed_dead_voter():
     group = started(3)
     group.arrive("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
@@ -172,7 +172,7 @@ def test_a_dead_voter_is_removed_and_the_spare_votes():
     group.finish()
 
 
-def test_of_two_that_are_left_none_goes_before_three_vote():
+def test_neither_of_two_voters_leaves_before_three_vote():
     group = started(3)
     group.arrive("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
@@ -185,7 +185,7 @@ def test_of_two_that_are_left_none_goes_before_three_vote():
         group.node(group.elect()).remove_member(other)
 
 
-def test_a_voter_that_is_down_does_not_go_when_another_one_has_just_died():
+def test_down_voter_is_not_removed_after_another_dies():
     """Of the list without it too few would be left, and nobody could take that back."""
     group = started(3)
     group.arrive("n4")
@@ -202,7 +202,7 @@ def test_a_voter_that_is_down_does_not_go_when_another_one_has_just_died():
     group.commit(b"by two of three")
 
 
-def test_a_new_one_that_has_just_died_does_not_vote_when_a_voter_has_died_too():
+def test_dead_new_member_is_not_promoted_after_voter_dies():
     """Of four both that are left would be too few; of three they are enough."""
     group = started(3)
     for name in ("n4", "n5"):
@@ -216,7 +216,7 @@ def test_a_new_one_that_has_just_died_does_not_vote_when_a_voter_has_died_too():
 
 
 @pytest.mark.parametrize("gone", ["n2", "n3"])
-def test_one_becomes_three_and_one_of_the_new_ones_dies_at_once(gone):
+def test_new_member_dies_right_after_growth_to_three(gone):
     """With two voters in between neither could go on without the other."""
     group = started()
     for name in ("n2", "n3"):
@@ -229,7 +229,7 @@ def test_one_becomes_three_and_one_of_the_new_ones_dies_at_once(gone):
 
 
 @pytest.mark.parametrize("steps", range(1, 14))
-def test_power_fails_while_one_becomes_three_and_another_dies_for_good(steps):
+def test_power_loss_and_permanent_failure_during_growth(steps):
     group = started(seed=steps)
     for name in ("n2", "n3"):
         group.arrive(name)
@@ -247,7 +247,7 @@ def test_power_fails_while_one_becomes_three_and_another_dies_for_good(steps):
     group.finish()
 
 
-def test_an_operator_gets_what_he_wants_when_the_trouble_ends():
+def test_membership_converges_after_faults_end():
     for seed in range(20):
         grow(seed)
 
@@ -261,7 +261,7 @@ def grow(seed: int) -> None:
         raise
 
 
-def test_a_list_is_cut_away_while_a_sync_runs():
+def test_membership_entry_is_truncated_during_sync():
     """It counts for nothing any more, though the disk then says that it is there."""
     group = SimGroup(1, 3)
     for member in group.members.values():
@@ -284,7 +284,7 @@ def test_a_list_is_cut_away_while_a_sync_runs():
     group.finish()
 
 
-def test_a_spare_comes_and_goes_ten_times_and_its_old_disks_come_back():
+def test_standby_rejoins_ten_times_while_old_disks_return():
     group = started(3)
     for _ in range(10):
         group.arrive("n4")
@@ -300,7 +300,7 @@ def test_a_spare_comes_and_goes_ten_times_and_its_old_disks_come_back():
     group.finish()
 
 
-def test_a_snapshot_from_before_a_removal_brings_nobody_back():
+def test_snapshot_from_before_removal_restores_no_member():
     group = started(5, segment_bytes=600)
     leader = group.elect()
     late, gone, *_ = (name for name in group.members if name != leader)

@@ -1,4 +1,4 @@
-"""Groups in random trouble, one story a seed. ``make sim KIND=group`` plays new ones."""
+"""Raft groups under seeded random faults. ``make sim KIND=group`` runs new seeds."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def play(seed: int) -> Weather:
         weather.play(STORY_MS)
     except BaseException as error:
         error.add_note(
-            f"seed {seed}: make sim KIND=group SEED={seed} RUNS=1 plays it again. What was done:\n"
+            f"seed {seed}: make sim KIND=group SEED={seed} RUNS=1 reproduces it. The last faults were:\n"
             + "\n".join(weather.log[-30:])
         )
         raise
@@ -26,15 +26,15 @@ def play(seed: int) -> Weather:
 
 
 def test_short():
-    """Trouble must not keep the group from working: the counts below are what a calm story has many times over."""
-    stories = [play(seed) for seed in range(SEEDS)]
-    assert sum(story.group.committed.last_index for story in stories) > 5 * SEEDS
-    assert sum(len(story.group.leaders.by_term) for story in stories) > SEEDS
-    assert sum(story.group.promises.reads_answered for story in stories) > 10
+    """The group must make progress despite the faults. A run without faults far exceeds these counts."""
+    scenarios = [play(seed) for seed in range(SEEDS)]
+    assert sum(scenario.group.committed.last_index for scenario in scenarios) > 5 * SEEDS
+    assert sum(len(scenario.group.leaders.by_term) for scenario in scenarios) > SEEDS
+    assert sum(scenario.group.promises.reads_answered for scenario in scenarios) > 10
 
 
-def test_a_seed_tells_the_same_story_in_another_process():
-    """SyncObj walks sets, whose order differs from process to process."""
+def test_same_seed_gives_same_run_in_another_process():
+    """SyncObj iterates over sets, whose order differs between processes."""
     code = (
         "from tests.simulation.cluster.weather import Weather\n"
         "weather = Weather(6)\n"

@@ -49,7 +49,7 @@ def rebuilt(cluster: SimCluster, talk: Talk, name: str) -> None:
 
 
 @pytest.mark.parametrize("is_cut", [False, True], ids=["by log", "by snapshot"])
-def test_a_rebuilt_broker_has_everything_and_makes_a_majority(is_cut: bool) -> None:
+def test_rebuilt_broker_catches_up_and_forms_quorum(is_cut: bool) -> None:
     cluster = SimCluster(1)
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = (1_500, 0) if is_cut else (host.segment_bytes, host.keep_bytes)
@@ -75,7 +75,7 @@ def test_a_rebuilt_broker_has_everything_and_makes_a_majority(is_cut: bool) -> N
     equal_at_the_end(cluster)
 
 
-def test_the_connections_of_the_old_disk_end_and_it_stays_out() -> None:
+def test_old_disk_is_disconnected_and_rejected() -> None:
     """It runs on while it is replaced, so the leader is told not to see it: the worst hour for a rebuild."""
     cluster = started()
     leader, lost, other = leader_and_followers(cluster)

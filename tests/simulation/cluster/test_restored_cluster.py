@@ -1,4 +1,4 @@
-"""Another cluster begins with the state of an old one: one node is restored, the others come empty."""
+"""A new cluster starts from a backup: one node is restored, and the others start empty."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def restored(size: int = 3, seed: int = 2) -> tuple[SimCluster, list[Any]]:
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])
-def test_it_goes_on_where_the_backup_was_with_higher_fences(size: int) -> None:
+def test_cluster_continues_from_backup_with_higher_fences(size: int) -> None:
     cluster, (session, old) = restored(size)
     cluster.start_all()
     cluster.elect()
@@ -89,7 +89,7 @@ def test_it_goes_on_where_the_backup_was_with_higher_fences(size: int) -> None:
     equal_at_the_end(cluster)
 
 
-def test_any_two_of_three_go_on() -> None:
+def test_any_two_of_three_form_quorum() -> None:
     for gone in ("n1", "n2", "n3"):
         cluster, _ = restored()
         cluster.start_all()
@@ -102,7 +102,7 @@ def test_any_two_of_three_go_on() -> None:
         equal_at_the_end(cluster)
 
 
-def test_the_empty_ones_never_begin_without_the_restored_one() -> None:
+def test_empty_nodes_never_bootstrap_without_restored_node() -> None:
     """It goes as soon as it may, and as often as it comes: nobody else has the state, so nobody else may lead."""
     cluster, _ = restored()
     cluster.start_all()
@@ -117,7 +117,7 @@ def test_the_empty_ones_never_begin_without_the_restored_one() -> None:
     equal_at_the_end(cluster)
 
 
-def test_it_forms_though_power_fails_at_every_step_of_it() -> None:
+def test_cluster_forms_despite_power_loss_at_each_step() -> None:
     cluster, _ = restored()
     lose_power_at_every_step(cluster, 40)
     cluster.heal()
@@ -125,7 +125,7 @@ def test_it_forms_though_power_fails_at_every_step_of_it() -> None:
     equal_at_the_end(cluster)
 
 
-def test_two_restored_nodes_begin_nothing() -> None:
+def test_two_restored_nodes_do_not_bootstrap() -> None:
     cluster, _ = restored()
     state, index, _ = backed_up()
     restore(cluster.hosts["n2"], state, index)
@@ -138,7 +138,7 @@ def test_two_restored_nodes_begin_nothing() -> None:
         assert any("were both restored" in refusal for refusal in host.peers.refusals)
 
 
-def test_a_node_of_it_that_loses_its_disk_is_rebuilt() -> None:
+def test_node_of_restored_cluster_can_be_rebuilt() -> None:
     for lost in ("n1", "n2"):
         cluster, _ = restored()
         cluster.start_all()
@@ -155,7 +155,7 @@ def test_a_node_of_it_that_loses_its_disk_is_rebuilt() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200 if os.environ.get("TQ_LONG") else 8))
-def test_whatever_happens_while_it_begins_there_is_one_state(seed: int) -> None:
+def test_faults_during_bootstrap_leave_one_state(seed: int) -> None:
     """Nodes are killed, lose power at some write, and come back, from the first handshake on."""
     random = SeededRandom(seed)
     cluster, _ = restored(3 + 2 * random.below(2), seed)
@@ -182,7 +182,7 @@ def test_whatever_happens_while_it_begins_there_is_one_state(seed: int) -> None:
     equal_at_the_end(cluster)
 
 
-def test_a_backup_names_the_nodes_of_its_cluster() -> None:
+def test_backup_lists_cluster_nodes() -> None:
     cluster = started(7)
     talk = Talk(cluster, cluster.elect())
     backup = talk.call(m.Backup, members=True).backup

@@ -1,4 +1,4 @@
-"""tq verify on real stories: what it says of a good tq, and of one with a bug."""
+"""``tq verify`` on real scenarios, with a correct broker and with a mutated one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def verified(*args: str, code: int = 0) -> dict[str, Any]:
     return found
 
 
-def test_a_seed_is_the_same_story_each_time() -> None:
+def test_same_seed_gives_same_report() -> None:
     first = verified("--seed", "4", "--runs", "1")
     assert first["verdict"] == "kept"
     assert first["tasks"] > 30
@@ -37,7 +37,7 @@ def test_more_nodes() -> None:
     assert (found["verdict"], found["nodes"]) == ("kept", 5)
 
 
-def test_a_tq_that_acknowledges_before_the_disk_has_it_is_found_again_and_again(
+def test_acknowledgement_before_sync_is_detected_reproducibly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(SimDisk, "should_skip_sync", lambda self: True)

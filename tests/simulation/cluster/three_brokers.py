@@ -1,7 +1,7 @@
-"""Three whole brokers, driven step by step, for scripts about snapshots: messages arrive at once and in order, time
-passes when it is told to, and disks lose power where a script wants it. ``tq/sim/cluster.py`` has the weather.
+"""Three complete brokers that snapshot tests drive step by step. For random faults, see ``tq/sim/cluster.py``.
 
-``Member`` is a machine: disk, store and clock outlive its processes. Journals are cut early and parts are small.
+Messages arrive immediately and in order, and the test controls time and power losses. ``Member`` is a machine whose
+disk, store and clock outlive its processes. Journals are compacted early, and snapshot chunks are small.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Random trouble for a group, and random clients: one seed, one story."""
+"""Seeded random faults and clients for a simulated Raft group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options of the machine's tests."""
+"""Command-line options for the state machine tests."""
 
 import pytest
 

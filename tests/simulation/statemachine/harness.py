@@ -1,8 +1,8 @@
-"""The real machine and the model side by side: what is applied to one is applied to the other and compared.
+"""A harness that applies the same entries to the real state machine and the reference model, and compares them.
 
-``Pair.apply`` is the only door. The answers must be alike at once, and in ``check`` everything that a user can see
-of each task; ``indexes.check`` looks below, at the tables. Only what the contract leaves open is bent: the wait of a
-backoff with jitter (inside its bounds), and which of several holders of a unique key is named.
+All entries go through ``Pair.apply``, which compares the responses. ``check`` compares everything that a user can see
+of each task, and ``indexes.check`` inspects the tables. Differences are tolerated only where the specification allows
+them: a jittered backoff within its bounds, and which of several holders of a unique key is reported.
 """
 
 from __future__ import annotations

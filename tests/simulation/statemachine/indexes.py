@@ -1,7 +1,7 @@
-"""Below the surface: what the tables of the store must have in common, read through ``tq/store/keys.py``.
+"""Consistency checks for the store's tables, which are read through ``tq/store/keys.py``.
 
-Each task stands in exactly the rows that its state asks for, every row belongs to a task, and every count equals a
-recount. The model's expectation of timers and order is compared with the rows, too.
+Each task has exactly the rows that its state requires, every row belongs to a task, and every counter equals a recount.
+The timer and ordering rows are also compared with the reference model.
 """
 
 from __future__ import annotations

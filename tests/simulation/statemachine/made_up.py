@@ -1,7 +1,6 @@
-"""A task option that does not exist, to see that one can be added: run by
-``test_made_up.py`` on a copy of ``tq`` that has it.
+"""Exercises a fictitious task option. ``test_made_up.py`` runs this on a copy of ``tq`` to which the option was added.
 
-``remains`` is what must be the same with and without it.
+``remains`` computes the results that must be the same with and without the option.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""A naive model of the contract: what the state machine must answer and show, in plain dicts and lists.
+"""A naive reference model of the state machine's responses and visible state, built from plain dicts and lists.
 
-It reads as the contract does, walks everything for every question, and was written without a look at
-``tq/statemachine``'s rules: only the border is shared (commands, answers, states, the parser of a task, limits).
-``tests/simulation/statemachine/test_model.py`` lets hypothesis compare the two, ``test_scripts.py`` runs it beside
-every script.
+The model follows the specification and scans everything for every query. It was written independently of the rules in
+``tq/statemachine``, and shares only the interface: commands, responses, states, the task parser and limits.
+``test_model.py`` compares the two with Hypothesis, and ``test_scripts.py`` runs the model alongside every script.
 
-Chance: a wait with jitter is not the contract's to fix. The model keeps the bounds (``Task.due_bounds``);
-who compares checks the real wait against them and tells the model with ``settle``.
+The specification does not fix the value of a jittered backoff, so the model stores its bounds (``Task.due_bounds``).
+The harness checks the real backoff against them and passes it to the model with ``settle``.
 """
 
 from __future__ import annotations

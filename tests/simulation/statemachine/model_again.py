@@ -1,4 +1,4 @@
-"""Tasks that run again as new ones, in the naive model."""
+"""The reference model for rerunning tasks as new tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may still ask for what has ended, in the naive model: a walk over everything, each time."""
+"""The reference model for which tasks may still request a finished task's result, computed by a full scan."""
 
 from __future__ import annotations
 

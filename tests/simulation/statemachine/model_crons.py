@@ -1,4 +1,4 @@
-"""Schedules in the naive model (``model.py``): what each one is, in a dict, and who declares what."""
+"""The reference model for schedules and the sessions that declare them."""
 
 from __future__ import annotations
 

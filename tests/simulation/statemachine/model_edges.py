@@ -1,4 +1,4 @@
-"""Dependencies in the naive model: who waits, who is skipped, who comes back."""
+"""The reference model for dependencies: which tasks wait, are skipped, or are revived by a retry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Groups in the naive model: each question is answered by a walk over all members."""
+"""The reference model for groups. Every query scans all members."""
 
 from __future__ import annotations
 

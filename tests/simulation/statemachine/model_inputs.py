@@ -1,4 +1,4 @@
-"""Results that tasks take from others, in the naive model: who gets them, and how long they are kept."""
+"""The reference model for task inputs: which tasks receive which results, and how long the results are retained."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The naive model's keys and audit (``model.py``): plain dicts, looked through for every question."""
+"""The reference model for API keys and the audit log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Limits of keys in the naive model: asked of all tasks, whenever somebody wants to know."""
+"""The reference model for per-key limits. Every query scans all tasks."""
 
 from __future__ import annotations
 

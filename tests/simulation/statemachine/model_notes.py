@@ -1,4 +1,4 @@
-"""Notes in the naive model (``model.py``): a dict of values, and one of who was counted."""
+"""The reference model for notes: one dict of values, and one of the members that were counted."""
 
 from __future__ import annotations
 

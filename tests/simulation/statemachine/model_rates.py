@@ -1,5 +1,4 @@
-"""Limits of queues in the naive model: a rate is a list of starts, each at the moment
-from which on nothing is owed for it."""
+"""The reference model for queue limits. A rate limit is a list with the time at which each start is paid off."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fair keys in the naive model: rounds, in which each key has one task."""
+"""The reference model for fairness keys: tasks are served in rounds, with one task per key in each round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tasks did is undone, in the naive model, and what that rules out."""
+"""The reference model for compensation, and for the operations that compensation rules out."""
 
 from __future__ import annotations
 

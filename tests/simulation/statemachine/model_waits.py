@@ -1,5 +1,7 @@
-"""Functions that wait, and promises, in the naive model. Who would wait for ever is not looked for here:
-``tests/unit/statemachine/durable/test_suspend.py`` has that."""
+"""The reference model for suspended tasks and promises.
+
+Deadlock detection is not modelled. ``tests/unit/statemachine/durable/test_suspend.py`` tests it.
+"""
 
 from __future__ import annotations
 

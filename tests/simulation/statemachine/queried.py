@@ -1,4 +1,4 @@
-"""What users and the leader's services read of the state (``tq/statemachine/views/queries.py``) against the model."""
+"""Compares the queries in ``tq/statemachine/views/queries.py`` with the reference model."""
 
 from __future__ import annotations
 

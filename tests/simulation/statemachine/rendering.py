@@ -1,4 +1,4 @@
-"""What the machine answered, in lines for the scripts. Events stand behind a ``*``, times count from the start."""
+"""Renders the state machine's responses as script lines. Events start with ``*``, and times are relative to the start."""
 
 from __future__ import annotations
 

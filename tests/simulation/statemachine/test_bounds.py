@@ -1,6 +1,6 @@
-"""The rules that need a thousand of something, or large bytes: bounds of claims, snoozes, history, retention, jobs.
+"""Limits that need many items or large payloads to reach: claims, snoozes, history, retention and bulk operations.
 
-Where the model can follow, it runs beside (``Pair``); where settings or sizes differ, the machine is alone.
+The reference model runs alongside (``Pair``) unless a test uses settings or sizes that the model does not support.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def opened(types: list[str] | None = None, queues: list[str] | None = None) -> H
     return pair
 
 
-def test_a_session_holds_no_more_than_its_bound_and_an_entry_grants_no_more_than_its() -> None:
+def test_leases_per_session_and_grants_per_entry_are_limited() -> None:
     pair = opened()
     for first in (0, 1_000, 2_000):
         pair.apply([c.Submit([task(n) for n in range(first, first + 1_000)])])
@@ -59,7 +59,7 @@ def test_a_session_holds_no_more_than_its_bound_and_an_entry_grants_no_more_than
     pair.check()
 
 
-def test_a_long_claim_over_many_lines_keeps_the_order() -> None:
+def test_large_claim_across_many_queues_keeps_order() -> None:
     """Three queues and two types, some hundreds of tasks each: more than the machine reads at once."""
     pair = opened(["echo", "mail"], ["a", "b", "c"])
     fields = [
@@ -100,7 +100,7 @@ def test_claims_among_many_types_keep_the_order(data: st.DataObject) -> None:
         pair.check()
 
 
-def test_one_claim_gets_no_more_bytes_than_fit_a_reply() -> None:
+def test_claim_is_limited_to_reply_size() -> None:
     pair = opened()
     half = bytes(limits.GRANT_BYTES_MAX * 6 // 10)
     for n in range(2):
@@ -130,7 +130,7 @@ def test_checkpoints_count_among_the_bytes_of_a_grant() -> None:
 
 
 @pytest.mark.parametrize("wrong", [bytes(limits.CHECKPOINT_BYTES_MAX + 1), "text", 5])
-def test_a_checkpoint_that_is_none_is_refused_and_changes_nothing(wrong: Any) -> None:
+def test_invalid_checkpoint_is_rejected_without_effect(wrong: Any) -> None:
     pair = opened()
     pair.apply([c.Submit([task(1)])])
     ((id, fence, _),) = pair.apply([c.Claim(W1, 1, [], 1)]).granted
@@ -143,7 +143,7 @@ def test_a_checkpoint_that_is_none_is_refused_and_changes_nothing(wrong: Any) ->
     assert state_digest(pair.store.txn) == before
 
 
-def test_the_snooze_after_the_last_counts_as_a_failure() -> None:
+def test_snooze_over_limit_counts_as_failure() -> None:
     pair = opened()
     pair.apply([c.Submit([task(1, retry=task_spec.Retry(2, 1_000, 2_000, 5_000, 0))])])
 
@@ -167,7 +167,7 @@ def test_the_snooze_after_the_last_counts_as_a_failure() -> None:
     assert len(read_history(pair.store.txn, number_id(1))) == limits.HISTORY_ROWS_MAX
 
 
-def test_a_result_is_remembered_as_long_as_the_history_knows_it() -> None:
+def test_repeated_outcome_is_recognized_while_in_history() -> None:
     pair = opened()
     pair.apply([c.Submit([task(1)])])
     fences = []
@@ -188,7 +188,7 @@ def test_a_result_is_remembered_as_long_as_the_history_knows_it() -> None:
     assert again(fences[0]) == [[2, int(State.PENDING)]]
 
 
-def test_a_long_error_is_cut_with_a_mark() -> None:
+def test_long_error_is_truncated_with_marker() -> None:
     pair = opened()
     pair.apply([c.Submit([task(1)])])
     ((id, fence, _),) = pair.apply([c.Claim(W1, 1, [], 1)]).granted
@@ -202,7 +202,7 @@ def test_a_long_error_is_cut_with_a_mark() -> None:
     assert "[cut]" in kept[2]
 
 
-def test_retention_keeps_no_more_than_a_number_of_finished_tasks_the_latest_ones() -> None:
+def test_retention_keeps_latest_finished_tasks() -> None:
     store = MemoryStore()
     machine = StateMachine(store.txn, Settings(finished_keep_tasks=2))
     machine.apply(1, encode_entry(START_MS, [c.Submit([task(n) for n in range(5)])]))
@@ -215,7 +215,7 @@ def test_retention_keeps_no_more_than_a_number_of_finished_tasks_the_latest_ones
 
 
 @pytest.mark.parametrize(("before_ms", "after_ms"), [(48, 1), (1, 48)])
-def test_retention_may_be_set_otherwise_between_two_runs(before_ms: int, after_ms: int) -> None:
+def test_retention_settings_can_change_between_runs(before_ms: int, after_ms: int) -> None:
     """Whatever was kept under one setting must go in order under another."""
     store = MemoryStore()
     hour = limits.HOUR_MS
@@ -230,7 +230,7 @@ def test_retention_may_be_set_otherwise_between_two_runs(before_ms: int, after_m
     assert read_task(store.txn, id) is None
 
 
-def test_no_more_jobs_at_once_than_the_bound() -> None:
+def test_concurrent_bulk_operations_are_limited() -> None:
     pair = Harness()
     starts = [c.JobStart(number_id(n), 1, job_filter({})) for n in range(limits.JOBS_MAX + 1)]
     raw = encode_entry(START_MS, starts)
@@ -251,7 +251,7 @@ def test_an_operation_of_another_kind_is_a_conflict() -> None:
     pair.check()
 
 
-def test_a_result_above_its_bound_is_refused_and_changes_nothing() -> None:
+def test_oversized_result_is_rejected_without_effect() -> None:
     pair = opened()
     pair.apply([c.Submit([task(1)])])
     ((id, fence, _),) = pair.apply([c.Claim(W1, 1, [], 1)]).granted
@@ -357,7 +357,7 @@ def encodable(value: Any) -> bool:
 
 @settings(max_examples=2_000 if LONG else 200, deadline=None)
 @given(st.lists(odd_commands() | odd, max_size=4).filter(encodable))
-def test_apply_answers_whatever_it_is_given(commands: list[Any]) -> None:
+def test_apply_responds_to_any_input(commands: list[Any]) -> None:
     store = MemoryStore()
     machine = StateMachine(store.txn)
     first = [c.SessionOpen(W1, "w", ["echo"], ["default"]), c.Submit([task(1)])]
@@ -367,7 +367,7 @@ def test_apply_answers_whatever_it_is_given(commands: list[Any]) -> None:
     assert len(applied.responses) == len(commands)
 
 
-def test_a_command_nobody_knows_is_refused_by_name() -> None:
+def test_unknown_command_is_rejected_by_name() -> None:
     (unknown, empty) = StateMachine(MemoryStore().txn).apply(1, cbor.dumps([c.FORMAT, START_MS, [[99], []]])).responses
     assert isinstance(unknown, TqError)
     assert unknown.code == "UNSUPPORTED"

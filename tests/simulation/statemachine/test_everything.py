@@ -1,8 +1,9 @@
-"""All features at once, in whatever pairs chance brings together. No model: what is asked is that nobody waits for
-ever, that whoever waits for work is told of it, that what a task did is undone if it did not complete, that a node
-which was restarted does the same as one that was not, and that nothing is left in the state when all times are over.
+"""Random combinations of all features, checked against invariants instead of the reference model.
 
-Slices are small in some of the runs, as if there were thousands of tasks. ``TQ_LONG=1`` runs many more.
+No task waits forever, waiting claims are notified of work, and tasks that do not complete are compensated. A restarted
+node behaves like one that kept running, and the state is empty after all retention periods have passed.
+
+Some runs use small batch sizes to imitate thousands of tasks. ``TQ_LONG=1`` runs many more seeds.
 """
 
 from __future__ import annotations
@@ -367,7 +368,7 @@ class Chance:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nobody_waits_for_ever_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_tasks_finish_and_leave_no_state(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:
         for name, value in SMALL.items():
             monkeypatch.setattr(limits, name, value)

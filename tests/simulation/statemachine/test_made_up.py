@@ -1,4 +1,4 @@
-"""A task option can be added, and nothing that is there changes: shown with one that is made up."""
+"""Adding a task option does not change existing behaviour, as shown with a fictitious option."""
 
 from __future__ import annotations
 

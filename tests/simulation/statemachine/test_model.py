@@ -1,8 +1,9 @@
-"""Hypothesis drives the real machine and the naive model with the same entries and compares all there is to see.
+"""Hypothesis applies the same entries to the real state machine and the reference model, and compares all visible
+state.
 
-Entries are small programs: several commands each, sensible and foolish, at rising (and sometimes falling) times. At
-the end the same bytes are applied again: on LMDB, and on a store that is rolled back in the middle; the digests of
-all must be equal. ``TQ_LONG=1`` runs many more and longer examples, and compares all behind each entry.
+Each entry has several valid or invalid commands, and timestamps usually increase. At the end, the entries are applied
+again on LMDB and on a store that is rolled back midway, and all digests must match. ``TQ_LONG=1`` runs more and longer
+examples, and compares the full state after each entry.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Submissions whose tasks depend on each other, out of a world so small that ids, keys and
-dependencies collide: who is refused, and why.
+"""Compares the state machine with the reference model on batches of interdependent tasks.
 
-The real machine and the naive model side by side, as in ``test_model.py``, which has few of these.
+IDs, keys and dependencies come from small sets so that they collide, which is rare in ``test_model.py``.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ def submission(chance: random.Random) -> c.Command:
 
 
 @pytest.mark.parametrize("first", range(0, RUNS, 25))
-def test_what_is_refused_and_why(first: int) -> None:
+def test_batch_rejections_match_model(first: int) -> None:
     for seed in range(first, first + 25):
         print("seed", seed)
         chance = random.Random(seed)

@@ -1,5 +1,4 @@
-"""Groups under random trouble, mostly sensible: the real machine and the naive model
-side by side, as in ``test_model.py``."""
+"""Compares the state machine with the reference model on random, mostly valid, group operations."""
 
 from __future__ import annotations
 
@@ -169,7 +168,7 @@ class Trouble:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_groups_are_as_a_walk_over_their_members_says(seed: int) -> None:
+def test_groups_match_model(seed: int) -> None:
     trouble = Trouble(seed)
     for n in range(ENTRIES):
         trouble.entry()

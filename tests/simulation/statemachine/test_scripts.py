@@ -1,8 +1,8 @@
-"""Each rule of the contract, told by a script: blocks of ``commands / ---- / expected`` in scripts/*.txt.
+"""Runs the scripts in scripts/*.txt, which specify the state machine's rules as ``commands / ---- / expected`` blocks.
 
-The language is in ``language.py``. The real machine answers; the naive model runs beside it and must agree, so an
-expected text can be wrong only where both are. After a change that is meant,
-``pytest tests/simulation/statemachine --rewrite`` writes what the machine says now: read the diff.
+``language.py`` defines the syntax. The reference model runs alongside the real state machine and must agree with it, so
+an expected output can only be wrong if both are. After an intended change, run ``pytest tests/simulation/statemachine
+--rewrite`` to record the new output, and review the diff.
 """
 
 from __future__ import annotations

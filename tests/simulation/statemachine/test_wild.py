@@ -1,4 +1,4 @@
-"""What a log of an older format leads to does not change."""
+"""Logs in older formats still produce exactly the same state."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ WANTED, WOVEN = ((Path(__file__).parent / f"{name}_states.txt").read_text().spli
 
 
 @pytest.mark.parametrize("seed", wild.SEEDS)
-def test_a_log_of_an_old_format_leads_where_it_always_did(seed: int) -> None:
+def test_old_format_log_produces_recorded_state(seed: int) -> None:
     assert wild.replay_digests(seed) == WANTED[seed].split()
 
 
 @pytest.mark.parametrize("seed", woven.SEEDS)
-def test_so_does_one_with_workflows(seed: int) -> None:
+def test_old_workflow_log_produces_recorded_state(seed: int) -> None:
     assert wild.replay_digests(seed, woven.WorkflowLogGenerator) == WOVEN[seed].split()
 
 
-def test_there_is_a_line_for_each_seed() -> None:
+def test_every_seed_has_recorded_digests() -> None:
     assert (len(WANTED), len(WOVEN)) == (len(wild.SEEDS), len(woven.SEEDS))

@@ -1,12 +1,11 @@
-"""Random logs of formats 1 and 2, sensible and foolish, and the states that they must lead to for ever.
+"""Generates random logs in formats 1 and 2, with valid and invalid commands, whose resulting states must never change.
 
-``wild_states.txt`` has, for each seed, the digests behind each quarter of its log, written by the version that had no
-other formats. They are never made anew by a later one: nodes of both work in one cluster, and a later one must make the
-same of an old log. So everything here is written out, and nothing of ``tq`` makes an entry: what is changed here needs
-new digests, by
+For each seed, ``wild_states.txt`` has the state digest after each quarter of the log, recorded by the version that had
+only those formats. Never regenerate it with a later version: old and new nodes share a cluster, so they must derive the
+same state from an old log. For the same reason, the entries are built here without using ``tq``. If you change the
+generator, record new digests with:
 
-    PYTHONPATH=<tree of that version> python tests/simulation/statemachine/wild.py >
-    tests/simulation/statemachine/wild_states.txt
+    PYTHONPATH=<tree of that version> python tests/simulation/statemachine/wild.py > wild_states.txt
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""As ``wild.py``, of format 3: workflows, whose rules are others from format 4 on. ``woven_states.txt`` was written by
+"""Like ``wild.py``, but for format 3 and its workflows, whose rules changed in format 4.
 
-PYTHONPATH=<tree of 25ce1269> python tests/simulation/statemachine/woven.py >
-tests/simulation/statemachine/woven_states.txt
+``woven_states.txt`` was recorded with:
+
+    PYTHONPATH=<tree of 25ce1269> python tests/simulation/statemachine/woven.py > woven_states.txt
 """
 
 from __future__ import annotations
