@@ -1060,7 +1060,7 @@ def test_unanswered_request_is_detected(monkeypatch):
     talk = Talk(cluster, "n1")
     monkeypatch.setattr(type(talk.client.broker), "request", lambda self, connection, message: None)
     talk.ask(m.Ping)
-    with pytest.raises(InvariantViolation, match="has not answered"):
+    with pytest.raises(InvariantViolation, match="has not responded"):
         cluster.run(30_000)
 
 

@@ -1,8 +1,8 @@
-"""The language of the scripts: lines to commands, answers to lines.
+"""The script language: parses lines into commands and formats the responses.
 
-A block is one log entry; each of its lines is one command of it. Tasks, sessions and operations have names, which
-padded with zeros are their ids. Durations are ``5s``, ``3m``, ``2h``, ``1d`` or plain ms; a ``+5s`` alone on a line
-moves log time before the entry. Several items of one command stand apart by ``|``:
+A block is one log entry, and each of its lines is one command. Tasks, sessions and operations have names, which become
+IDs when padded with zeros. Durations are ``5s``, ``3m``, ``2h``, ``1d`` or plain milliseconds. A line that contains
+only ``+5s`` advances log time before the entry. ``|`` separates the items of one command:
 
     submit [atomic] NAME [type= queue= payload= priority= delay= not_before=+5s expires= timeout= deadline= attempts=
            backoff=5s jitter=20% unique= during=pending for=1m debounce=KEY:5s:1m key= tags=a,b headers=k:v result_ttl= id= after=a,b:failure,c:done takes=a:PARAMETER,b

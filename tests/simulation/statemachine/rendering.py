@@ -1,4 +1,4 @@
-"""Renders the state machine's responses as script lines. Events start with ``*``, and times are relative to the start."""
+"""Renders the state machine's responses as script lines. Events start with ``*``, and times are relative."""
 
 from __future__ import annotations
 
