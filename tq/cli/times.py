@@ -31,7 +31,7 @@ UNIT_SPELLINGS: Final = {
     ("s", "sec", "secs", "second", "seconds"): 1.0,
     ("ms", "msec", "millisecond", "milliseconds"): 0.001,
 }
-UNIT_SECONDS: Final = {word: size for words, size in UNIT_SPELLINGS.items() for word in words}
+UNIT_SECONDS: Final = {word: size for spellings, size in UNIT_SPELLINGS.items() for word in spellings}
 EPOCH_MIN: Final = 1e9
 """Plain numbers from this value up are Unix timestamps, as in JSON output. Smaller ones are durations."""
 EPOCH_MS_MIN: Final = 1e12

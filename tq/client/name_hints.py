@@ -101,21 +101,21 @@ HANDLE_HINTS: Final = {
 }
 
 
-def check_names(where: str, names: Iterable[str], known: Collection[str], hints: Mapping[str, str]) -> None:
+def check_names(where: str, names: Iterable[str], valid_names: Collection[str], hints: Mapping[str, str]) -> None:
     """Raise ``TypeError`` for the first unknown option name, with its tq equivalent or the closest known name.
 
     Args:
         where: The call that received the options, as the message shows it.
     """
     for name in names:
-        if name in known:
+        if name in valid_names:
             continue
         if name in hints:
             advice = f"In tq, use {hints[name]}."
-        elif closest := find_closest(name, known):
+        elif closest := find_closest(name, valid_names):
             advice = f"Did you mean {closest[0]!r}?"
         else:
-            advice = f"Its options are: {', '.join(sorted(known))}."
+            advice = f"Its options are: {', '.join(sorted(valid_names))}."
         raise TypeError(f"{where} has no option {name!r}. {advice}")
 
 
@@ -124,11 +124,11 @@ def with_keyword_hints(hints: Mapping[str, str]) -> Callable[[type[T]], type[T]]
 
     def decorate(cls: Any) -> Any:
         init = cls.__init__
-        known = frozenset(inspect.signature(cls).parameters)
+        valid_names = frozenset(inspect.signature(cls).parameters)
 
         @functools.wraps(init)
         def checked_init(self: object, /, *args: Any, **kwargs: Any) -> None:
-            check_names(f"{cls.__name__}()", kwargs, known, hints)
+            check_names(f"{cls.__name__}()", kwargs, valid_names, hints)
             init(self, *args, **kwargs)
 
         cls.__init__ = checked_init

@@ -170,7 +170,7 @@ def get_removed_responder(status: ClusterStatus) -> str | None:
         (
             str(responder)
             for node in status.get("nodes", [])
-            if node["id"] == responder and _has_standing(node, "removed")
+            if node["id"] == responder and _has_status(node, "removed")
         ),
         None,
     )
@@ -182,13 +182,13 @@ def _count_voters(status: ClusterStatus) -> tuple[int, int]:
     return sum(1 for node in voters if node.get("reachable")), len(voters)
 
 
-def _has_standing(node: NodeStatus, standing: str) -> bool:
-    return bool(node.get("standing") == standing)
+def _has_status(node: NodeStatus, status: str) -> bool:
+    return bool(node.get("standing") == status)
 
 
 def _is_learner(node: NodeStatus) -> bool:
     """Return whether a node is a non-voting member."""
-    return _has_standing(node, "joins") or _has_standing(node, "spare")
+    return _has_status(node, "joins") or _has_status(node, "spare")
 
 
 # ---- problems ----------------------------------------------------------------------------------------
@@ -249,10 +249,10 @@ class _ClusterView:
             connections=next((node.get("peers") or {} for node in nodes if node["id"] == responder), {}),
             is_reachable={node["id"]: node in reachable_nodes for node in nodes},
             unreachable_voters=[
-                node["id"] for node in nodes if _has_standing(node, "votes") and node not in reachable_nodes
+                node["id"] for node in nodes if _has_status(node, "votes") and node not in reachable_nodes
             ],
             standbys=[node["id"] for node in learners],
-            can_remove_voter=sum(1 for node in nodes if _has_standing(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
+            can_remove_voter=sum(1 for node in nodes if _has_status(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
             add_command=_format_add_command(status),
             is_single_node=len(nodes) == 1,
             has_quorum=reachable * 2 > voters,
@@ -287,7 +287,7 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
     elif not cluster.get("leader"):
         text = "The cluster has no leader. Writes are not accepted until one is elected"
         yield Problem("no_leader", "now", text, action="wait a few seconds for the election", command=STATUS_COMMAND)
-    if voters % 2 == 0 and nodes and all(_has_standing(node, "votes") for node in nodes):
+    if voters % 2 == 0 and nodes and all(_has_status(node, "votes") for node in nodes):
         text = (
             f"The cluster has an even number of voters ({voters}), which tolerates no more failures than {voters - 1}"
         )
@@ -331,7 +331,7 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
 
 def _check_peer_lists(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
     """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
-    ids = {node["id"] for node in nodes if not _has_standing(node, "removed")}
+    ids = {node["id"] for node in nodes if not _has_status(node, "removed")}
     newcomer_ids = {newcomer["id"] for node in nodes for newcomer in node.get("newcomers") or ()}
     configured = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
     missing = {name: ids - peers for name, peers in configured.items() if ids - peers}
@@ -398,17 +398,17 @@ def _advise_on_down_node(node: NodeStatus, cluster: _ClusterView) -> tuple[str, 
         return "check its load and the network", STATUS_COMMAND
     if kind == RejectionKind.DUPLICATE:
         return "stop the duplicate broker and start the original one", STATUS_COMMAND
-    if _has_standing(node, "votes") and not cluster.has_quorum:
+    if _has_status(node, "votes") and not cluster.has_quorum:
         return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE_COMMAND
     if kind == RejectionKind.EMPTY:
         return "mount its disk. Only if the disk is permanently lost, replace it", quote_command(
             "tq cluster add {}", name
         )
-    if _has_standing(node, "votes") and cluster.standbys:
+    if _has_status(node, "votes") and cluster.standbys:
         return f"start it. If it is permanently lost, remove it so that {cluster.standbys[0]} replaces it", remove
-    if _is_learner(node) or (_has_standing(node, "votes") and cluster.can_remove_voter):
+    if _is_learner(node) or (_has_status(node, "votes") and cluster.can_remove_voter):
         return "start it. If it is permanently lost, remove it", remove
-    if _has_standing(node, "votes") and not cluster.is_single_node:
+    if _has_status(node, "votes") and not cluster.is_single_node:
         return "start it. If it is permanently lost, add a replacement", cluster.add_command
     return "start its broker or its machine", STATUS_COMMAND
 
@@ -423,7 +423,7 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
         return f"{join_names(cluster.unreachable_voters)} can be reached again or has been removed"
     if node.get("copy"):
         return f"it is up to date ({describe_copy_progress(node)})"
-    partners = [other for other in cluster.nodes if _has_standing(other, "joins") and other["id"] != node["id"]]
+    partners = [other for other in cluster.nodes if _has_status(other, "joins") and other["id"] != node["id"]]
     late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
     if late and len(late) == len(partners):
         verb = "is" if len(late) == 1 else "are"
@@ -455,7 +455,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
             report("slow_copy", "today", text, "give it a faster disk or network link, or remove it", remove)
         else:
             report("slow_copy", "today", text, "give it a faster disk or network link")
-    elif _has_standing(node, "joins") or (node.get("joining") and node.get("standing") is None):
+    elif _has_status(node, "joins") or (node.get("joining") and node.get("standing") is None):
         text = (
             "not a voter yet, so it adds no fault tolerance. It becomes a voter when "
             f"{_describe_vote_condition(node, cluster)}"

@@ -280,7 +280,7 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
             message = decode(type_, body)
         except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
             return self._reject(type_, error.detail.pop("rid"), error)
-        rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
+        rid: int = message.rid  # type: ignore[attr-defined]  # Every request has an ID.
         in_flight = self._in_flight
         if rid in in_flight:
             raise ProtocolError(f"request id {rid} is already in use by a request in flight")
@@ -335,7 +335,7 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         assert type_ > REQUEST_TYPE_MAX, f"a broker must not send {type(message).__name__}"
         data = encode(message)
         if type_ & REPLY_BIT:
-            rid: int | None = message.rid  # type: ignore[attr-defined]  # every reply has one
+            rid: int | None = message.rid  # type: ignore[attr-defined]  # Every reply has a request ID.
             if rid is None:
                 self._transition_on_send(Trigger.FATAL, message)
                 return data
@@ -372,7 +372,7 @@ class ClientConnection(_Connection[Message]):
             return b""
         type_ = message.TYPE
         assert type_ <= REQUEST_TYPE_MAX, f"a client must not send {type(message).__name__}"
-        rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
+        rid: int = message.rid  # type: ignore[attr-defined]  # Every request has an ID.
         assert rid not in self._in_flight, f"request id {rid} is already in flight"
         data = encode(message)
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
@@ -389,7 +389,7 @@ class ClientConnection(_Connection[Message]):
         if not type_ & REPLY_BIT:
             self._transition_on_receive(_get_trigger(type_), type(message).__name__)
             return message
-        rid: int | None = message.rid  # type: ignore[attr-defined]  # every reply has one
+        rid: int | None = message.rid  # type: ignore[attr-defined]  # Every reply has a request ID.
         if rid is None:
             self._transition_on_receive(Trigger.FATAL, "an error without a request id")
             return message

@@ -807,7 +807,7 @@ class Node:
             return
         if not self._leader.has_active_quorum(change.voters):
             return  # the new voters could neither commit the list nor revert it
-        for _each in change.new_voters or (None,):
+        for _voter in change.new_voters or (None,):
             self._proposals.add_membership(self.term, voter_lists.encode(change.voters, change.records))
 
     def _queue_change(self, payload: bytes, voters: tuple[str, ...]) -> tuple[str, ...]:

@@ -48,7 +48,7 @@ from typing import Final
 LOG_TIME: Final = b"machine.log_time_ms"  # META: u64
 SETTINGS: Final = b"machine.settings"  # META: CBOR, the fields of Settings in order
 CLUSTER: Final = b"machine.cluster"  # META: CBOR [cluster id, name]
-FORMAT: Final = b"machine.format"  # META: u64, the highest format of an entry applied; absent: 1
+FORMAT: Final = b"machine.format"  # META: u64, the highest format of any applied entry, or 1 if absent
 QUEUE_SETTINGS: Final = b"machine.queue."  # META, followed by the queue's number u32: CBOR, see queue_settings.py
 SWEEP: Final = b"machine.sweep"  # META: CBOR, see interning_gc.py; absent unless a sweep is in progress
 API_KEY: Final = b"machine.key."  # META, followed by the API key's id: CBOR, see keyring.py

@@ -113,7 +113,7 @@ def find_structure_problem(path: str) -> str | None:
     directory.
     """
     try:
-        problems: list[str] = lmdb.verify.verify(path)  # type: ignore[no-untyped-call]  # it has no stub
+        problems: list[str] = lmdb.verify.verify(path)  # type: ignore[no-untyped-call]  # No type stub.
     except lmdb.verify.VerifyError as error:
         return str(error)
     return problems[0] if problems else None

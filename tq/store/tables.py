@@ -23,4 +23,4 @@ class Table(enum.IntEnum):
     TOMBSTONES = 12  # id -> the remaining record of a purged task
     OPERATIONS = 13  # operation id -> its response, kept for the deduplication window
     JOBS = 14  # bulk retries, purges and cancellations
-    COUNTS = 15  # (queue, state, band) -> number of tasks
+    COUNTS = 15  # (queue, state, priority range) -> number of tasks

@@ -60,10 +60,10 @@ class SimulatedAsyncDriver(AsyncRunner):
             self.sync_driver.end_call(call)
         return unwrap_reply(call)
 
-    async def _perform(self, effect: Effect, begun: list[Call]) -> Any:
+    async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
         if isinstance(effect, TimeSkip):
             return await self.sync_driver.wait_until(effect.is_done, self.sync_driver.now_ms + effect.wait_ms)
-        return await super()._perform(effect, begun)
+        return await super()._perform(effect, started_calls)
 
     async def _pause(self, wait_ms: int) -> None:
         await self.sync_driver.wait_until(lambda: False, self.sync_driver.now_ms + wait_ms)

@@ -88,10 +88,10 @@ class SimulatedDriver(Runner):
             with self._runtime.driving():
                 self.on_work_submitted(requests)
 
-    def _perform(self, step: Effect, begun: list[Call]) -> Any:
+    def _perform(self, step: Effect, started_calls: list[Call]) -> Any:
         if isinstance(step, TimeSkip):
             return self._runtime.drive(step.is_done, step.wait_ms / 1000)
-        return super()._perform(step, begun)
+        return super()._perform(step, started_calls)
 
     def _pause(self, wait_ms: int) -> None:
         self._runtime.drive(lambda: False, wait_ms / 1000)

@@ -79,7 +79,7 @@ class Worker:
 
     def __init__(
         self,
-        world: SimRuntime,
+        runtime: SimRuntime,
         history: HistoryRecorder,
         app: Any,
         *,
@@ -90,7 +90,7 @@ class Worker:
         self.name = name
         self.is_up = True
         self.notes: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
-        self._runtime = world
+        self._runtime = runtime
         self._history = history
         self._is_frozen = False
         self._kill_when: str | None = None
@@ -101,22 +101,22 @@ class Worker:
         handlers = self._prepare_handlers(registered, layers, factories)
         self._types = handlers.types
         self._queues = list(queues)
-        brokers = parse(world.addresses)
+        brokers = parse(runtime.addresses)
         settings = WorkerSettings(
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
             crons=app.cron_plans() if hasattr(app, "cron_plans") else (),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
-        random = world.random.fork()
-        self.core = WorkerCore(settings, handlers, world.clock, random)
+        random = runtime.random.fork()
+        self.core = WorkerCore(settings, handlers, runtime.clock, random)
         self.core.attempts.on_failure = create_failure_notifier(layers)
         self._connection = ReconnectingConnection(
-            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
+            runtime, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             self.core.on_connected, self.core.on_message, self.core.on_disconnected,
         )  # fmt: skip
         self._heartbeat_connection = ReconnectingConnection(
-            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
+            runtime, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
         )  # fmt: skip
         self._heartbeat_due_ms: int | None = None  # None without a session.
@@ -125,7 +125,7 @@ class Worker:
         self._stack.enter_context(
             running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test_thread_id)
         )
-        world.actors.append(self)
+        runtime.actors.append(self)
 
     def __repr__(self) -> str:
         state = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "stopped"

@@ -69,7 +69,7 @@ class FollowerRead:
         """Receive the leader's response."""
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
-            # An older leader has no keys, so there is nothing to catch up with.
+            # An older leader does not support API keys, so this node has no key changes to wait for.
             self._finish(None if isinstance(error, Unsupported) else error)
         elif isinstance(message, m.KeysReply) and message.index <= self._applier.applied_index:
             self._finish(None)

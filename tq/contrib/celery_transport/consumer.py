@@ -350,11 +350,11 @@ class TaskConsumer:
         """Return whether to deliver a claimed task. Otherwise, this method has already rejected or requeued it."""
         with self._changed:
             self._unacked_count += 1
-            is_wanted = delivery.grant.spec.queue in self._queues and not self._closed.is_set()
+            is_consuming = delivery.grant.spec.queue in self._queues and not self._closed.is_set()
         if delivery.grant.checkpoint == STARTED_MARKER:
             delivery.error = WORKER_LOST_ERROR
             self.reject(delivery)
-        elif is_wanted:
+        elif is_consuming:
             return True
         else:
             self.requeue(delivery)

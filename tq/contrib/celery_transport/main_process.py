@@ -112,32 +112,34 @@ class MainProcess:
 
     def __init__(self, create_lifecycle: Callable[[], WorkerLifecycle]) -> None:
         """Fork the main process, which calls ``create_lifecycle``. Raises ConfigError if it fails to start."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
         self.pid = os.fork()
         if self.pid == 0:
-            ours.close()
-            _run_main_process(theirs, parent, create_lifecycle)
-        theirs.close()
-        self._socket = ours
+            parent_socket.close()
+            _run_main_process(child_socket, parent, create_lifecycle)
+        child_socket.close()
+        self._socket = parent_socket
         self._pings: PingResponder | None = None
-        if not ours.recv(1):
+        if not parent_socket.recv(1):
             os.waitpid(self.pid, 0)
             raise ConfigError("Celery's main process failed to start. See the traceback above")
-        ours.settimeout(FORK_TIMEOUT_S)
+        parent_socket.settimeout(FORK_TIMEOUT_S)
 
     def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> ForkedProcess:
         """See ``tq.worker.executors.processes.ForkServer``."""
-        ours, theirs = socket.socketpair()
-        with theirs:
-            socket.send_fds(self._socket, [json.dumps([START, *arguments]).encode()], [theirs.fileno(), *descriptors])
+        parent_socket, child_socket = socket.socketpair()
+        with child_socket:
+            socket.send_fds(
+                self._socket, [json.dumps([START, *arguments]).encode()], [child_socket.fileno(), *descriptors]
+            )
             response = self._socket.recv(EXIT_CODE.size)
         if not response:
-            ours.close()
+            parent_socket.close()
             raise BrokenPipeError(errno.EPIPE, "cannot start a task process: Celery's main process has exited")
-        return ForkedProcess(EXIT_CODE.unpack(response)[0], ours)
+        return ForkedProcess(EXIT_CODE.unpack(response)[0], parent_socket)
 
     def respond_to_pings(self, app: Any, node_name: str) -> None:
         """Respond from ``ready`` until ``close``, as long as the main process can start processes for tasks."""

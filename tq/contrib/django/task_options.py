@@ -70,7 +70,7 @@ def build_spec_fields(values: Mapping[str, Any], args: tuple[Any, ...], kwargs: 
     }
     spec_fields = _build_static_fields(values) | keys
     for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
-        if spec_fields.get(name) is None:  # this call has no such limit
+        if spec_fields.get(name) is None:  # This call has no key, so the limit does not apply.
             spec_fields.pop(limit, None)
     return spec_fields
 

@@ -226,16 +226,16 @@ def cursor_after(status: dict[str, Any]) -> bytes:
 # ---- Task selection ----
 
 
-def target_states(verb: int, wanted: tuple[State, ...] | None) -> list[State] | TqError:
+def target_states(verb: int, requested_states: tuple[State, ...] | None) -> list[State] | TqError:
     possible = {JOB_RETRY: RETRYABLE, JOB_CANCEL: UNFINISHED_STATES}.get(verb, tuple(sorted(FINAL_STATES)))
-    for state in wanted or ():
+    for state in requested_states or ():
         if state not in possible:
             action = {JOB_RETRY: "retried", JOB_CANCEL: "cancelled"}.get(verb, "purged")
             allowed = ", ".join([candidate.name.lower() for candidate in possible])
             return InvalidState(
                 f"{state.name.lower()} tasks cannot be {action}. Filter by one of these states: {allowed}"
             )
-    return list(possible if wanted is None else wanted)
+    return list(possible if requested_states is None else requested_states)
 
 
 def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> bool:

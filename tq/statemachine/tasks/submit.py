@@ -330,7 +330,7 @@ def _validate_graph(
     parents: dict[bytes, list[bytes]] = {}
     resolver = overlay.resolver
 
-    def judge(position: int, spec: Spec | SubmitItem) -> None:
+    def process_spec(position: int, spec: Spec | SubmitItem) -> None:
         overlay.position = position
         item = items[position] = _validate(ctx, overlay, spec, raws[position])
         if isinstance(spec, Spec) and resolver.get(spec.id) is None:
@@ -344,7 +344,7 @@ def _validate_graph(
             positions.setdefault(spec.id, []).append(position)
             parents.setdefault(spec.id, []).extend([parent for parent, _condition in spec.depends_on])
         else:
-            judge(position, spec)
+            process_spec(position, spec)
     group_requests = overlay.grouping.requests if overlay.grouping is not None else {}
     parents |= {id: request.all_ids for id, request in group_requests.items()}
     order, cycles = sort_topologically(parents)
@@ -365,7 +365,7 @@ def _validate_graph(
             spec = parsed[position]
             parent_ids = [parent for parent, _condition in spec.depends_on]
             overlay.parent_rejection = resolver.find_rejection(parent_ids)
-            judge(position, with_resolved_parents(spec, resolver.resolve_many(parent_ids)))
+            process_spec(position, with_resolved_parents(spec, resolver.resolve_many(parent_ids)))
     return items
 
 

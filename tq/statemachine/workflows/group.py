@@ -16,7 +16,7 @@ Rows in KEYS:
 
 - Group: the fields of ``Group`` as CBOR.
 - Member position: the member's ID, the flags STEP and ALIAS, and the ID of the call if it differs.
-- Work: CBOR ``[verb, group, resume position, last position, argument]``. For ABANDON, see ``tasks.cancel``. For UNDO,
+- Work: CBOR ``[action, group, resume position, last position, argument]``. For ABANDON, see ``tasks.cancel``. For UNDO,
   the ID is that of a task.
 
 Rejected alternatives: scanning all members when one ends is too slow, and a row per count would write nine rows for
@@ -351,10 +351,10 @@ def purge(ctx: ApplyContext, group: Group) -> TqError | None:
     return None
 
 
-def _queue_member_work(ctx: ApplyContext, group: Group, verb: int, argument: int) -> None:
+def _queue_member_work(ctx: ApplyContext, group: Group, action: int, argument: int) -> None:
     mark_dirty(ctx, group)
     until = keys.POSITION.pack(*ctx.next_position())
-    queue_work(ctx, [verb, group.id, b"", until, argument])
+    queue_work(ctx, [action, group.id, b"", until, argument])
 
 
 def queue_work(ctx: ApplyContext, work: list[Any]) -> None:

@@ -190,18 +190,18 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
     if first is None:
         return 0
     key, raw = first
-    verb, id, after, until, argument = cbor.loads(raw)
+    action, id, after, until, argument = cbor.loads(raw)
     max_count = -(-budget // limits.GROUP_WORK_COST)
-    if verb == group.UNDO:
+    if action == group.UNDO:
         txn.delete(Table.KEYS, key)
         done = UNDO_COST * undo_submit.submit_slice(ctx, id, -(-budget // UNDO_COST))
         return budget if ctx.is_read_budget_spent else done
-    if verb == group.ABANDON:
+    if action == group.ABANDON:
         ids = [id[offset : offset + limits.ID_BYTES] for offset in range(0, len(id), limits.ID_BYTES)][:max_count]
         for orphan in ids:
             cancel.cancel_if_orphaned(ctx, orphan, until, argument)
         if rest := id[len(ids) * limits.ID_BYTES :]:  # Stay first in the queue, before an undo can wait for these.
-            txn.put(Table.KEYS, key, cbor.dumps([verb, rest, after, until, argument]))
+            txn.put(Table.KEYS, key, cbor.dumps([action, rest, after, until, argument]))
         else:
             txn.delete(Table.KEYS, key)
         return limits.GROUP_WORK_COST * len(ids)
@@ -210,14 +210,14 @@ def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
         if ctx.is_read_budget_spent:
             break
         if not row.is_alias and _exists(ctx, row.id):
-            _MEMBER_ACTIONS[verb](ctx, row.id, argument)
-        elif verb == group.PURGE:
+            _MEMBER_ACTIONS[action](ctx, row.id, argument)
+        elif action == group.PURGE:
             _delete_placeholder(ctx, id, row.position)
         after = row.position
     txn.delete(Table.KEYS, key)
     if len(rows) == max_count or ctx.is_read_budget_spent:
-        group.queue_work(ctx, [verb, id, after, until, argument])
-    elif verb in (group.RETRY, group.RETRY_ALONE):
+        group.queue_work(ctx, [action, id, after, until, argument])
+    elif action in (group.RETRY, group.RETRY_ALONE):
         record = group.must_load(ctx, id)
         record.pending_retries -= 1
         group.mark_dirty(ctx, record)

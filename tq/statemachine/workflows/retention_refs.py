@@ -55,22 +55,22 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
     cache = ctx.referrer_cache  # Includes the items visited by earlier searches.
     if item.id in cache:
         return cache[item.id]
-    remaining, came_from = deque([item.id]), {item.id: item.id}  # Maps each visited item to the one it refers to.
-    while remaining and len(came_from) < VISITS_MAX:
+    remaining, predecessors = deque([item.id]), {item.id: item.id}  # Maps each visited item to the one it refers to.
+    while remaining and len(predecessors) < VISITS_MAX:
         current = remaining.popleft()
         candidate = _load(ctx, current)
         if candidate is None or (isinstance(candidate, Group) and candidate.is_purging):
             continue
         if current != item.id and _is_retained(ctx, candidate, is_over_capacity=is_over_capacity):
-            step = came_from[current]
+            step = predecessors[current]
             while step not in cache:
-                cache[step], step = current, came_from[step]
+                cache[step], step = current, predecessors[step]
             return current
         for referrer in _direct_referrers(ctx, candidate):
-            if referrer not in came_from:
-                came_from[referrer] = current
+            if referrer not in predecessors:
+                predecessors[referrer] = current
                 remaining.append(referrer)
-    cache |= dict.fromkeys(came_from if not remaining else [item.id], None)
+    cache |= dict.fromkeys(predecessors if not remaining else [item.id], None)
     return None
 
 
