@@ -1,4 +1,4 @@
-"""A machine on a store in memory, with the words that the tests need. ``digest`` tells whether anything was written."""
+"""A test driver for a state machine on an in-memory store. Compare ``digest()`` values to detect writes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ def id_of(n: int) -> bytes:
 
 
 class Driver:
-    """format_: of its entries; None: the least that each needs, as in a cluster that was upgraded."""
+    """Applies commands to a state machine, one log entry at a time.
+
+    ``format_`` is the format of the entries. With None, each entry has the lowest format that it needs, as in a cluster
+    that was upgraded.
+    """
 
     def __init__(self, settings: Settings = Settings(), format_: int | None = c.FORMAT) -> None:  # noqa: B008  # frozen
         self.settings = settings
@@ -34,7 +38,7 @@ class Driver:
         self.index = 0
         self.now_ms = START_MS
         self.operation_count = 0
-        self.apply()  # so that the log time is there and a digest tells of commands alone
+        self.apply()  # Store the log time now, so that only commands change the digest.
 
     def apply(self, *commands: c.Command) -> ApplyResult:
         self.index += 1
@@ -54,12 +58,12 @@ class Driver:
     ) -> None:
         assert self.execute(c.SessionOpen(session, "worker", list(types), list(queues))) is None
 
-    def submit(self, *ns: int, atomic: bool = False, **fields: Any) -> Any:
+    def submit(self, *numbers: int, atomic: bool = False, **fields: Any) -> Any:
         fields = {"type": "echo", "payload": b"", **fields}
-        return self.execute(c.Submit([encode(Spec(id=id_of(n), **fields)) for n in ns], atomic))
+        return self.execute(c.Submit([encode(Spec(id=id_of(n), **fields)) for n in numbers], atomic))
 
     def claim(self, max_n: int = 1, queues: tuple[str, ...] = (), session: bytes = SESSION) -> list[tuple[bytes, int]]:
-        """``(id, fence)`` of each grant."""
+        """Claim up to ``max_n`` tasks, and return the ``(id, fence)`` of each grant."""
         applied = self.apply(c.Claim(session, self.index, list(queues), max_n))
         assert isinstance(applied.responses[0], list), applied.responses
         return [(id, fence) for id, fence, _ in applied.granted]
@@ -81,7 +85,7 @@ class Driver:
         return self.execute(c.Advance(int(kind), limit, 7))
 
     def queues(self) -> list[dict[str, Any]]:
-        """By name."""
+        """Return the rows of all queues, sorted by name."""
         pages = queries.queue_pages(self.txn, self.now_ms)
         return sorted((row for page in pages for _number, row in page), key=lambda row: str(row["name"]))
 
@@ -91,15 +95,15 @@ class Driver:
     def state(self, n: int) -> str:
         return self.view(n, 0)["state"]
 
-    def make_dead(self, *ns: int, **fields: Any) -> None:
-        """Submit, claim and fail for good."""
-        self.submit(*ns, **fields)
-        for id, fence in self.claim(len(ns)):
+    def make_dead(self, *numbers: int, **fields: Any) -> None:
+        """Submit and claim tasks, then fail them permanently."""
+        self.submit(*numbers, **fields)
+        for id, fence in self.claim(len(numbers)):
             self.fail(id, fence, permanent=True)
 
 
 class CountingTxn:
-    """A transaction that counts what is read."""
+    """A transaction wrapper that counts reads and scanned rows."""
 
     def __init__(self, txn: Any) -> None:
         self._txn = txn
@@ -110,9 +114,9 @@ class CountingTxn:
         return self._txn.get(*key)
 
     def scan(self, *range_: Any) -> Any:
-        found = self._txn.scan(*range_)
-        self.reads += 1 + len(found)
-        return found
+        rows = self._txn.scan(*range_)
+        self.reads += 1 + len(rows)
+        return rows
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._txn, name)

@@ -1,4 +1,4 @@
-"""The machine as a whole: log time, restarts, and that one entry's commands see each other."""
+"""Applying entries: log time, restarts, and the visibility of earlier commands in the same entry."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_the_first_cluster_id_wins() -> None:
 
 
 def test_settings_apply_from_their_log_position() -> None:
-    """Not what a node was started with: two nodes with other configurations would have two states."""
+    """Settings come from the log, because nodes with different configuration files would otherwise diverge."""
     d = Driver()
     session = c.SessionOpen(id_of(90), "w", ["echo"], ["default"])
     tasks = c.Submit([encode(Spec(id_of(n), "echo", b"")) for n in range(2)])

@@ -1,4 +1,4 @@
-"""Commands from strangers: every array is a command or an error, and an error leaves nothing."""
+"""Decoding untrusted commands: every array gives a command or an error, and an error writes nothing."""
 
 from __future__ import annotations
 
@@ -100,8 +100,8 @@ bodies = st.one_of(
     st.lists(st.tuples(st.binary(min_size=15, max_size=17), st.integers(0, (1 << 63) - 1), bodies), max_size=30),
     st.integers(0, (1 << 32) - 1),
 )
-def test_outcome_encoding_matches_cbor_library(given: list[Any], draw: int) -> None:
-    items = [[id, fence, *body] for id, fence, body in given]
+def test_outcome_encoding_matches_cbor_library(fields: list[Any], draw: int) -> None:
+    items = [[id, fence, *body] for id, fence, body in fields]
     assert encode(c.Report(SESSION, items, draw)) == cbor.dumps([int(Op.REPORT), SESSION, items, draw])
 
 
@@ -113,11 +113,11 @@ def test_commands_round_trip(command: Command) -> None:
 @pytest.mark.parametrize("command", EXAMPLES, ids=lambda command: type(command).__name__)
 def test_each_field_is_checked(command: Command) -> None:
     array = cbor.loads(encode(command))
-    for wrong in (array[:-1], [*array, None]):
-        assert isinstance(decode(wrong), InvalidRequest)
+    for invalid in (array[:-1], [*array, None]):
+        assert isinstance(decode(invalid), InvalidRequest)
     for at in range(1, len(array)):
-        wrong = [*array[:at], 1.5, *array[at + 1 :]]
-        error = decode(wrong)
+        invalid = [*array[:at], 1.5, *array[at + 1 :]]
+        error = decode(invalid)
         assert isinstance(error, InvalidRequest)
         assert type(command).__name__ in error.detail["field"]
 
@@ -133,8 +133,8 @@ def test_an_unknown_number_is_unsupported(number: int) -> None:
 
 
 @st.composite
-def bent(draw: st.DrawFn) -> Any:
-    """A good command with something else somewhere, or anything at all."""
+def mutated_commands(draw: st.DrawFn) -> Any:
+    """Draw a valid command with one value replaced, or an arbitrary value."""
     array: Any = cbor.loads(encode(draw(st.sampled_from(EXAMPLES))))
     if len(array) > 1 and draw(st.booleans()):
         at = draw(st.integers(1, len(array) - 1))
@@ -148,7 +148,7 @@ def bent(draw: st.DrawFn) -> Any:
 
 
 @settings(max_examples=200)
-@given(st.lists(bent(), min_size=1, max_size=6))
+@given(st.lists(mutated_commands(), min_size=1, max_size=6))
 def test_apply_never_raises(arrays: list[Any]) -> None:
     d = Driver()
     d.open_session()
@@ -157,9 +157,9 @@ def test_apply_never_raises(arrays: list[Any]) -> None:
     for array in arrays:
         before = d.digest()
         d.index += 1
-        answer = d.machine.apply(d.index, cbor.dumps([FORMAT, d.now_ms, [array]])).responses[0]
-        is_audited = isinstance(array, list) and array[:1] == [int(Op.AUDITED)]  # that it was refused is written down
-        if isinstance(answer, TqError) and not is_audited:
+        response = d.machine.apply(d.index, cbor.dumps([FORMAT, d.now_ms, [array]])).responses[0]
+        is_audited = isinstance(array, list) and array[:1] == [int(Op.AUDITED)]  # The audit log records rejections.
+        if isinstance(response, TqError) and not is_audited:
             assert d.digest() == before
 
 

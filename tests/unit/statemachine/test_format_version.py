@@ -1,4 +1,4 @@
-"""Formats of entries: what an old log gives, what a new one needs, and who stops at it."""
+"""Entry formats: replaying old logs, the format that each command needs, and rejecting newer formats."""
 
 from __future__ import annotations
 
@@ -45,29 +45,29 @@ def test_workflow_commands_require_workflow_format() -> None:
         for edges in ((), ((id_of(2), 0),))
     )
     keyed = c.Submit([task_spec.encode(task_spec.Spec(id_of(1), "t", b"", order_key="o"))])
-    left = c.Report(SESSION, [[id_of(1), 1, int(Outcome.FOLLOW), [id_of(2), ""]]], 0)
+    delegation = c.Report(SESSION, [[id_of(1), 1, int(Outcome.FOLLOW), [id_of(2), ""]]], 0)
     failed, unmet = (
         c.Report(SESSION, [[id_of(1), 1, int(Outcome.FAIL), [["E", "m", "t"], True, None, *more]]], 0)
         for more in ([], [True])
     )
-    for command, least, wanted in (
-        (plain, 1, 1), (keyed, 3, 3), (chained, 3, c.WORKFLOW_RULES_FORMAT), (left, 3, c.WORKFLOW_RULES_FORMAT),
+    for command, minimum_format, expected in (
+        (plain, 1, 1), (keyed, 3, 3), (chained, 3, c.WORKFLOW_RULES_FORMAT), (delegation, 3, c.WORKFLOW_RULES_FORMAT),
         (failed, 1, 1), (unmet, 4, 4),
         (c.SubmitGroups([], []), 3, c.WORKFLOW_RULES_FORMAT), (c.Retry(id_of(1), []), 1, 1),
     ):  # fmt: skip
         assert (format_version.required_format([command]), format_version.preferred_format([command])) == (
-            least,
-            wanted,
+            minimum_format,
+            expected,
         )
 
 
 def test_old_format_rejects_new_commands() -> None:
-    """As that version answered: the state of an old log stays what it was."""
+    """The response must match the old version's, so that an old log still produces the same state."""
     d = Driver(format_=None)
     before = d.digest()
     d.index += 1
-    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.loads(encode(QUEUE_SET))]])).responses
-    assert isinstance(answer, Unsupported)
+    (response,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.loads(encode(QUEUE_SET))]])).responses
+    assert isinstance(response, Unsupported)
     assert d.digest() == before
 
 
@@ -76,8 +76,8 @@ def test_old_format_rejects_long_filters() -> None:
     long = c.JobStart(b"operation-------", 1, Filter(worker="w").to_command())
     d.index += 1
     assert format_in(encode_entry(1, [long])) == 2
-    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [encode(long)]])).responses
-    assert isinstance(answer, InvalidRequest)
+    (response,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [encode(long)]])).responses
+    assert isinstance(response, InvalidRequest)
     assert d.txn.count(Table.JOBS) == 0
     assert isinstance(d.execute(long), list)
 
@@ -101,7 +101,7 @@ def test_state_records_highest_format() -> None:
 
 
 def test_newer_state_format_is_rejected() -> None:
-    """A copy of the state, or a store, that a newer version made."""
+    """Such a state comes from a snapshot or a store that a newer version wrote."""
     d = Driver(format_=None)
     format_version.save(d.txn, FORMAT + 1)
     with pytest.raises(AssertionError, match=f"format {FORMAT + 1}.*Upgrade"):
@@ -109,8 +109,10 @@ def test_newer_state_format_is_rejected() -> None:
 
 
 def test_format_1_log_replays_identically() -> None:
-    """Its entries, and the digest of the state behind them, were written by the last version that had no other: they
-    are never made anew. There is every command in them but the one that closes a session, and timers of every kind."""
+    """The last version that had only format 1 wrote these entries and their digest, so never regenerate them.
+
+    They contain every kind of timer, and every command except SESSION_CLOSE.
+    """
     *log, digest = map(bytes.fromhex, (Path(__file__).parent / "log_of_format_1.txt").read_text().split())
     d = Driver(format_=None)
     for index, entry in enumerate(log, d.index + 1):

@@ -86,7 +86,7 @@ def test_rejected_compensation_is_reworded_but_stored_unchanged() -> None:
     ((id, fence),) = driver.claim()
     driver.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
     driver.fail(id, fence, permanent=True)
-    _why, facts = queries.explain(driver.txn, id, driver.now_ms, None)
+    _sentence, facts = queries.explain(driver.txn, id, driver.now_ms, None)
     assert facts["refused_undos"] == [[id_of(2), "refund", stored_text.reword(stored_text.ID_TAKEN)]]
     assert stored_text.ID_TAKEN.encode() in stored_bytes(driver, Table.HISTORY)
 

@@ -1,4 +1,4 @@
-"""CLAIM: the order over queues and types, what bounds a grant, and what a claim does not look at."""
+"""CLAIM: the order across queues and types, the limits on grants, and the number of rows that a claim reads."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def test_claim_orders_across_queues_and_types(
     d.open_session(types=tuple(sorted(types)), queues=("a",))
     for n, (queue, type_, priority) in enumerate(tasks):
         d.submit(n, queue=queue, type=type_, priority=priority)
-    fit = [n for n, (queue, type_, _) in enumerate(tasks) if queue in queues and type_ in types]
-    fit.sort(key=lambda n: (-tasks[n][2], queues.index(tasks[n][0]), n))
+    eligible = [n for n, (queue, type_, _) in enumerate(tasks) if queue in queues and type_ in types]
+    eligible.sort(key=lambda n: (-tasks[n][2], queues.index(tasks[n][0]), n))
     for max_n in claims:
-        wanted, fit = fit[:max_n], fit[max_n:]
-        assert [id for id, _ in d.claim(max_n, tuple(queues))] == [id_of(n) for n in wanted]
+        expected, eligible = eligible[:max_n], eligible[max_n:]
+        assert [id for id, _ in d.claim(max_n, tuple(queues))] == [id_of(n) for n in expected]
     assert d.machine.ready_counts == Counter(
         (d.machine.queue_number(tasks[n][0]), d.machine.lane_number(tasks[n][1]))
         for n in range(len(tasks))
@@ -122,7 +122,7 @@ def test_grants_per_entry_are_limited_and_fences_increase(monkeypatch: pytest.Mo
     d.open_session()
     d.submit(*range(6))
     applied = d.apply(c.Claim(SESSION, 1, [], 3), c.Claim(SESSION, 2, [], 3))
-    assert [len(answer) for answer in applied.responses] == [3, 1]  # type: ignore[arg-type]
+    assert [len(response) for response in applied.responses] == [3, 1]  # type: ignore[arg-type]
     assert [fence for _, fence, _ in applied.granted] == [d.index * limits.FENCE_ORDINALS + n for n in range(4)]
 
 
@@ -134,22 +134,22 @@ def test_invalid_claims_are_rejected() -> None:
         assert isinstance(d.execute(c.Claim(SESSION, 1, [], max_n)), InvalidRequest)
 
 
-class _Counting:
-    """A transaction that counts the rows it gives."""
+class _CountingTxn:
+    """A transaction wrapper that counts the rows it returns."""
 
     def __init__(self, txn: Any) -> None:
         self._txn = txn
         self.rows = 0
 
     def scan(self, *args: Any) -> Any:
-        found = self._txn.scan(*args)
-        self.rows += len(found)
-        return found
+        rows = self._txn.scan(*args)
+        self.rows += len(rows)
+        return rows
 
     def get_many(self, *args: Any) -> Any:
-        found = self._txn.get_many(*args)
-        self.rows += len(found)
-        return found
+        rows = self._txn.get_many(*args)
+        self.rows += len(rows)
+        return rows
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._txn, name)
@@ -161,9 +161,9 @@ def test_claim_reads_only_the_tasks_it_grants() -> None:
     for type_ in ("x", "y", *(f"other-{n}" for n in range(200))):
         specs = [encode(Spec(f"{type_}-{n:03}".encode().rjust(16), type_, b"")) for n in range(10)]
         d.execute(c.Submit(specs))
-    counting = d.machine._txn = _Counting(d.txn)  # type: ignore[assignment]
+    counting = d.machine._txn = _CountingTxn(d.txn)  # type: ignore[assignment]
     assert len(d.claim(2)) == 2
-    assert counting.rows <= 2 + 2 + 2 + 2 + 2  # heads, lines, headers, specs
+    assert counting.rows <= 2 + 2 + 2 + 2 + 2  # Queue heads, ready rows, headers and specs.
 
 
 def test_timers_follow_the_lease() -> None:
@@ -216,8 +216,8 @@ def test_claim_checks_aged_tasks_once(monkeypatch: pytest.MonkeyPatch) -> None:
     for n in range(100):
         driver.submit(n, type=types[n % 20])
     driver.now_ms += 5_000
-    looked = []
+    lookups = []
     first = priority_aging._read_head
-    monkeypatch.setattr(priority_aging, "_read_head", lambda *at: looked.append(at) or first(*at))
+    monkeypatch.setattr(priority_aging, "_read_head", lambda *at: lookups.append(at) or first(*at))
     assert [id for id, _ in driver.claim(50)] == [id_of(n) for n in range(50)]
-    assert len(looked) <= 2 * 20 + 50, "for each type, and each grant"
+    assert len(lookups) <= 2 * 20 + 50, "for each type, and each grant"

@@ -1,4 +1,4 @@
-"""A task's past: bounded in rows and in bytes, and the older part folded into a count."""
+"""A task's attempt history is limited in rows and bytes, and older attempts are only counted."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def test_old_history_rows_become_a_count() -> None:
     for _ in range(limits.HISTORY_ROWS_MAX + 5):
         last = d.claim()[0]
         d.report(*last, Outcome.RELEASE)
-    shown = d.view(1)
-    assert len(shown["history"]) == d.txn.count(Table.HISTORY) == limits.HISTORY_ROWS_MAX
-    assert shown["history_dropped"] == 5
-    assert shown["history"][-1]["fence"] == last[1]
+    view = d.view(1)
+    assert len(view["history"]) == d.txn.count(Table.HISTORY) == limits.HISTORY_ROWS_MAX
+    assert view["history_dropped"] == 5
+    assert view["history"][-1]["fence"] == last[1]
     assert d.report(*last, Outcome.RELEASE) == 1
     d.fail(*d.claim()[0], permanent=True)
-    d.execute(c.Purge(d.new_operation_id(), [shown["id"]]))
+    d.execute(c.Purge(d.new_operation_id(), [view["id"]]))
     assert d.txn.count(Table.HISTORY) == 0
 
 
@@ -38,14 +38,14 @@ def test_history_row_records_worker_time_and_cause() -> None:
     d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
-    began, d.now_ms = d.now_ms, d.now_ms + 40
+    started_ms, d.now_ms = d.now_ms, d.now_ms + 40
     d.fail(id, fence, error=["ValueError", "no", "Traceback ..."])
     assert d.view(1)["history"] == [
         {
             "outcome": "failed",
             "fence": fence,
             "attempt": 1,
-            "started_ms": began,
+            "started_ms": started_ms,
             "ended_ms": d.now_ms,
             "worker": "worker",
             "error": ["ValueError", "no", "Traceback ..."],
@@ -99,7 +99,7 @@ def test_large_error_is_truncated_when_stored() -> None:
 
 @given(st.lists(texts, min_size=3, max_size=3))
 def test_error_message_uses_remaining_space(error: list[str]) -> None:
-    """And the log finds nothing to cut, as older nodes would."""
+    """The error must fit before it reaches the log, because older nodes would truncate it differently."""
     sizes = [len(text.encode()) for text in error]
     written = pack_error(error)
     assert cut_error(written)[1] == written[1]
@@ -119,21 +119,21 @@ def test_long_error_message_is_stored_in_full() -> None:
     id, fence = d.claim()[0]
     error = ["E", "e" * 60_000, "frames"]
     d.fail(id, fence, error=error)
-    shown = d.view(1)
-    assert shown["error"] == shown["history"][0]["error"] == error
+    view = d.view(1)
+    assert view["error"] == view["history"][0]["error"] == error
     assert d.fail(id, fence, error=error) == ReportOutcome.ALREADY
     assert d.fail(id, fence, error=["E", "e" * 60_000 + "!", "frames"]) == [ReportOutcome.STALE, 1]
 
 
-@pytest.mark.parametrize("what", ["failed", "released"])
-def test_history_survives_completion(what: str) -> None:
+@pytest.mark.parametrize("change", ["failed", "released"])
+def test_history_survives_completion(change: str) -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
-    if what == "failed":
+    if change == "failed":
         d.report(*d.claim()[0], Outcome.FAIL, [["E", "m", "t"], False, 0])
         d.advance(c.Timer.DUE)
     else:
         d.report(*d.claim()[0], Outcome.RELEASE)
     d.complete(*d.claim()[0])
-    assert [row["outcome"] for row in d.view(1)["history"]] == [what, "completed"]
+    assert [row["outcome"] for row in d.view(1)["history"]] == [change, "completed"]

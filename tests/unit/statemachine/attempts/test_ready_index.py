@@ -1,5 +1,4 @@
-"""The fronts of queues: always the first task of each type, whatever was added and
-taken, and looked up only where needed."""
+"""The ready index always has the first task of each queue and type, and reads the store only when it must."""
 
 from __future__ import annotations
 
@@ -26,26 +25,32 @@ steps = st.lists(
 def test_heads_track_additions_and_removals(script: list[tuple[int, int, int, bool, set[int]]]) -> None:
     txn = Driver().txn
     ready = ReadyIndex(txn, TaskCounts(txn))
-    there: dict[tuple[int, int], list[bytes]] = {}
-    for n, (queue, type_, priority, adds, asked) in enumerate(script):
-        line = there.setdefault((queue, type_), [])
+    positions_by_pair: dict[tuple[int, int], list[bytes]] = {}
+    for n, (queue, type_, priority, adds, query) in enumerate(script):
+        queued = positions_by_pair.setdefault((queue, type_), [])
         if adds:
-            place = keys.READY_POSITION.pack(255 - priority, n, 0)
-            txn.put(Table.READY, keys.READY_PAIR.pack(queue, type_) + place, b"id")
-            ready.add((queue, type_), 1, place)
-            line.append(place)
-            line.sort()
-        elif line:
-            place = line.pop(priority % len(line))  # also from the middle, as a cancel does
-            txn.delete(Table.READY, keys.READY_PAIR.pack(queue, type_) + place)
+            position = keys.READY_POSITION.pack(255 - priority, n, 0)
+            txn.put(Table.READY, keys.READY_PAIR.pack(queue, type_) + position, b"id")
+            ready.add((queue, type_), 1, position)
+            queued.append(position)
+            queued.sort()
+        elif queued:
+            position = queued.pop(priority % len(queued))  # A cancellation can remove a task from the middle.
+            txn.delete(Table.READY, keys.READY_PAIR.pack(queue, type_) + position)
             ready.remove((queue, type_), 1)
-        have = {t: places[0] for (q, t), places in there.items() if q == queue and places}
-        assert [rank for rank, _ in ready.find_candidates([queue], asked)] == ([0] if have.keys() & asked else [])
-        if have:
-            assert list(ready.heads_in_order(txn, queue, asked)) == sorted((have[t], t) for t in have.keys() & asked)
-            only = have.keys() & asked
-            assert ready.find_only_type(queue, asked) == (next(iter(only)) if len(only) == 1 else None)
-    assert ready.counts_by_lane == {pair: len(places) for pair, places in there.items() if places}
+        expected_heads = {
+            t: positions[0] for (q, t), positions in positions_by_pair.items() if q == queue and positions
+        }
+        assert [rank for rank, _ in ready.find_candidates([queue], query)] == (
+            [0] if expected_heads.keys() & query else []
+        )
+        if expected_heads:
+            assert list(ready.heads_in_order(txn, queue, query)) == sorted(
+                (expected_heads[t], t) for t in expected_heads.keys() & query
+            )
+            only = expected_heads.keys() & query
+            assert ready.find_only_type(queue, query) == (next(iter(only)) if len(only) == 1 else None)
+    assert ready.counts_by_lane == {pair: len(positions) for pair, positions in positions_by_pair.items() if positions}
 
 
 def test_removing_too_many_tasks_stops_the_node() -> None:

@@ -1,4 +1,4 @@
-"""REPORT: the fence decides; the bulk path leaves what the general path leaves."""
+"""REPORT: fencing tokens decide which outcomes apply, and the bulk and general paths produce the same state."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ fields = st.sampled_from(
 @settings(max_examples=50)
 @given(st.lists(fields, min_size=1, max_size=8), st.lists(st.integers(-2, 9), min_size=1, max_size=10))
 def test_bulk_and_general_paths_agree(tasks: list[dict[str, Any]], named: list[int]) -> None:
-    """Also with foreign ids, wrong fences and the same item twice."""
+    """The reports include unknown IDs, wrong fencing tokens and duplicate items."""
     bulk, general = Driver(), Driver()
-    answers = []
+    responses = []
     for d in (bulk, general):
         d.open_session()
         for n, extra in enumerate(tasks):
@@ -43,8 +43,8 @@ def test_bulk_and_general_paths_agree(tasks: list[dict[str, Any]], named: list[i
         with pytest.MonkeyPatch.context() as patch:
             if d is general:
                 patch.setattr(report_module, "RECORD_VERSION", -1)
-            answers.append(d.apply(c.Report(SESSION, items, 5)))
-    assert answers[0] == answers[1]
+            responses.append(d.apply(c.Report(SESSION, items, 5)))
+    assert responses[0] == responses[1]
     assert bulk.digest() == general.digest()
 
 
@@ -79,17 +79,17 @@ def test_past_attempt_is_identified_by_fence(outcome: Outcome, body: Any) -> Non
     id, fence = d.claim()[0]
     assert d.report(id, fence, outcome, body) == ReportOutcome.APPLIED
     d.advance(c.Timer.DUE)
-    again = d.claim()
+    second_grants = d.claim()
     assert d.report(id, fence, outcome, body) == ReportOutcome.ALREADY
     assert d.complete(id, fence) == [STALE, 3]
-    assert d.complete(*again[0]) == ReportOutcome.APPLIED
+    assert d.complete(*second_grants[0]) == ReportOutcome.APPLIED
 
 
 E = ["E", "m", "t"]
 
 
 @pytest.mark.parametrize(
-    ("outcome", "said", "others"),
+    ("outcome", "body", "others"),
     [
         (
             Outcome.FAIL,
@@ -101,23 +101,23 @@ E = ["E", "m", "t"]
         (Outcome.SNOOZE, 5_000, [4_999, 0]),
     ],
 )
-def test_different_outcome_of_same_kind_is_stale(outcome: Outcome, said: Any, others: list[Any]) -> None:
+def test_different_outcome_of_same_kind_is_stale(outcome: Outcome, body: Any, others: list[Any]) -> None:
     d = Driver()
     d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
-    assert d.report(id, fence, outcome, said) == ReportOutcome.APPLIED
+    assert d.report(id, fence, outcome, body) == ReportOutcome.APPLIED
     before = d.digest()
     for other in others:
-        answer = d.report(id, fence, outcome, other)
-        assert isinstance(answer, list), other
-        assert answer[0] == STALE
-        assert d.report(id, fence, outcome, said) == ReportOutcome.ALREADY
+        response = d.report(id, fence, outcome, other)
+        assert isinstance(response, list), other
+        assert response[0] == STALE
+        assert d.report(id, fence, outcome, body) == ReportOutcome.ALREADY
     assert d.digest() == before
 
 
 def test_unverifiable_repeat_counts_as_identical() -> None:
-    """A late repeat is not refused for what came after it."""
+    """Later changes to the task must not cause a delayed duplicate report to be rejected."""
     d = Driver()
     d.open_session()
     d.submit(1, 2, 3, result_ttl_ms=5)
@@ -137,7 +137,7 @@ def test_unverifiable_repeat_counts_as_identical() -> None:
 def test_repeat_lookup_does_not_affect_rest_of_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The first release did not look: its nodes must come to the same state."""
+    """Release 0.1.0 did not perform this lookup, and its nodes must reach the same state."""
     d = Driver()
     d.open_session()
     d.make_dead(2)
@@ -170,10 +170,10 @@ def test_stale_outcomes_are_counted_without_evicting_history() -> None:
     for _ in range(100):
         applied = d.apply(c.Report(SESSION, [[id, fence, 0, ["t", b""]]], 1))
         assert [kind for kind, *_ in applied.events] == [EventKind.STALE_REFUSED]
-    shown = d.view(1)
-    assert shown["stale"] == 100
-    assert [(row["outcome"], row["times"]) for row in shown["history"]] == [("crashed", 1), ("stale", 100)]
-    assert shown["history"][1]["worker"] == "worker"
+    view = d.view(1)
+    assert view["stale"] == 100
+    assert [(row["outcome"], row["times"]) for row in view["history"]] == [("crashed", 1), ("stale", 100)]
+    assert view["history"][1]["worker"] == "worker"
 
 
 def test_rejected_outcomes_do_not_evict_attempts() -> None:
@@ -185,10 +185,10 @@ def test_rejected_outcomes_do_not_evict_attempts() -> None:
     for n in range(3 * limits.HISTORY_ROWS_MAX):
         d.complete(id, fence)
         d.complete(id, n if n != fence else 0)
-    shown = d.view(1)
-    assert [row["outcome"] for row in shown["history"]] == ["failed"] + ["stale"] * STALE_ROWS_MAX
-    assert shown["history"][1]["times"] == 3 * limits.HISTORY_ROWS_MAX
-    assert (shown["stale"], shown["history_dropped"]) == (6 * limits.HISTORY_ROWS_MAX, 0)
+    view = d.view(1)
+    assert [row["outcome"] for row in view["history"]] == ["failed"] + ["stale"] * STALE_ROWS_MAX
+    assert view["history"][1]["times"] == 3 * limits.HISTORY_ROWS_MAX
+    assert (view["stale"], view["history_dropped"]) == (6 * limits.HISTORY_ROWS_MAX, 0)
 
 
 def test_acknowledged_cancel_is_not_a_release() -> None:

@@ -1,4 +1,4 @@
-"""Waits between attempts: exact, capped, and spread by the draw in the command alone."""
+"""Retry backoff is exact and capped, and its jitter depends only on the random bits in the command."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tq.statemachine.attempts.retries import backoff_ms, jittered_ms, mix_bits
 
 
 def test_default_backoff_doubles_from_5_s_to_an_hour() -> None:
-    waits = [backoff_ms(Retry(), attempt) for attempt in range(1, 13)]
-    assert waits == [5_000 * 2**n for n in range(10)] + [3_600_000] * 2
+    backoffs = [backoff_ms(Retry(), attempt) for attempt in range(1, 13)]
+    assert backoffs == [5_000 * 2**n for n in range(10)] + [3_600_000] * 2
 
 
 def test_a_fractional_factor_is_exact() -> None:
@@ -41,21 +41,21 @@ def test_backoff_increases_up_to_the_cap(base: int, factor: int, cap: int, attem
 @given(
     st.integers(0, limits.DURATION_MS_MAX), st.integers(0, 1_000), st.integers(0, (1 << 32) - 1), st.integers(0, 999)
 )
-def test_jitter_stays_in_its_bounds(wait: int, jitter: int, draw: int, place: int) -> None:
+def test_jitter_stays_in_its_bounds(wait: int, jitter: int, draw: int, position: int) -> None:
     spread = wait * jitter // 1000
-    assert wait - spread <= jittered_ms(wait, jitter, draw, place) <= wait + spread
+    assert wait - spread <= jittered_ms(wait, jitter, draw, position) <= wait + spread
 
 
 def test_jitter_spreads_a_failed_batch() -> None:
-    waits = [jittered_ms(5_000, 200, 12_345, place) for place in range(1_000)]
-    assert len(set(waits)) > 700
-    assert min(waits) < 4_100
-    assert max(waits) > 5_900
-    assert 4_900 < sum(waits) / len(waits) < 5_100
+    backoffs = [jittered_ms(5_000, 200, 12_345, position) for position in range(1_000)]
+    assert len(set(backoffs)) > 700
+    assert min(backoffs) < 4_100
+    assert max(backoffs) > 5_900
+    assert 4_900 < sum(backoffs) / len(backoffs) < 5_100
 
 
 def test_jitter_hash_values_are_stable() -> None:
-    """They stand in stored states of all nodes: another function would make old and new nodes differ."""
+    """The values end up in the stored state, so a different hash function would make old and new nodes diverge."""
     assert [mix_bits(0, 0), mix_bits(1, 0), mix_bits(0, 1)] == [
         16294208416658607535,
         10451216379200822465,

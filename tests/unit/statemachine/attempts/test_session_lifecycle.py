@@ -1,4 +1,4 @@
-"""Sessions, leases, cancels and timers: who may hold a task, and until when."""
+"""Sessions, leases, cancellations and timers, which decide which worker holds a task and for how long."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tq.statemachine.settings import Settings
 from tq.store.tables import Table
 
 
-def kinds(events: list[Any]) -> list[str]:
+def event_kinds(events: list[Any]) -> list[str]:
     return [EventKind(kind).name for kind, *_ in events]
 
 
-def past(d: Driver, n: int) -> list[str]:
+def attempt_outcomes(d: Driver, n: int) -> list[str]:
     return [row["outcome"] for row in d.view(n)["history"]]
 
 
@@ -61,7 +61,7 @@ def test_closing_session_releases_tasks_without_penalty() -> None:
     d.submit(3, 1)
     grants = d.claim(2)
     applied = d.apply(c.SessionClose(SESSION))
-    assert kinds(applied.events) == ["RELEASED", "READY"] * 2
+    assert event_kinds(applied.events) == ["RELEASED", "READY"] * 2
     assert applied.released == sorted(grants)
     assert applied.sessions_ended == [SESSION]
     assert [(d.state(n), d.view(n)["attempt"], d.view(n)["crashes"]) for n in (1, 3)] == [("pending", 0, 0)] * 2
@@ -75,8 +75,8 @@ def test_expired_session_counts_crashes_and_can_reopen() -> None:
     d.open_session()
     d.submit(1)
     d.claim()
-    assert kinds(d.apply(c.SessionsEnd([SESSION, b"x" * 16])).events) == ["CRASHED", "READY"]
-    assert (d.view(1)["attempt"], d.view(1)["crashes"], past(d, 1)) == (0, 1, ["crashed"])
+    assert event_kinds(d.apply(c.SessionsEnd([SESSION, b"x" * 16])).events) == ["CRASHED", "READY"]
+    assert (d.view(1)["attempt"], d.view(1)["crashes"], attempt_outcomes(d, 1)) == (0, 1, ["crashed"])
     d.open_session()
     assert d.execute(c.Claim(SESSION, 0, [], 1))[0][1:3] == [1, 1]
 
@@ -133,7 +133,7 @@ def test_cancelling_task_final_states(end: Any, state: str, outcome: str) -> Non
     assert d.execute(c.Cancel([id_of(1)], 100)) == [[3, None]]
     assert d.view(1)["cancelling"]
     end(d, grant)
-    assert (d.state(1), past(d, 1), d.view(1)["cancelling"]) == (state, [outcome], False)
+    assert (d.state(1), attempt_outcomes(d, 1), d.view(1)["cancelling"]) == (state, [outcome], False)
     assert d.txn.count(Table.TIMERS) == d.txn.count(Table.HELD) == 0
     assert d.view(1)["fence"] == grant[1]
 

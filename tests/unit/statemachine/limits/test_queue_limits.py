@@ -1,4 +1,4 @@
-"""Limits of queues: whom the leader wakes, when, and what is said of a task that is held up."""
+"""Queue limits: when the leader wakes waiting claims, and how a blocked task is explained."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tq.statemachine.limits.queue_limits import QueueLimits
 from tq.statemachine.views import queries
 
 
-def opened(**settings: Any) -> Driver:
+def driver_with_session(**settings: Any) -> Driver:
     d = Driver()
     d.open_session()
     limit(d, **settings)
@@ -21,7 +21,7 @@ def opened(**settings: Any) -> Driver:
 
 
 def limit(d: Driver, **settings: Any) -> dict[tuple[int, int], int]:
-    """What can be claimed since then."""
+    """Change the queue's limits, and return how many tasks became claimable, by queue and lane."""
     applied = d.apply(c.QueueSet(d.new_operation_id(), "default", "ana", [list(pair) for pair in settings.items()]))
     assert isinstance(applied.responses[0], dict)
     return applied.ready
@@ -32,7 +32,7 @@ def blocking_limit(d: Driver, n: int) -> Any:
 
 
 def test_waiters_are_woken_only_for_claimable_tasks() -> None:
-    d = opened(concurrency=2)
+    d = driver_with_session(concurrency=2)
     spec = [c.Submit([])]
     assert d.apply(*spec).ready == {}
     d.submit(1, 2, 3, 4)
@@ -47,7 +47,7 @@ def test_waiters_are_woken_only_for_claimable_tasks() -> None:
 
 
 def test_blocked_claim_writes_nothing() -> None:
-    d = opened(rate="10/s")
+    d = driver_with_session(rate="10/s")
     d.submit(1, 2)
     assert len(d.claim(2)) == 1
     due = queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings)
@@ -80,14 +80,14 @@ def test_queue_without_rate_leaves_no_rows() -> None:
 
 
 def test_limited_queue_is_not_prefetched() -> None:
-    d = opened(concurrency=5)
+    d = driver_with_session(concurrency=5)
     d.submit(1, 2, 3)
     ahead = [len(d.execute(c.ClaimAhead(SESSION, seq, [], 3, slots))) for seq, slots in ((100, 1), (101, 0), (102, 2))]
     assert ahead == [1, 0, 2]
 
 
 def test_queue_rate_change_applies_immediately() -> None:
-    d = opened(rate="1/h")
+    d = driver_with_session(rate="1/h")
     d.submit(1, 2)
     assert len(d.claim(2)) == 1
     assert limit(d, rate="10/s") == {}
@@ -98,16 +98,16 @@ def test_queue_rate_change_applies_immediately() -> None:
 
 
 def test_entry_checks_only_limits_of_changed_queues(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There may be one for each customer."""
+    """A cluster may have a limited queue for each customer."""
     d = Driver()
     for n in range(5):
         d.submit(n, queue=f"q{n}")
         d.execute(c.QueueSet(d.new_operation_id(), f"q{n}", "ana", [["concurrency", 1], ["rate", "1/s"]]))
-    looked = []
+    lookups = []
     free = QueueLimits.capacity
     monkeypatch.setattr(
-        QueueLimits, "capacity", lambda self, queue, now_ms: looked.append(queue) or free(self, queue, now_ms)
+        QueueLimits, "capacity", lambda self, queue, now_ms: lookups.append(queue) or free(self, queue, now_ms)
     )
     d.submit(10, queue="q3")
     d.submit(11, queue="free")
-    assert set(looked) == {d.machine.queue_number("q3"), d.machine.queue_number("free")}
+    assert set(lookups) == {d.machine.queue_number("q3"), d.machine.queue_number("free")}

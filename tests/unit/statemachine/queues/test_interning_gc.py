@@ -1,5 +1,4 @@
-"""Names come and go, and there is always room for new ones. The rules themselves
-are told by scripts/names_forget.txt."""
+"""Garbage collection of unused queue and type names. The simulation script names_forget.txt covers the rules."""
 
 from __future__ import annotations
 
@@ -21,35 +20,35 @@ def sweep(d: Driver, limit: int = 500) -> None:
         pass
 
 
-def come_and_go(d: Driver, *ns: int) -> Any:
-    """A task each, of a queue and a type that no other one has."""
+def use_new_names(d: Driver, *ns: int) -> Any:
+    """Create short-lived tasks that each have a unique queue and type."""
     ids = [id_of(n) for n in ns]
-    answer = d.execute(
+    response = d.execute(
         c.Submit([encode(Spec(id, f"type-{n}", b"", f"queue-{n}")) for n, id in zip(ns, ids, strict=True)])
     )
     d.execute(c.Cancel(ids, 0))
     d.execute(c.Purge(d.new_operation_id(), ids))
-    return answer
+    return response
 
 
 def test_collecting_names_frees_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 5)
     d = Driver()
-    assert come_and_go(d, *range(5)) == [0] * 5
-    for submit in (lambda: come_and_go(d, 5), lambda: come_and_go(d, 6, 7)):  # alone, and as a batch
+    assert use_new_names(d, *range(5)) == [0] * 5
+    for submit in (lambda: use_new_names(d, 5), lambda: use_new_names(d, 6, 7)):  # alone, and as a batch
         assert all(item[0] == SubmitOutcome.INVALID for item in submit())
     assert d.machine.name_counts == {"queues": 5, "types": 5}
     for n in range(5, 50, 4):
         sweep(d)
         assert d.machine.name_counts == {"queues": 1, "types": 1}
-        assert come_and_go(d, *range(n, n + 4)) == [0] * 4
+        assert use_new_names(d, *range(n, n + 4)) == [0] * 4
         d.restart()
 
 
 def test_recreated_type_is_claimable_by_existing_sessions() -> None:
     d = Driver()
     d.open_session(types=("type-1", "echo"), queues=("queue-1", "default"))
-    come_and_go(d, 1, 2)
+    use_new_names(d, 1, 2)
     assert d.claim() == []
     sweep(d)
     d.submit(3, type="type-1", queue="queue-1")
@@ -58,7 +57,7 @@ def test_recreated_type_is_claimable_by_existing_sessions() -> None:
 
 def test_events_keep_name_of_collected_queue() -> None:
     d = Driver()
-    come_and_go(d, 1, 2)
+    use_new_names(d, 1, 2)
     queue, type_ = d.machine.queue_number("queue-1"), d.machine.lane_number("type-1")
     assert queue is not None
     assert type_ is not None
@@ -75,7 +74,7 @@ def test_restart_during_sweep_changes_nothing(at: int) -> None:
         d = Driver()
         d.open_session(types=("type-1", "type-8", "echo"), queues=("queue-1", "queue-8"))
         d.submit(20, queue="queue-8", type="type-8")
-        come_and_go(d, *range(10))
+        use_new_names(d, *range(10))
         for step in range(1, 30):
             if step == at and is_restarted:
                 d.restart()

@@ -1,4 +1,4 @@
-"""Settings of a queue: what may be said, how it is kept, and what the hot paths see of it."""
+"""Queue settings: validation, storage, and the index that the hot paths read."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def change(*changes: list[Any], before: QueueSettings = DEFAULT, by: str = "ana"
 def test_all_settings_can_be_set_together() -> None:
     settings = change(*ALL)
     assert settings == QueueSettings(Pause("ana", 9, "why"), 5, 1, 2, 0, Retry(3, 1, 2_000, 5, 0), 0, 7)
-    shown = settings.to_view()
-    assert shown["paused"] == {"by": "ana", "since_ms": 9, "reason": "why"}
-    assert {name: shown[name] for name, _ in ALL[2:]} == dict(ALL[2:])
-    assert set(shown) == {name for name, _ in ALL} - {"reason"}
+    view = settings.to_view()
+    assert view["paused"] == {"by": "ana", "since_ms": 9, "reason": "why"}
+    assert {name: view[name] for name, _ in ALL[2:]} == dict(ALL[2:])
+    assert set(view) == {name for name, _ in ALL} - {"reason"}
 
 
 @pytest.mark.parametrize("name", [name for name, _ in ALL if name != "reason"])
@@ -123,13 +123,15 @@ def test_settings_survive_restart(steps: list[tuple[int, QueueSettings]]) -> Non
     d = Driver()
     digest = d.digest()
     rules = QueueSettingsIndex(d.txn)
-    for number, each in steps:
-        rules.put(d.txn, number, each)
-        assert rules.get(number) == q.read(d.txn, number) == each
-    again = QueueSettingsIndex(d.txn)
-    assert again.take_changed_queues() == {number for number, each in dict(steps).items() if each != DEFAULT}
+    for number, step_settings in steps:
+        rules.put(d.txn, number, step_settings)
+        assert rules.get(number) == q.read(d.txn, number) == step_settings
+    reloaded = QueueSettingsIndex(d.txn)
+    assert reloaded.take_changed_queues() == {
+        number for number, step_settings in dict(steps).items() if step_settings != DEFAULT
+    }
     assert rules.take_changed_queues() == {number for number, _ in steps}
-    assert vars(again) == vars(rules)
+    assert vars(reloaded) == vars(rules)
     for number in range(4):
         rules.put(d.txn, number, DEFAULT)
     rules.take_changed_queues()

@@ -1,5 +1,7 @@
-"""QUEUE_SET as a command, and what the other commands make of it. The rules are told
-by tests/simulation/statemachine/scripts/queue_*.txt."""
+"""The QUEUE_SET command and its effect on other commands.
+
+The scripts tests/simulation/statemachine/scripts/queue_*.txt cover the rules.
+"""
 
 from __future__ import annotations
 
@@ -45,9 +47,9 @@ def test_empty_queue_can_be_configured_and_reset() -> None:
     assert set_queue(d, max_length=None)["max_length"] is None
     assert d.machine.queue_number("mail") is None, "nothing was said: not even the name is kept"
     assert set_queue(d, max_length=5)["max_length"] == 5
-    shown = row(d)
-    assert shown is not None
-    assert (shown["settings"]["max_length"], shown["pending"]) == (5, {"low": 0, "normal": 0, "high": 0})
+    view = row(d)
+    assert view is not None
+    assert (view["settings"]["max_length"], view["pending"]) == (5, {"low": 0, "normal": 0, "high": 0})
     set_queue(d, max_length=None)
     assert row(d) is None
 
@@ -68,9 +70,9 @@ def test_a_queue_is_listed_while_it_has_tasks_or_settings() -> None:
 def test_settings_operation_is_idempotent() -> None:
     d = Driver()
     first = command(d, max_length=5)
-    answer = d.execute(first)
+    response = d.execute(first)
     set_queue(d, max_length=6)
-    assert d.execute(first) == answer
+    assert d.execute(first) == response
     assert row(d)["settings"]["max_length"] == 6  # type: ignore[index]
     assert isinstance(d.execute(c.Retry(first.operation, [])), Conflict)
     d.now_ms += d.machine.settings.tombstone_keep_ms
@@ -95,9 +97,9 @@ def test_rejected_settings_change_nothing(changes: dict[str, Any], error: type[E
 )
 def test_queue_names_are_validated(queue: str, by: str) -> None:
     d = Driver()
-    answer = d.execute(command(d, queue, by, max_length=5))
-    assert isinstance(answer, InvalidRequest)
-    assert answer.detail["field"] in ("queue", "by")
+    response = d.execute(command(d, queue, by, max_length=5))
+    assert isinstance(response, InvalidRequest)
+    assert response.detail["field"] in ("queue", "by")
 
 
 def test_queue_name_count_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,13 +112,13 @@ def test_queue_name_count_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_settings_events_name_the_actor() -> None:
     d = Driver()
-    told = d.apply(
+    applied = d.apply(
         command(d, paused=True, reason="deploy", max_length=5),
         command(d, max_length=5),
         command(d, by="ben", paused=False),
     ).events
     queue = d.machine.queue_number("mail")
-    assert list(told) == [
+    assert list(applied) == [
         (EventKind.QUEUE_PAUSED, NO_TASK, queue, NO_TYPE, 0, ["ana", "deploy"]),
         (EventKind.QUEUE_SET, NO_TASK, queue, NO_TYPE, 0, ["ana", {"max_length": 5}]),
         (EventKind.QUEUE_RESUMED, NO_TASK, queue, NO_TYPE, 0, ["ben"]),
@@ -147,8 +149,8 @@ def test_the_leader_is_told_of_what_can_be_claimed_and_nothing_else() -> None:
     assert len(d.claim(9)) == 7
 
 
-def test_what_is_told_at_a_resumption_has_the_same_order_on_every_node() -> None:
-    """One node has lived through it, another one has read it from its store."""
+def test_resuming_a_queue_wakes_claims_in_the_same_order_on_every_node() -> None:
+    """One node applied every entry, and the other loaded the state from its store."""
     old, new = Driver(), Driver()
     for d in (old, new):
         d.open_session(types=("x", "y", "z"), queues=("mail",))
@@ -159,9 +161,9 @@ def test_what_is_told_at_a_resumption_has_the_same_order_on_every_node() -> None
             d.submit(n, type=type_, queue="mail")
         set_queue(d, paused=True)
     new.restart()
-    answers = [d.apply(command(d, paused=False)) for d in (old, new)]
-    assert repr(answers[0]) == repr(answers[1])
-    assert len(answers[0].ready) == 3
+    responses = [d.apply(command(d, paused=False)) for d in (old, new)]
+    assert repr(responses[0]) == repr(responses[1])
+    assert len(responses[0].ready) == 3
 
 
 def test_claim_order_skips_paused_queue() -> None:
@@ -203,18 +205,18 @@ def test_batch_exceeding_length_uses_general_path() -> None:
     d = Driver()
     set_queue(d, max_length=5)
     specs = [encode(Spec(id_of(n), "echo", b"", ["default", "mail"][n % 2])) for n in range(12)]
-    answer = d.execute(c.Submit(specs[:10]))
-    assert answer == [0] * 10
-    answer = d.execute(c.Submit(specs))
-    assert [item if item == 0 else item[0] for item in answer] == [1] * 10 + [0, SubmitOutcome.QUEUE_FULL]
+    response = d.execute(c.Submit(specs[:10]))
+    assert response == [0] * 10
+    response = d.execute(c.Submit(specs))
+    assert [item if item == 0 else item[0] for item in response] == [1] * 10 + [0, SubmitOutcome.QUEUE_FULL]
 
 
 def test_rejected_atomic_batch_writes_nothing() -> None:
     d = Driver()
     set_queue(d, max_length=1)
     digest = d.digest()
-    answer = d.submit(1, 2, queue="mail", atomic=True)
-    assert [item[0] for item in answer] == [SubmitOutcome.NOT_DONE, SubmitOutcome.QUEUE_FULL]
+    response = d.submit(1, 2, queue="mail", atomic=True)
+    assert [item[0] for item in response] == [SubmitOutcome.NOT_DONE, SubmitOutcome.QUEUE_FULL]
     assert d.digest() == digest
     assert d.submit(1, queue="mail", atomic=True) == [0]
 
@@ -240,8 +242,8 @@ def test_explicit_builtin_value_overrides_queue_default() -> None:
     d = Driver()
     d.open_session(queues=("mail",))
     set_queue(d, retry=[1, 0, 1_000, 0, 0], result_ttl_ms=5)
-    said = [id_of(1), "echo", b"", "mail", 150, {7: list(Retry()), 12: limits.RESULT_TTL_MS_DEFAULT}]
-    assert d.execute(c.Submit([cbor2.dumps(said), encode(Spec(id_of(2), "echo", b"", "mail"))])) == [0, 0]
+    spec_fields = [id_of(1), "echo", b"", "mail", 150, {7: list(Retry()), 12: limits.RESULT_TTL_MS_DEFAULT}]
+    assert d.execute(c.Submit([cbor2.dumps(spec_fields), encode(Spec(id_of(2), "echo", b"", "mail"))])) == [0, 0]
     assert (d.view(1)["attempts_max"], d.view(2)["attempts_max"]) == (5, 1)
     for id, fence in d.claim(2):
         d.complete(id, fence)
@@ -262,7 +264,7 @@ def test_tombstone_hashes_submitted_spec() -> None:
 
 
 def test_queue_defaults_persist_across_states() -> None:
-    """The tail of its header has unique key, what was given, session and worker, in this order."""
+    """The task header ends with the unique key, the queue defaults, the session and the worker, in this order."""
     d = Driver()
     d.open_session(queues=("mail",))
     set_queue(d, timeout_ms=50, retry=[9, 7, 1_000, 7, 0])
@@ -284,18 +286,18 @@ def test_queue_defaults_persist_across_states() -> None:
 # ---- retention -----------------------------------------------------------------------------------------
 
 
-def ended(d: Driver, *ns: int, queue: str) -> None:
+def finish_tasks(d: Driver, *ns: int, queue: str) -> None:
     d.submit(*ns, queue=queue)
     d.execute(c.Cancel([id_of(n) for n in ns], 0))
 
 
 def test_queue_retention_does_not_block_global_retention() -> None:
-    """Tasks that are kept longer are walked over once, and then never again."""
+    """The scan passes tasks with a longer retention only once."""
     d = Driver()
     set_queue(d, finished_keep_ms=9 * DAY_MS)
-    ended(d, *range(10), queue="mail")
+    finish_tasks(d, *range(10), queue="mail")
     d.now_ms += 1
-    ended(d, 10, queue="default")
+    finish_tasks(d, 10, queue="default")
     d.now_ms += DAY_MS
     assert queries.next_due_ms(d.txn, Timer.RETENTION, d.settings) <= d.now_ms  # type: ignore[operator]
     assert d.advance(Timer.RETENTION, limit=6) == 6
@@ -314,24 +316,24 @@ def test_queue_retention_does_not_block_global_retention() -> None:
 def test_queue_retention_is_exempt_from_count_limit() -> None:
     d = Driver(Settings(finished_keep_tasks=2))
     set_queue(d, finished_keep_ms=9 * DAY_MS)
-    ended(d, *range(5), queue="mail")
-    ended(d, 5, 6, queue="default")
+    finish_tasks(d, *range(5), queue="mail")
+    finish_tasks(d, 5, 6, queue="default")
     d.now_ms += 1
     assert d.advance(Timer.RETENTION) == 0
-    ended(d, 7, queue="default")
+    finish_tasks(d, 7, queue="default")
     d.now_ms += 1
     d.advance(Timer.RETENTION)
     assert d.txn.count(Table.TASKS) == 7
 
 
 def test_retention_does_not_skip_within_current_millisecond() -> None:
-    """A task that ends then may have a lower id, and would stand before the place that was passed."""
+    """A task that finishes later in that millisecond may have a lower ID, which would sort before the scan position."""
     d = Driver(Settings(finished_keep_tasks=0))
     set_queue(d, finished_keep_ms=DAY_MS)
-    ended(d, 5, queue="mail")
-    ended(d, 6, queue="default")
+    finish_tasks(d, 5, queue="mail")
+    finish_tasks(d, 6, queue="default")
     assert d.advance(Timer.RETENTION) == 0
-    ended(d, 1, queue="default")
+    finish_tasks(d, 1, queue="default")
     d.now_ms += 1
     assert d.advance(Timer.RETENTION) == 3
     assert [id for id, _ in d.txn.scan(Table.TASKS, b"\x00", None, 9)] == [id_of(5)]
@@ -340,7 +342,7 @@ def test_retention_does_not_skip_within_current_millisecond() -> None:
 # ---- explained -----------------------------------------------------------------------------------------
 
 
-def why(d: Driver, n: int) -> tuple[str, dict[str, Any]]:
+def explain(d: Driver, n: int) -> tuple[str, dict[str, Any]]:
     return queries.explain(d.txn, id_of(n), d.now_ms, {("mail", "echo")})
 
 
@@ -351,22 +353,22 @@ def test_explain_reports_pause() -> None:
     d.submit(1, queue="mail")
     d.submit(2, queue="mail", delay_ms=300_000)
     d.now_ms += 150_000
-    sentence, facts = why(d, 1)
+    sentence, facts = explain(d, 1)
     pause = sentence.removeprefix("pending: ")
     assert all(part in pause for part in ("'mail'", "paused by ana", "2 min 30 s", "deploy of v2"))
     assert facts["paused"] == {"by": "ana", "since_ms": d.now_ms - 150_000, "reason": "deploy of v2"}
     assert (facts["ahead"], facts["has_worker"]) == (0, True)
-    sentence, _ = why(d, 2)
+    sentence, _ = explain(d, 2)
     assert sentence.endswith(f"due in 2 min 30 s; {pause}")
     set_queue(d, paused=False)
-    assert "paused" not in why(d, 1)[0]
+    assert "paused" not in explain(d, 1)[0]
 
 
 def test_explain_reports_full_queue() -> None:
     d = Driver()
     set_queue(d, max_length=2)
     d.submit(1, 2, queue="mail")
-    sentence, facts = why(d, 1)
+    sentence, facts = explain(d, 1)
     assert "'mail' is full" in sentence
     assert (facts["queue_length"], facts["queue_max_length"]) == (2, 2)
 

@@ -1,3 +1,5 @@
+"""Schedules that an app declares through its workers' sessions."""
+
 from __future__ import annotations
 
 import pytest
@@ -10,7 +12,7 @@ from tq.statemachine.schedules.schedule_spec import NO_ID
 
 
 def test_ending_one_of_many_sessions_reads_no_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They may all end at once, and have the same ones."""
+    """Many sessions that declare the same schedules may end together."""
     driver = Driver()
     plan = {"expression": "@daily", "task": encode(Spec(NO_ID, "echo", b""))}
     for n in (1, 2, 3):

@@ -1,4 +1,4 @@
-"""Jobs that know of themselves (JOB_BEGIN): cancels, times, stops, what is kept of them, and what a dry run counts."""
+"""Bulk operations started by JOB_BEGIN: cancellation, timestamps, stopping, retention and dry runs."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ from tq.store.tables import Table
 ALL: list[object] = [None] * 5
 
 
-def begin(d: Driver, verb: int, fields: dict[str, Any] | None = None, **more: Any) -> bytes:
+def begin_job(d: Driver, verb: int, fields: dict[str, Any] | None = None, **more: Any) -> bytes:
+    """Start a bulk operation, and return its ID."""
     operation = d.new_operation_id()
-    found = d.execute(c.JobBegin(operation, verb, Filter.from_map(fields or {}).to_command(), by="ana", **more))
-    assert found["end"] is None
+    result = d.execute(c.JobBegin(operation, verb, Filter.from_map(fields or {}).to_command(), by="ana", **more))
+    assert result["end"] is None
     return operation
 
 
-def work(d: Driver, operation: bytes, limit: int = 500) -> dict[str, Any]:
+def run_job(d: Driver, operation: bytes, limit: int = 500) -> dict[str, Any]:
+    """Run a bulk operation until it finishes."""
     for _ in range(100):
         status: dict[str, Any] = d.execute(c.JobStep(operation, limit))
         if status["end"]:
@@ -42,7 +44,7 @@ def test_cancel_job_ends_queued_and_signals_running_tasks() -> None:
     d.submit(1, 2, 3, 4, 5)
     ((running, _),) = d.claim()
     d.submit(6, queue="other")
-    status = work(d, begin(d, JOB_CANCEL, {"queue": "default"}, delay_ms=5_000), 2)
+    status = run_job(d, begin_job(d, JOB_CANCEL, {"queue": "default"}, delay_ms=5_000), 2)
     assert (status["matched"], status["done"], status["asked"], status["end"]) == (5, 5, 1, "finished")
     assert [d.state(n) for n in range(1, 7)] == ["running", *["cancelled"] * 4, "pending"]
     assert running == id_of(1)
@@ -53,10 +55,10 @@ def test_cancel_job_ends_queued_and_signals_running_tasks() -> None:
 def test_cancel_job_ignores_later_tasks_regardless_of_id() -> None:
     d = Driver()
     d.submit(5)
-    operation = begin(d, JOB_CANCEL)
+    operation = begin_job(d, JOB_CANCEL)
     d.now_ms += 1
     d.submit(4, 6)
-    assert work(d, operation)["done"] == 1
+    assert run_job(d, operation)["done"] == 1
     assert [d.state(n) for n in (4, 5, 6)] == ["pending", "cancelled", "pending"]
 
 
@@ -71,36 +73,36 @@ def test_job_accepts_earlier_cutoff() -> None:
     d.execute(c.Retry(d.new_operation_id(), [id_of(4)]))
     d.fail(*dict(d.claim(2)).popitem(), permanent=True)
     d.submit(3)
-    assert work(d, begin(d, JOB_CANCEL, as_of_ms=seen_ms))["done"] == 1
-    assert work(d, begin(d, JOB_PURGE, as_of_ms=seen_ms))["done"] == 1
+    assert run_job(d, begin_job(d, JOB_CANCEL, as_of_ms=seen_ms))["done"] == 1
+    assert run_job(d, begin_job(d, JOB_PURGE, as_of_ms=seen_ms))["done"] == 1
     assert [d.state(n) for n in (1, 3, 4)] == ["cancelled", "pending", "dead"]
 
 
 def test_future_cutoff_is_clamped_to_now() -> None:
     d = Driver()
-    operation = begin(d, JOB_CANCEL, as_of_ms=d.now_ms + 1_000)
+    operation = begin_job(d, JOB_CANCEL, as_of_ms=d.now_ms + 1_000)
     d.now_ms += 500
     d.submit(1)
-    assert work(d, operation)["done"] == 0
+    assert run_job(d, operation)["done"] == 0
 
 
 def test_cancel_job_scans_widely_and_survives_restart() -> None:
     d = Driver()
     d.submit(*range(100))
     d.execute(c.Cancel([id_of(n) for n in range(20, 100)], 0))
-    operation = begin(d, JOB_CANCEL)
+    operation = begin_job(d, JOB_CANCEL)
     first = d.execute(c.JobStep(operation, 10))
     assert (first["looked"], first["done"], first["end"]) == (80, 0, None)
     d.restart()
     second = d.execute(c.JobStep(operation, 10))
     assert (second["looked"], second["done"], second["end"]) == (90, 10, None)
-    assert work(d, operation, 10)["done"] == 20
+    assert run_job(d, operation, 10)["done"] == 20
 
 
 def test_limited_cancel_job_takes_newest_tasks() -> None:
     d = Driver()
     d.submit(1, 2, 3)
-    status = work(d, begin(d, JOB_CANCEL, limit=2))
+    status = run_job(d, begin_job(d, JOB_CANCEL, limit=2))
     assert (status["done"], status["end"]) == (2, "limit")
     assert [d.state(n) for n in (1, 2, 3)] == ["pending", "cancelled", "cancelled"]
 
@@ -109,16 +111,16 @@ def test_large_histories_and_specs_make_slices_smaller(monkeypatch: pytest.Monke
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 2_500)
     d = Driver()
     d.submit(*range(7), payload=bytes(1_000), tags=("eu",))
-    operation = begin(d, JOB_CANCEL, {"tag": "eu"})
+    operation = begin_job(d, JOB_CANCEL, {"tag": "eu"})
     assert d.execute(c.JobStep(operation, 500))["done"] == 3
-    assert work(d, operation)["done"] == 7
+    assert run_job(d, operation)["done"] == 7
 
 
 def test_stopping_job_keeps_its_work() -> None:
     d = Driver()
     d.open_session()
     d.make_dead(*range(5))
-    operation = begin(d, JOB_RETRY)
+    operation = begin_job(d, JOB_RETRY)
     d.execute(c.JobStep(operation, 2))
     status = d.execute(c.JobStop(operation, "ben"))
     assert (status["done"], status["end"], status["by"], status["stopped_by"]) == (2, "stopped", "ana", "ben")
@@ -139,9 +141,9 @@ def test_legacy_job_can_be_stopped() -> None:
 def test_repeated_operation_starts_no_job() -> None:
     d = Driver()
     d.submit(1)
-    operation = begin(d, JOB_CANCEL)
+    operation = begin_job(d, JOB_CANCEL)
     assert d.execute(c.JobBegin(operation, JOB_CANCEL, ALL))["by"] == "ana"
-    status = work(d, operation)
+    status = run_job(d, operation)
     d.submit(2)
     assert d.execute(c.JobBegin(operation, JOB_CANCEL, ALL)) == status
     assert isinstance(d.execute(c.Retry(operation, [id_of(1)])), Conflict)
@@ -150,29 +152,29 @@ def test_repeated_operation_starts_no_job() -> None:
 def test_job_rejects_inapplicable_states() -> None:
     d = Driver()
     for verb, state in ((JOB_CANCEL, "dead"), (JOB_RETRY, "completed"), (JOB_PURGE, "running")):
-        asked = c.JobBegin(d.new_operation_id(), verb, Filter.from_map({"state": state}).to_command())
-        assert isinstance(d.execute(asked), InvalidState)
+        command = c.JobBegin(d.new_operation_id(), verb, Filter.from_map({"state": state}).to_command())
+        assert isinstance(d.execute(command), InvalidState)
 
 
 def test_jobs_are_listed_until_deduplication_window_ends() -> None:
     d = Driver()
     d.submit(1)
-    over = [begin(d, JOB_CANCEL) for _ in range(3)]
-    for operation in over:
+    finished = [begin_job(d, JOB_CANCEL) for _ in range(3)]
+    for operation in finished:
         d.now_ms += 1
-        work(d, operation)
-    live = [begin(d, JOB_PURGE), begin(d, JOB_PURGE)]
+        run_job(d, operation)
+    unfinished = [begin_job(d, JOB_PURGE), begin_job(d, JOB_PURGE)]
     page, cursor = bulk_jobs.list_page(d.txn, 2, None)
     more, end = bulk_jobs.list_page(d.txn, 2, cursor)
-    found = [job["operation"] for job in page + more if isinstance(job, dict)]
-    assert (found, end) == ([*live[::-1], *over[::-1]], None)
-    assert bulk_jobs.find(d.txn, over[0])["done"] == 1  # type: ignore[call-overload]
+    result = [job["operation"] for job in page + more if isinstance(job, dict)]
+    assert (result, end) == ([*unfinished[::-1], *finished[::-1]], None)
+    assert bulk_jobs.find(d.txn, finished[0])["done"] == 1  # type: ignore[call-overload]
     d.now_ms += limits.TOMBSTONE_KEEP_MS_DEFAULT
     assert d.advance(Timer.OPERATION) == 3
     assert len(bulk_jobs.list_page(d.txn, 9, None)[0]) == 2
     assert d.txn.count(Table.KEYS) == 0
     with pytest.raises(NotFound):
-        bulk_jobs.find(d.txn, over[0])
+        bulk_jobs.find(d.txn, finished[0])
 
 
 def test_dry_run_matches_job_tasks_and_order() -> None:
@@ -185,13 +187,13 @@ def test_dry_run_matches_job_tasks_and_order() -> None:
     until_ms = d.now_ms
     d.now_ms += 1
     d.submit(7)
-    for verb, fields, wanted in (
+    for verb, fields, expected in (
         (JOB_CANCEL, {}, [3, 2, 1]),
         (JOB_CANCEL, {"queue": "never"}, []),
         (JOB_RETRY, {"state": "dead"}, [4, 5, 6]),
         (JOB_PURGE, {}, [4, 5, 6]),
     ):
         pages = dry_run(d.txn, verb, Filter.from_map(fields), until_ms)  # type: ignore[arg-type]
-        assert [task.id for page in pages for task in page] == [id_of(n) for n in wanted]
+        assert [task.id for page in pages for task in page] == [id_of(n) for n in expected]
     with pytest.raises(InvalidState):
         next(dry_run(d.txn, JOB_CANCEL, Filter.from_map({"state": "dead"}), until_ms))

@@ -1,3 +1,5 @@
+"""Debouncing, where a new task replaces the one with the same key that has not started."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -17,8 +19,8 @@ def submit(n: int, **fields: Any) -> c.Submit:
     return c.Submit([encode(Spec(id=id_of(n), type="echo", payload=b"", **fields))])
 
 
-class Counting:
-    """Of a transaction, how often it is read."""
+class CountingTxn:
+    """A transaction wrapper that counts reads."""
 
     def __init__(self, driver: Driver) -> None:
         self.txn = driver.txn
@@ -32,7 +34,7 @@ class Counting:
 def test_latest_replacement_is_found_directly() -> None:
     driver = Driver()
     driver.submit(*range(1, 101), debounce=("k", 1_000, 0))
-    txn = Counting(driver)
+    txn = CountingTxn(driver)
     assert debounce.find_replacement(txn, id_of(1)) == id_of(100)  # type: ignore[arg-type]
     assert txn.reads == 2
 
@@ -72,8 +74,8 @@ def test_replacement_is_retained_until_dependents_move() -> None:
     driver.submit(2, debounce=("k", 1_000, 0))
     driver.report(id, fence, Outcome.FOLLOW, [id_of(2), "="])
     cancel, purge = c.Cancel([id_of(3)], 0), c.Purge(driver.new_operation_id(), [id_of(3)])
-    answers: Any = driver.apply(submit(3, debounce=("k", 1_000, 0)), cancel, purge).responses
-    assert answers[2][0][1][0] == "INVALID_STATE"
+    responses: Any = driver.apply(submit(3, debounce=("k", 1_000, 0)), cancel, purge).responses
+    assert responses[2][0][1][0] == "INVALID_STATE"
     driver.complete(*driver.claim()[0])
     assert driver.execute(c.Purge(driver.new_operation_id(), [id_of(3)]))[0][1] is None
     driver.now_ms += 2 * limits.DAY_MS

@@ -1,4 +1,4 @@
-"""Retry, purge, jobs, retention and tombstones: what happens after the end."""
+"""Operations on finished tasks: retries, purges, bulk operations, retention and tombstones."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def test_retry_resets_attempts_and_keeps_history_and_fence() -> None:
     d.fail(id, fence, permanent=True)
     d.now_ms += 20_000
     assert d.execute(c.Retry(d.new_operation_id(), [id], 0)) == [[2, None]]
-    shown = d.view(1)
-    assert (shown["attempt"], shown["reason"], shown["ended_ms"], shown["fence"]) == (0, None, None, fence)
-    assert shown["deadline_ms"] == d.now_ms + 10_000
-    assert [row["outcome"] for row in shown["history"]] == ["failed"]
+    view = d.view(1)
+    assert (view["attempt"], view["reason"], view["ended_ms"], view["fence"]) == (0, None, None, fence)
+    assert view["deadline_ms"] == d.now_ms + 10_000
+    assert [row["outcome"] for row in view["history"]] == ["failed"]
     assert d.claim()[0][1] > fence
 
 
@@ -155,11 +155,11 @@ def test_retention_purges_oldest_by_age_and_count() -> None:
 
 
 def steps(d: Driver, operation: bytes, limit: int) -> list[list[Any]]:
-    found = []
-    while not found or not found[-1][4]:
-        found.append(d.execute(c.JobStep(operation, limit)))
-        assert len(found) < 100
-    return found
+    statuses = []
+    while not statuses or not statuses[-1][4]:
+        statuses.append(d.execute(c.JobStep(operation, limit)))
+        assert len(statuses) < 100
+    return statuses
 
 
 def test_job_runs_in_slices_across_restart() -> None:
@@ -213,7 +213,7 @@ def test_job_filter_selects_tasks() -> None:
     d.make_dead(5)
     d.submit(6)
     d.complete(*d.claim()[0])
-    for fields, wanted in (
+    for fields, expected in (
         ({"type": "x"}, [2]),
         ({"queue": "q"}, [3]),
         ({"tag": "t"}, [4]),
@@ -223,8 +223,8 @@ def test_job_filter_selects_tasks() -> None:
     ):
         operation = d.new_operation_id()
         d.execute(c.JobStart(operation, PURGE, Filter.from_map(fields).to_command()))
-        assert steps(d, operation, 3)[-1][2] == len(wanted), fields
-        for n in wanted:
+        assert steps(d, operation, 3)[-1][2] == len(expected), fields
+        for n in expected:
             with pytest.raises(NotFound):
                 d.view(n)
     assert d.txn.count(Table.TASKS) == 0
@@ -260,14 +260,14 @@ def test_invalid_jobs_are_rejected() -> None:
         d.execute(c.JobStart(d.new_operation_id(), PURGE, Filter.from_map({"state": "pending"}).to_command())),
         InvalidState,
     )
-    for wrong in (
+    for invalid in (
         [],
         [9, None, None, None, None],
         [None, 5, None, None, None],
         [None, None, None, None, -1],
         [True, *ALL[1:]],
     ):
-        assert isinstance(d.execute(c.JobStart(d.new_operation_id(), PURGE, wrong)), InvalidRequest), wrong
+        assert isinstance(d.execute(c.JobStart(d.new_operation_id(), PURGE, invalid)), InvalidRequest), invalid
     assert isinstance(d.execute(c.JobStep(d.new_operation_id(), 5)), NotFound)
     assert d.txn.count(Table.JOBS) == 0
 
@@ -302,7 +302,7 @@ def test_job_ignores_unclaimed_task_that_ends_later() -> None:
 
 
 def test_job_retries_each_task_once() -> None:
-    """In the very millisecond in which the job began, behind its cursor."""
+    """The tasks die again in the millisecond in which the job began, at positions after its cursor."""
     d = Driver()
     d.open_session()
     d.make_dead(1, 2)

@@ -1,4 +1,4 @@
-"""SUBMIT: the bulk path leaves what the general path leaves; what is refused leaves nothing."""
+"""SUBMIT: the bulk and general paths produce the same state, and a rejected submission writes nothing."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-class Looked(dict[str, int]):
-    """Where one may look things up, and no more."""
+class LookupOnly(dict[str, int]):
+    """A container that allows lookups but fails the test if it is iterated."""
 
     def __iter__(self) -> Any:
         pytest.fail("all of it was read")
@@ -64,10 +64,10 @@ def test_rejected_atomic_batch_writes_nothing() -> None:
     before = d.digest()
     specs = [encode(Spec(id_of(2), "new-type", b"", "new-queue")), encode(Spec(id_of(1), "echo", b"other"))]
     applied = d.apply(c.Submit(specs, True))
-    innocent, guilty = applied.responses[0]
-    assert innocent[:3] == [SubmitOutcome.NOT_DONE, None, None]
-    assert innocent[3][0] == "NOT_DONE"
-    assert guilty[:3] == [SubmitOutcome.CONFLICT, 2, id_of(1)]
+    valid_item, invalid_item = applied.responses[0]
+    assert valid_item[:3] == [SubmitOutcome.NOT_DONE, None, None]
+    assert valid_item[3][0] == "NOT_DONE"
+    assert invalid_item[:3] == [SubmitOutcome.CONFLICT, 2, id_of(1)]
     assert not applied.events
     assert d.digest() == before
     assert d.machine.queue_number("new-queue") is None
@@ -163,8 +163,8 @@ def test_an_id_and_a_key_that_name_different_tasks_are_a_conflict() -> None:
     assert d.submit(1, idempotency_key="l")[0][0] == SubmitOutcome.CONFLICT
 
 
-def test_an_id_and_a_key_that_name_different_tasks_conflict_although_the_content_is_the_same() -> None:
-    """Only possible where the key's task was made by other means than this id's; judged before the content is."""
+def test_id_and_key_of_different_tasks_conflict_despite_equal_content() -> None:
+    """The key's task must have been created independently of this ID. The conflict is checked before the content."""
     d = Driver()
     d.submit(1, idempotency_key="k")
     d.submit(2, idempotency_key="l")
@@ -194,20 +194,20 @@ def test_fast_path_updates_ready_index() -> None:
     d.open_session(types=("x", "y"))
     d.submit(1, type="x")
     d.submit(2, type="y")
-    assert len(d.claim()) == 1  # the front of the queue is known from here on
+    assert len(d.claim()) == 1  # This loads the queue head into the ready index.
     specs = [encode(Spec(id_of(n), "xyz"[n % 3], b"", priority=[100, 200][n % 2])) for n in range(10, 20)]
     d.execute(c.Submit(specs))
     types = set(range(3))
-    known = list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
+    heads = list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
     d.restart()
-    assert known == list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
+    assert heads == list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
 
 
 def test_submit_cost_is_independent_of_queue_count() -> None:
     driver = Driver()
     driver.submit(1, queue="known")
     names = driver.machine._queues
-    names.numbers = Looked(names.numbers)
+    names.numbers = LookupOnly(names.numbers)
     driver.submit(2, queue="known")
     driver.submit(3, queue="new")
     assert driver.state(3) == "pending"

@@ -1,4 +1,4 @@
-"""The table of transitions, line by line, and the header's bytes."""
+"""The table of state transitions, and the binary encoding of the task header."""
 
 from __future__ import annotations
 
@@ -69,11 +69,11 @@ def _state(word: str) -> State | None:
 
 
 def test_transitions_match_specification() -> None:
-    wanted = {}
+    expected = {}
     for line in CONTRACT.strip().splitlines():
         old, event, *new = line.split()
-        wanted[_state(old), Event[event.upper()]] = frozenset(map(_state, new))
-    assert wanted == TRANSITIONS
+        expected[_state(old), Event[event.upper()]] = frozenset(map(_state, new))
+    assert expected == TRANSITIONS
 
 
 def test_completed_task_can_only_be_purged() -> None:
@@ -92,11 +92,13 @@ def test_unlisted_transition_stops_the_node(old: State | None, event: Event) -> 
 
 
 def test_every_state_leads_to_purge() -> None:
-    reach = {state: {new for (old, _), many in TRANSITIONS.items() if old is state for new in many} for state in State}
+    successors = {
+        state: {new for (old, _), targets in TRANSITIONS.items() if old is state for new in targets} for state in State
+    }
     for state in State:
         seen, todo = set(), [state]
         while todo:
-            for new in reach.get(todo.pop(), set()) - seen:
+            for new in successors.get(todo.pop(), set()) - seen:
                 seen.add(new)
                 if new is not None:
                     todo.append(new)
@@ -154,8 +156,8 @@ def tasks(draw: st.DrawFn) -> Task:
 
 @given(tasks())
 def test_header_round_trips(task: Task) -> None:
-    again = unpack(task.id, task.pack())
-    assert {name: getattr(again, name) for name in Task.__slots__} == {
+    decoded = unpack(task.id, task.pack())
+    assert {name: getattr(decoded, name) for name in Task.__slots__} == {
         name: getattr(task, name) for name in Task.__slots__
     }
     assert t.state_of(task.pack()) is task.state

@@ -52,7 +52,7 @@ def test_large_payloads_shorten_a_page_of_members_that_omits_them():
 
 @pytest.fixture
 def dependent_tasks():
-    """30 tasks with 1,000 parents each. A task in another queue precedes each of them."""
+    """Create 30 tasks with 1,000 parents each. A task in another queue precedes each of them."""
     driver = Driver()
     driver.submit(*range(1_000))
     edges = tuple((id_of(n), ON_SUCCESS) for n in range(1_000))
@@ -83,7 +83,7 @@ def test_dependencies_add_up_over_the_pieces_of_a_restricted_list(dependent_task
 
 
 def large_tasks(verb, count, payload_bytes):
-    """Tasks on which a job with this verb acts. The payloads of the odd ones contain the needle."""
+    """Create tasks that the bulk operation ``verb`` applies to. The odd-numbered payloads contain ``NEEDLE``."""
     driver = Driver()
     for n in range(count):
         driver.execute(c.Submit([encode(Spec(id_of(n), "t", bytes(payload_bytes) + b"needle" * (n % 2)))], False))
@@ -113,6 +113,6 @@ def test_a_job_searches_large_payloads_in_short_slices(verb):
     driver = large_tasks(verb, 100, limits.MIB // 4)
     status = driver.execute(c.JobBegin(driver.new_operation_id(), verb, Filter.from_map(NEEDLE).to_command(), by="ana"))
     while (step := next_job_step(driver.txn)) is not None:
-        looked, status = status["looked"], driver.execute(step)
-        assert status["looked"] - looked <= 24
+        scanned, status = status["looked"], driver.execute(step)
+        assert status["looked"] - scanned <= 24
     assert (status["done"], status["looked"], status["end"]) == (50, 100, "finished")

@@ -1,5 +1,6 @@
-"""Filters: read from the wire and from commands, old ones too. What they match is
-in test_listing.py and test_bulk.py."""
+"""Decoding filters from requests and commands, including old ones. test_listing.py and test_bulk_jobs.py cover
+matching.
+"""
 
 from __future__ import annotations
 
@@ -60,17 +61,17 @@ def test_invalid_filter_names_the_field(fields: dict[str, Any]) -> None:
     ],
 )
 def test_filter_round_trips_in_oldest_format(fields: dict[str, Any], size: int) -> None:
-    wanted = Filter.from_map(fields)
-    command = wanted.to_command()
+    task_filter = Filter.from_map(fields)
+    command = task_filter.to_command()
     assert len(command) == size
-    assert Filter.from_command(cbor.loads(cbor.dumps(command))) == wanted
+    assert Filter.from_command(cbor.loads(cbor.dumps(command))) == task_filter
     assert c.JobStart(bytes(16), RETRY, command).format == (1 if size == 5 else 2)
 
 
 def test_payload_filter_needs_newer_format() -> None:
-    wanted = Filter.from_map({"payload": "ana", "queue": "q"})
-    command = wanted.to_command()
-    assert Filter.from_command(command) == wanted
+    task_filter = Filter.from_map({"payload": "ana", "queue": "q"})
+    command = task_filter.to_command()
+    assert Filter.from_command(command) == task_filter
     assert c.JobStart(bytes(16), RETRY, command).format == c.JobBegin(bytes(16), RETRY, command).format == 4
     assert c.JobBegin(bytes(16), RETRY, Filter.from_map({"place": "f"}).to_command()).format == 3
 
@@ -101,9 +102,9 @@ def test_malformed_command_filter_is_rejected(fields: list[Any]) -> None:
 
 
 def test_state_groups_expand_to_states() -> None:
-    ends = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
-    assert Filter.from_map({"state": "ended"}).states == ends
-    assert Filter.from_map({"state": ["failed", "running"]}).states == (State.RUNNING, *ends[1:])
+    final_states = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
+    assert Filter.from_map({"state": "ended"}).states == final_states
+    assert Filter.from_map({"state": ["failed", "running"]}).states == (State.RUNNING, *final_states[1:])
     assert Filter.from_map({"state": "queued"}).states == (State.WAITING, State.SCHEDULED, State.PENDING)
     assert Filter.from_map({"state": "live"}).states == (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)
 
@@ -116,15 +117,15 @@ def test_closed_session_matches_its_completed_tasks() -> None:
     d.make_dead(2)
     session = b"session".ljust(16, b"-")
 
-    def found(worker: str) -> list[int]:
+    def matching_numbers(worker: str) -> list[int]:
         matcher = Matcher(d.txn, Filter.from_map({"worker": worker}))
         raws = d.txn.scan(Table.TASKS, bytes(16), None, 10)
         return [int.from_bytes(id, "big") for id, raw in raws if matcher.matches(id, raw)]
 
-    assert found(session.hex()) == found("worker") == [1, 2]
+    assert matching_numbers(session.hex()) == matching_numbers("worker") == [1, 2]
     d.execute(c.SessionClose(session))
-    assert found(session.hex()) == [1]
-    assert found("worker") == [1, 2]
+    assert matching_numbers(session.hex()) == [1]
+    assert matching_numbers("worker") == [1, 2]
 
 
 def run(d: Driver, verb: int, fields: dict[str, Any]) -> int:
@@ -164,5 +165,5 @@ def test_job_rejects_inapplicable_states() -> None:
         (PURGE, "live"),
         (PURGE, ["dead", "running"]),
     ):
-        answer = d.execute(c.JobStart(d.new_operation_id(), verb, Filter.from_map({"state": states}).to_command()))
-        assert isinstance(answer, InvalidState), states
+        response = d.execute(c.JobStart(d.new_operation_id(), verb, Filter.from_map({"state": states}).to_command()))
+        assert isinstance(response, InvalidState), states

@@ -1,4 +1,4 @@
-"""Pages: every filter and order against a walk over all tasks, whatever rows they are read from."""
+"""Task listing: the pages for every filter and order are compared with a scan of all tasks."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ W2 = b"second".ljust(16, b"-")
 TASKS = 120
 
 
-def crowd(seed: int) -> Driver:
-    """Tasks of all states, in two queues and types, with tags, of two workers, whose times differ; ids in any order."""
+def random_driver(seed: int) -> Driver:
+    """Create tasks in all states with random IDs and varied times, tags, queues, types and workers."""
     rng = random.Random(seed)
     d = Driver()
     for session in (SESSION, W2):
@@ -46,7 +46,7 @@ def crowd(seed: int) -> Driver:
         for session in (SESSION, W2):
             for id, fence in d.claim(2, session=session):
                 d.now_ms += rng.randrange(2)
-                what, body = rng.choice(
+                outcome, body = rng.choice(
                     [
                         (Outcome.COMPLETE, ["t", b""]),
                         (Outcome.FAIL, [[rng.choice(ERRORS), "m", "t"], rng.random() < 0.6, 0]),
@@ -54,9 +54,9 @@ def crowd(seed: int) -> Driver:
                         (None, None),
                     ]
                 )
-                if what is not None:
-                    d.execute(c.Report(session, [[id, fence, int(what), body]], 0))
-                    if rng.random() < 0.2:  # a worker that says something else afterwards
+                if outcome is not None:
+                    d.execute(c.Report(session, [[id, fence, int(outcome), body]], 0))
+                    if rng.random() < 0.2:  # The worker later reports a different outcome.
                         d.execute(c.Report(W2, [[id, fence, int(Outcome.SNOOZE), 5]], 0))
         d.execute(c.Cancel([id_of(rng.choice(numbers[: at + 6]))], 0))
         d.advance(Timer.EXPIRES)
@@ -65,7 +65,7 @@ def crowd(seed: int) -> Driver:
     return d
 
 
-def everything(d: Driver) -> list[dict[str, Any]]:
+def all_tasks(d: Driver) -> list[dict[str, Any]]:
     return [queries.get_task(d.txn, id, 7) for id, _ in d.txn.scan(listing.Table.TASKS, bytes(16), None, 10_000)]
 
 
@@ -76,8 +76,8 @@ def worker_of(task: dict[str, Any]) -> str | None:
     return ran[-1]["worker"] if ran else None
 
 
-def meets(task: dict[str, Any], fields: dict[str, Any]) -> bool:
-    """The rules again, in the words of the page about them."""
+def matches_filter(task: dict[str, Any], fields: dict[str, Any]) -> bool:
+    """Return whether a task matches the filter. This implements the documented rules independently."""
     states = fields.get("state")
     if states is not None:
         named = [states] if isinstance(states, str) else states
@@ -105,8 +105,8 @@ def meets(task: dict[str, Any], fields: dict[str, Any]) -> bool:
     return True
 
 
-def wanted(tasks: list[dict[str, Any]], fields: dict[str, Any], *, oldest_first: bool) -> list[bytes]:
-    found = [task for task in tasks if meets(task, fields)]
+def expected_ids(tasks: list[dict[str, Any]], fields: dict[str, Any], *, oldest_first: bool) -> list[bytes]:
+    matching = [task for task in tasks if matches_filter(task, fields)]
     states = fields.get("state", [])
     named = [states] if isinstance(states, str) else states
     members = {s.name.lower() for name in named for s in STATE_GROUPS.get(name, ())} | {
@@ -115,11 +115,11 @@ def wanted(tasks: list[dict[str, Any]], fields: dict[str, Any], *, oldest_first:
     by_end = "id_prefix" not in fields and (
         "ended_since_ms" in fields or "ended_before_ms" in fields or (bool(named) and members <= END_NAMES)
     )
-    found.sort(key=lambda task: (task["ended_ms"] if by_end else 0, task["id"]), reverse=not oldest_first)
-    return [task["id"] for task in found]
+    matching.sort(key=lambda task: (task["ended_ms"] if by_end else 0, task["id"]), reverse=not oldest_first)
+    return [task["id"] for task in matching]
 
 
-def walk(d: Driver, fields: dict[str, Any], limit: int, *, oldest_first: bool = False) -> Iterator[bytes]:
+def list_all_pages(d: Driver, fields: dict[str, Any], limit: int, *, oldest_first: bool = False) -> Iterator[bytes]:
     cursor = None
     for _ in range(1_000):
         page, cursor = queries.list_tasks(d.txn, fields, limit, cursor, oldest_first=oldest_first)
@@ -130,8 +130,8 @@ def walk(d: Driver, fields: dict[str, Any], limit: int, *, oldest_first: bool = 
     raise AssertionError("a list without end")
 
 
-def drawn(tasks: list[dict[str, Any]], rng: random.Random) -> dict[str, Any]:
-    """A filter at random: some fields, with values that occur."""
+def random_filter(tasks: list[dict[str, Any]], rng: random.Random) -> dict[str, Any]:
+    """Return a random filter whose values occur in ``tasks``."""
     fields: dict[str, Any] = {}
     if rng.random() < 0.7:
         names = rng.sample(
@@ -164,20 +164,22 @@ def test_listing_matches_full_scan(seed: int, gathered_max: int, monkeypatch: py
     monkeypatch.setattr(listing, "GATHERED_MAX", gathered_max)
     monkeypatch.setattr(listing, "_CHUNK", 7)
     rng = random.Random(seed)
-    d = crowd(seed)
-    tasks = everything(d)
+    d = random_driver(seed)
+    tasks = all_tasks(d)
     sizes = []
     for _ in range(150):
-        fields, oldest_first = drawn(tasks, rng), rng.random() < 0.5
+        fields, oldest_first = random_filter(tasks, rng), rng.random() < 0.5
         monkeypatch.setattr(limits, "LIST_HEADERS_MAX", rng.choice((5, 100, 5_000)))
-        found = list(walk(d, fields, rng.choice((1, 3, 10, 1_000)), oldest_first=oldest_first))
-        assert found == wanted(tasks, fields, oldest_first=oldest_first), f"seed {seed}: {fields} {oldest_first}"
-        sizes.append(len(found))
+        matching = list(list_all_pages(d, fields, rng.choice((1, 3, 10, 1_000)), oldest_first=oldest_first))
+        assert matching == expected_ids(tasks, fields, oldest_first=oldest_first), (
+            f"seed {seed}: {fields} {oldest_first}"
+        )
+        sizes.append(len(matching))
     assert sum(size > 0 for size in sizes) > 40, f"seed {seed}: the filters hit nothing"
 
 
 def test_listing_unfinished_tasks_skips_finished_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each live state has an index; looking at one header more than there are such tasks is too many."""
+    """Each unfinished state has an index, so the listing must read only the headers of those tasks."""
     d = Driver()
     d.open_session()
     d.make_dead(*range(50))
@@ -219,14 +221,14 @@ def test_unchanged_tasks_are_listed_once_during_changes(oldest_first: bool) -> N
         changing = rng.sample(range(100, 200), 30)
         before = {id_of(n) for n in range(100, 200) if d.state(n) == "pending"}
         seen = []
-        for id in walk(d, fields, 4, oldest_first=oldest_first):
+        for id in list_all_pages(d, fields, 4, oldest_first=oldest_first):
             seen.append(id)
             if changing:
                 d.execute(c.Cancel([id_of(changing.pop())], 0))
                 d.submit(rng.randrange(1 << 60) * 2 + 1)
         assert len(seen) == len(set(seen))
-        still = {id for id in before if queries.get_task(d.txn, id, 0)["state"] == "pending"}
-        assert still <= set(seen)
+        still_matching = {id for id in before if queries.get_task(d.txn, id, 0)["state"] == "pending"}
+        assert still_matching <= set(seen)
 
 
 def test_a_page_does_a_bounded_amount_of_work(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -318,16 +320,16 @@ def test_end_time_filter_excludes_unfinished_states() -> None:
 
 
 def test_cursor_reports_listing_progress() -> None:
-    d = crowd(1)
+    d = random_driver(1)
     for fields, name in (({"state": "ended"}, "ended_ms"), ({"ended_since_ms": 0}, "ended_ms")):
         for oldest_first in (False, True):
             (task,), cursor = queries.list_tasks(d.txn, fields, 1, None, oldest_first=oldest_first)
             assert cursor is not None
             assert cursors.reached_ms(cursor) == task[name]
     born_ms = 1_790_000_000_123
-    made = born_ms.to_bytes(6) + b"\x70" + bytes(9)  # as clients make them
-    d.execute(c.Submit([encode(Spec(made, "a", b"", "left"))]))
-    _tasks, cursor = queries.list_tasks(d.txn, {"id_prefix": made.hex()[:14]}, 1, None)
+    task_id = born_ms.to_bytes(6) + b"\x70" + bytes(9)  # A UUIDv7, as clients generate.
+    d.execute(c.Submit([encode(Spec(task_id, "a", b"", "left"))]))
+    _tasks, cursor = queries.list_tasks(d.txn, {"id_prefix": task_id.hex()[:14]}, 1, None)
     assert cursor is not None
     assert cursors.reached_ms(cursor) == born_ms
 
@@ -342,7 +344,7 @@ def test_payload_search_matches_escaped_text() -> None:
     d.submit(4, payload=json.dumps({"body": once[1]}).encode())
     d.submit(5, payload=b"\xff\0", type="ana")
 
-    def found(text: str, seen: QueueScope = ALL_QUEUES) -> list[int]:
+    def matching(text: str, seen: QueueScope = ALL_QUEUES) -> list[int]:
         pages = list_visible_tasks(lambda: d.txn, {"payload": text}, 100, None, seen)
         while True:
             try:
@@ -350,10 +352,10 @@ def test_payload_search_matches_escaped_text() -> None:
             except StopIteration as end:
                 return sorted(int.from_bytes(task["id"], "big") for task in end.value[0])
 
-    assert found("ana") == found("ANA") == [1]
-    assert found('Müller & "Söhne"') == found("müller") == [2, 3, 4]
-    assert found("nobody") == []
-    assert found("ana", QueueScope(("another",))) == []
+    assert matching("ana") == matching("ANA") == [1]
+    assert matching('Müller & "Söhne"') == matching("müller") == [2, 3, 4]
+    assert matching("nobody") == []
+    assert matching("ana", QueueScope(("another",))) == []
 
 
 def test_listing_includes_payload_prefix_on_request() -> None:

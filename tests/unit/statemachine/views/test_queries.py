@@ -1,4 +1,4 @@
-"""Questions: what a task shows, pages of lists, explanations, and numbers."""
+"""Read-only queries: task views, list pages, explanations and counts."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
 
 
-def mixed() -> Driver:
-    """0 pending high, 1 pending low, 2 scheduled, 3 running, 4 completed, 5
-    cancelled, 6 expired, 7 dead, 8 other queue."""
+def driver_with_all_states() -> Driver:
+    """Create tasks 0 to 8: pending with high and low priority, scheduled, running, completed, cancelled, expired, dead,
+    and in another queue.
+    """
     d = Driver()
     d.open_session(queues=("default", "other"))
     for n in (3, 4, 7):
@@ -45,7 +46,7 @@ def mixed() -> Driver:
 
 
 def test_task_view_has_all_fields_and_requested_parts() -> None:
-    d = mixed()
+    d = driver_with_all_states()
     for n in range(9):
         assert set(d.view(n, 7)) == set(queries.TASK_FIELDS)
     bare = set(d.view(4, 0))
@@ -63,12 +64,12 @@ def test_task_view_shows_submitted_options() -> None:
         "expires_in_ms": 6, "deadline_ms": 7, "priority": 3, "queue": "q",
     }  # fmt: skip
     d.submit(1, **sent)
-    shown = d.view(1)
-    assert {name: shown[name] for name in ("payload", "content_type", "tags", "headers", "timeout_ms", "priority", "queue")} == {
+    view = d.view(1)
+    assert {name: view[name] for name in ("payload", "content_type", "tags", "headers", "timeout_ms", "priority", "queue")} == {
         "payload": b"p", "content_type": "text/plain", "tags": ["a", "b"], "headers": {"h": "v"}, "timeout_ms": 5, "priority": 3,
         "queue": "q",
     }  # fmt: skip
-    assert (shown["expires_ms"], shown["deadline_ms"]) == (d.now_ms + 6, d.now_ms + 7)
+    assert (view["expires_ms"], view["deadline_ms"]) == (d.now_ms + 6, d.now_ms + 7)
 
 
 def test_id_is_read_from_spec() -> None:
@@ -79,7 +80,7 @@ def test_id_is_read_from_spec() -> None:
 
 
 @pytest.mark.parametrize(
-    ("n", "words"),
+    ("n", "fragment"),
     [
         (0, "next task of type 'echo' in queue 'default'"),
         (1, "behind 1 task of type 'echo' in queue 'default'"),
@@ -92,10 +93,10 @@ def test_id_is_read_from_spec() -> None:
         (8, "no connected worker runs type 'echo' from queue 'other'"),
     ],
 )
-def test_explanations(n: int, words: str) -> None:
-    d = mixed()
-    why, facts = queries.explain(d.txn, id_of(n), d.now_ms, {("default", "echo")})
-    assert words in why
+def test_explanations(n: int, fragment: str) -> None:
+    d = driver_with_all_states()
+    sentence, facts = queries.explain(d.txn, id_of(n), d.now_ms, {("default", "echo")})
+    assert fragment in sentence
     assert facts["id"] == id_of(n)
 
 
@@ -107,10 +108,10 @@ def test_explain_describes_failed_snoozed_and_cancelling_tasks() -> None:
     d.fail(*one)
     d.report(*two, Outcome.SNOOZE, 500)
     d.execute(c.Cancel([id_of(3)], 2_500))
-    said = [queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
-    assert "attempt 1 of 5 failed" in said[0]
-    assert all(part in said[1] for part in ("snoozed", "due in 500 ms"))
-    assert all(part in said[2] for part in ("grace period", "2.5 s"))
+    text = [queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
+    assert "attempt 1 of 5 failed" in text[0]
+    assert all(part in text[1] for part in ("snoozed", "due in 500 ms"))
+    assert all(part in text[2] for part in ("grace period", "2.5 s"))
 
 
 def test_explain_reports_progress_of_finished_tasks() -> None:
@@ -143,18 +144,18 @@ def test_explain_reports_progress_of_finished_tasks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ms", "said"),
+    ("ms", "text"),
     [
         (0, "0 ms"), (999, "999 ms"), (1_000, "1 s"), (1_500, "1.5 s"), (9_900, "9.9 s"), (38_100, "38 s"), (60_000, "1 min"),
         (150_000, "2 min 30 s"), (3_600_000, "1 h"), (3_661_000, "1 h 1 min"), (86_400_000, "1 d"), (97_200_000, "1 d 3 h"),
     ],
 )  # fmt: skip
-def test_durations_are_readable(ms: int, said: str) -> None:
+def test_durations_are_readable(ms: int, text: str) -> None:
     d = Driver()
     d.submit(1, delay_ms=ms or 1)
     d.now_ms += 0 if ms else 1
-    why = queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
-    assert why.endswith(f"; due in {said}" if ms else "; due now")
+    sentence = queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
+    assert sentence.endswith(f"; due in {text}" if ms else "; due now")
 
 
 def test_queue_position_counts_all_tasks_ahead() -> None:
@@ -172,8 +173,8 @@ def test_explain_rejects_unknown_task() -> None:
 
 
 def test_counts_and_queues() -> None:
-    d = mixed()
-    d.now_ms += 700  # no entry is written in this time
+    d = driver_with_all_states()
+    d.now_ms += 700  # Time passes without a log entry.
     assert queries.count_tasks(d.txn) == {
         "waiting": 0, "scheduled": 1, "pending": 3, "running": 1, "completed": 1, "cancelled": 1, "expired": 1, "skipped": 0, "dead": 1,
     }  # fmt: skip
@@ -214,8 +215,8 @@ def test_oldest_ready_age_ignores_priority_and_resets_on_release() -> None:
     assert d.queues()[0]["oldest_ready_ms"] == d.now_ms
 
 
-class Counting:
-    """A transaction that counts what is read of it."""
+class CountingTxn:
+    """A transaction wrapper that counts reads."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
@@ -227,23 +228,23 @@ class Counting:
 
 
 def test_queue_page_work_is_bounded() -> None:
-    """Many queues, and one queue with many types and priorities."""
+    """The test covers many queues, and one queue with many types and priorities."""
     d = Driver()
     for start in range(0, 2_000, 1_000):
         specs = [Spec(id_of(n), "t", b"", f"queue-{n}") for n in range(start, start + 1_000)]
         d.execute(c.Submit(list(map(encode, specs))))
     d.execute(c.Submit([encode(Spec(id_of(n), f"t{n}", b"", "wide", n % 256)) for n in range(2_000, 3_000)]))
-    txn: Any = Counting(d.txn)
-    pages, most = [], 0
+    txn: Any = CountingTxn(d.txn)
+    pages, reads_max = [], 0
     for page in queries.queue_pages(txn, d.now_ms):
         pages.append(page)
-        most = max(most, txn.reads)
+        reads_max = max(reads_max, txn.reads)
         txn.reads = 0
-    assert most <= 3 * queries.PAGE_READS
+    assert reads_max <= 3 * queries.PAGE_READS
     assert [] in pages, "the wide one takes more than a page"
-    found = [row for page in pages for _number, row in page]
-    assert sorted(found, key=lambda row: row["name"]) == d.queues()
-    assert len(found) == 2_001
+    rows = [row for page in pages for _number, row in page]
+    assert sorted(rows, key=lambda row: row["name"]) == d.queues()
+    assert len(rows) == 2_001
 
 
 def test_entries_may_be_applied_between_two_pages_of_queues() -> None:
@@ -259,21 +260,21 @@ def test_entries_may_be_applied_between_two_pages_of_queues() -> None:
 
 
 def test_worker_coverage_is_looked_up_lazily() -> None:
-    d = mixed()
+    d = driver_with_all_states()
     d.open_session(b"another".ljust(16), types=("a",), queues=("q",))
     workers = queries.worker_coverage(d.txn)
     assert ("default", "echo") in workers
     assert ("q", "a") in workers
     assert ("q", "echo") not in workers
     assert ("default", "a") not in workers
-    txn: Any = Counting(d.txn)
+    txn: Any = CountingTxn(d.txn)
     ended = queries.worker_coverage(txn)
     assert queries.explain(d.txn, id_of(4), d.now_ms, ended)[0].startswith("completed")
     assert txn.reads == 0
 
 
 def test_machine_counts_tasks_by_state() -> None:
-    d = mixed()
+    d = driver_with_all_states()
     assert d.machine.task_counts == queries.count_tasks(d.txn)
     d.restart()
     assert d.machine.task_counts == queries.count_tasks(d.txn)

@@ -1,4 +1,4 @@
-"""Tasks that their handlers have left to others."""
+"""Delegation, where a handler returns another task or group that then produces its result."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tq.statemachine.views.filters import Filter
 GROUP = b"g" * 16
 
 
-def followed(d: Driver) -> None:
-    """Task 1 has been left to task 2, which is pending."""
+def set_up_delegation(d: Driver) -> None:
+    """Make task 1 delegate to task 2, which is pending."""
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
     ((id, fence),) = d.claim()
@@ -32,10 +32,10 @@ def followed(d: Driver) -> None:
 
 def test_delegator_resumes_with_only_delegate_result() -> None:
     d = Driver()
-    followed(d)
-    why, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
+    set_up_delegation(d)
+    sentence, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
     assert facts["waits_for"] == [[id_of(2), "done", "pending"]]
-    assert f"{id_of(2).hex()} to finish" in why
+    assert f"{id_of(2).hex()} to finish" in sentence
     ((id, fence),) = d.claim()
     d.complete(id, fence, b"two")
     applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).responses[0]
@@ -72,7 +72,7 @@ def test_delegation_to_finished_or_missing_task() -> None:
 
 def test_retry_reruns_handler_in_old_format() -> None:
     d = Driver(format_=None)
-    followed(d)
+    set_up_delegation(d)
     d.execute(c.Cancel([id_of(1), id_of(2)], 0))
     assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1][0] == "INVALID_STATE"
     d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
@@ -102,7 +102,7 @@ def test_delegation_follows_replacement() -> None:
 
 @pytest.mark.parametrize("first", [0, 1])
 def test_delegator_and_delegate_share_a_report(first: int) -> None:
-    """By one worker, which has run what the handler had submitted meanwhile."""
+    """One worker ran both the handler and the task that the handler submitted."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2)
@@ -119,7 +119,7 @@ def test_delegator_and_delegate_share_a_report(first: int) -> None:
 def test_delegates_end_with_delegator(how: str) -> None:
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
-    d.submit(1)  # others know of it
+    d.submit(1)  # Task 1 exists independently of the delegator.
     d.now_ms += 1
     d.submit(2, priority=200, deadline_ms=60_000)
     ((id, fence),) = d.claim()
@@ -134,7 +134,7 @@ def test_delegates_end_with_delegator(how: str) -> None:
     d.submit(6)
     d.execute(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(4), id_of(5)], [step]]], None))
     d.submit(9, depends_on=((id_of(6), ON_SUCCESS),))
-    assert not left_to(d, id, fence, total)
+    assert not delegate(d, id, fence, total)
     if how == "cancel":
         d.execute(c.Cancel([id], 1_000))
     else:
@@ -146,7 +146,7 @@ def test_delegates_end_with_delegator(how: str) -> None:
 
 def test_bulk_retry_includes_delegates() -> None:
     d = Driver()
-    followed(d)
+    set_up_delegation(d)
     d.execute(c.Cancel([id_of(1)], 0))
     operation = d.new_operation_id()
     d.execute(c.JobBegin(operation, 0, Filter().to_command()))
@@ -155,7 +155,7 @@ def test_bulk_retry_includes_delegates() -> None:
 
 
 def test_long_delegation_chain_ends_promptly() -> None:
-    """As a handler that returns itself, to look again later."""
+    """A handler that polls by delegating to itself builds such a chain."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
@@ -178,7 +178,7 @@ def test_replacement_needing_order_key_is_not_awaited() -> None:
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(2, debounce=("k", 1_000, 0))
-    assert not left_to(d, id, fence, id_of(2))
+    assert not delegate(d, id, fence, id_of(2))
     d.submit(3, debounce=("k", 1_000, 0), order_key="ana")
     ((id, fence),) = d.claim()
     assert id == id_of(1)
@@ -225,27 +225,27 @@ def test_delegating_schedule_run_is_unfinished(overlap: str, becomes: str, last:
     assert (d.state(3), d.state(1)) == (becomes, last)
 
 
-def left_to(d: Driver, id: bytes, fence: int, other: bytes) -> str:
-    """The error; empty: it waits."""
+def delegate(d: Driver, id: bytes, fence: int, other: bytes) -> str:
+    """Delegate a task to ``other``. Return the error, which is empty if the task is now waiting."""
     d.report(id, fence, Outcome.FOLLOW, [other, "="])
     error = d.view(id[-1])["history"][-1]["error"]
     return error[1] if error else ""
 
 
 def test_delegate_cannot_need_delegators_order_key() -> None:
-    """The order key is its own until it has ended, so what it is left to must not need it."""
+    """A task holds its order key until it finishes, so a delegate with the same key would deadlock."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     specs = [Spec(id_of(2), "echo", b"", order_key="ana"), Spec(id_of(3), "echo", b"", depends_on=((id_of(2), 0),))]
     d.execute(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(3)], [id_of(2)]]], None))
-    assert f"{id_of(2).hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
+    assert f"{id_of(2).hex()} needs the order key 'ana' of task {id.hex()}" in delegate(d, id, fence, GROUP)
     assert (d.state(1), d.state(2)) == ("dead", "pending")
 
 
 def test_mutual_order_key_deadlock_is_rejected() -> None:
-    """As transfers between two accounts, there and back."""
+    """Two transfers between the same accounts in opposite directions can cause this."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
@@ -253,8 +253,8 @@ def test_mutual_order_key_deadlock_is_rejected() -> None:
     fences = dict(d.claim(2))
     d.submit(3, order_key="bob")
     d.submit(4, order_key="ana")
-    assert not left_to(d, id_of(1), fences[id_of(1)], id_of(3))
-    assert f"order key 'bob' of task {id_of(2).hex()}" in left_to(d, id_of(2), fences[id_of(2)], id_of(4))
+    assert not delegate(d, id_of(1), fences[id_of(1)], id_of(3))
+    assert f"order key 'bob' of task {id_of(2).hex()}" in delegate(d, id_of(2), fences[id_of(2)], id_of(4))
     d.complete(*d.claim()[0])
     assert [id for id, _ in d.claim()] == [id_of(1)]
 
@@ -269,7 +269,7 @@ def test_order_key_deadlock_is_found_in_large_group() -> None:
     specs = [Spec(one, "echo", b"", order_key=f"key {n % 100}" if n != 150 else "ana") for n, one in enumerate(ids)]
     inner, outer = [b"i" * 16, "inner", None, ids, []], [GROUP, "all", None, [b"i" * 16], []]
     d.execute(c.SubmitGroups(list(map(encode, specs)), [inner, outer], None))
-    assert f"{ids[150].hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
+    assert f"{ids[150].hex()} needs the order key 'ana' of task {id.hex()}" in delegate(d, id, fence, GROUP)
 
 
 def test_member_cannot_need_order_key_of_group_waiter() -> None:
@@ -278,12 +278,12 @@ def test_member_cannot_need_order_key_of_group_waiter() -> None:
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     d.execute(c.SubmitGroups([encode(Spec(id_of(2), "echo", b""))], [[GROUP, "all", None, [id_of(2)], []]], None))
-    assert not left_to(d, id, fence, GROUP)
+    assert not delegate(d, id, fence, GROUP)
     ((id, fence),) = d.claim()
-    for key, is_refused in (("ana", True), ("bob", False)):
+    for key, is_rejected in (("ana", True), ("bob", False)):
         more = encode(Spec(id_of(3), "echo", b"", order_key=key))
-        answer: Any = d.execute(c.SubmitGroups([more], [[GROUP, None, None, [id_of(3)], []]], [id, fence]))
-        assert (answer[1][0][3] is not None) is is_refused
+        response: Any = d.execute(c.SubmitGroups([more], [[GROUP, None, None, [id_of(3)], []]], [id, fence]))
+        assert (response[1][0][3] is not None) is is_rejected
 
 
 def test_delegation_to_a_dependent_is_rejected() -> None:
@@ -291,12 +291,12 @@ def test_delegation_to_a_dependent_is_rejected() -> None:
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
-    assert "to itself" in left_to(d, id, fence, id)
+    assert "to itself" in delegate(d, id, fence, id)
     d.submit(2, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(3, depends_on=((id, 0),))
     d.submit(4, depends_on=((id_of(3), 0),))
-    assert "already waiting" in left_to(d, id, fence, id_of(4))
+    assert "already waiting" in delegate(d, id, fence, id_of(4))
 
 
 def test_waiters_order_key_counts_toward_deadlock() -> None:
@@ -305,39 +305,39 @@ def test_waiters_order_key_counts_toward_deadlock() -> None:
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(2)
-    assert not left_to(d, id, fence, id_of(2))
+    assert not delegate(d, id, fence, id_of(2))
     ((id, fence),) = d.claim()
     d.submit(3, order_key="bob")
     d.submit(4, order_key="ana")
-    assert f"order key 'ana' of task {id_of(1).hex()}" in left_to(d, id, fence, id_of(4))
+    assert f"order key 'ana' of task {id_of(1).hex()}" in delegate(d, id, fence, id_of(4))
     assert (d.state(2), d.state(1)) == ("dead", "pending")
 
 
-def claimed(d: Driver) -> dict[bytes, list[Any]]:
-    """All that is granted now, by id."""
+def claim_all(d: Driver) -> dict[bytes, list[Any]]:
+    """Claim every available task, and return the grants by task ID."""
     grants = queries.attach_inputs(d.txn, d.apply(c.Claim(SESSION, d.index, [], 100)).responses[0])  # type: ignore[arg-type]
     return {queries.id_of_spec(grant[0]): grant for grant in grants}
 
 
 @pytest.mark.parametrize("how", ["retry", "job", "parts before"])
 def test_retry_does_not_rerun_completed_delegates(how: str) -> None:
-    """The handler of 1 has left it to 9, which takes what the group of 2 to 5 returns; two of these fail."""
+    """Task 1 delegates to task 9, which takes the results of the group of tasks 2 to 5. Two of those fail."""
     d = Driver()
     d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
     d.submit(20, depends_on=((id_of(1), ON_SUCCESS),))
-    first = claimed(d)[id_of(1)]
+    first = claim_all(d)[id_of(1)]
     members = [id_of(n) for n in range(2, 6)]
     total = Spec(id_of(9), "echo", b"", depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*"),))
     tasks = [encode(spec) for spec in (*[Spec(id, "echo", b"") for id in members], total)]
     d.execute(c.SubmitGroups(tasks, [[GROUP, "g", None, members, []]]))
     d.report(id_of(1), first[3], Outcome.FOLLOW, [id_of(9), "="])
-    for id, grant in claimed(d).items():
+    for id, grant in claim_all(d).items():
         if id in (id_of(3), id_of(5)):
             d.fail(id, grant[3], permanent=True)
         else:
             d.complete(id, grant[3])
-    d.fail(id_of(1), claimed(d)[id_of(1)][3], permanent=True)
+    d.fail(id_of(1), claim_all(d)[id_of(1)][3], permanent=True)
     assert [d.state(n) for n in (1, 3, 5, 9, 20)] == ["dead", "dead", "dead", "skipped", "skipped"]
     if how == "parts before":
         d.execute(c.Retry(d.new_operation_id(), [id_of(5)]))
@@ -346,15 +346,15 @@ def test_retry_does_not_rerun_completed_delegates(how: str) -> None:
         d.execute(c.JobStep(job["operation"], 100))
     else:
         assert d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))[0][1] is None
-    again = claimed(d)
-    assert set(again) == {id_of(3), id_of(5)}
+    new_grants = claim_all(d)
+    assert set(new_grants) == {id_of(3), id_of(5)}
     assert [d.state(n) for n in (1, 9, 20)] == ["waiting"] * 3
-    for id, grant in again.items():
+    for id, grant in new_grants.items():
         d.complete(id, grant[3])
-    ((id, grant),) = claimed(d).items()
+    ((id, grant),) = claim_all(d).items()
     assert (id, len(grant[GRANT_INPUTS][1])) == (id_of(9), 4)
     d.complete(id, grant[3], b"in all")
-    ((id, grant),) = claimed(d).items()
+    ((id, grant),) = claim_all(d).items()
     assert (id, grant[GRANT_INPUTS][1][0][4]) == (id_of(1), b"in all")
     d.complete(id, grant[3], b"in all")
     assert d.state(20) == "pending"
@@ -362,13 +362,13 @@ def test_retry_does_not_rerun_completed_delegates(how: str) -> None:
 
 def test_retry_reruns_handler_if_delegates_are_purged() -> None:
     d = Driver()
-    followed(d)
+    set_up_delegation(d)
     d.submit(3, depends_on=((id_of(2), ON_SUCCESS),))
     d.submit(4)
-    grants = claimed(d)
+    grants = claim_all(d)
     d.report(id_of(4), grants[id_of(4)][3], Outcome.FOLLOW, [id_of(3), "="])
     d.fail(id_of(2), grants[id_of(2)][3], permanent=True)
-    for id, grant in claimed(d).items():
+    for id, grant in claim_all(d).items():
         d.fail(id, grant[3], permanent=True)
     d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     d.execute(c.Cancel([id_of(1), id_of(2)], 0))

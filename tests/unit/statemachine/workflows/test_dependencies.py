@@ -1,4 +1,4 @@
-"""Graphs of tasks that are larger than a script can tell: slices, and what is told of a task on the way."""
+"""Dependency graphs that are too large for the simulation scripts: work in slices, and explanations between slices."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def child(number: int, *parents: int, on: int = ON_SUCCESS, **more: Any) -> byte
 
 
 def settle(d: Driver) -> int:
-    """Entries until all are told."""
+    """Apply entries until all dependents are updated, and return the number of entries."""
     steps = 0
     while dependency_edges.has_workflow_work(d.txn):
         d.execute(DependentsStep())
@@ -39,12 +39,13 @@ def test_children_are_notified_in_ordered_slices() -> None:
         d.execute(Submit([child(number, 1) for number in range(start, start + 500)]))
     d.execute(Cancel([id_of(1)], 0))
     assert d.machine.task_counts["skipped"] == limits.DEPENDENTS_SLICE
-    why, facts = queries.explain(d.txn, id_of(1_102), d.now_ms, None)
+    explanation, facts = queries.explain(d.txn, id_of(1_102), d.now_ms, None)
     assert (facts["state"], facts["waits_for"], facts["ahead"]) == ("waiting", [], 100)
-    assert "100 ahead" in why
+    assert "100 ahead" in explanation
 
-    d.execute(Cancel([id_of(1_102)], 0))  # it can still be reached
-    d.execute(Retry(b"o" * 16, [id_of(1)]))  # and the verdict holds, until those that were skipped are taken along
+    d.execute(Cancel([id_of(1_102)], 0))  # The task can still be cancelled.
+    # The failure still counts until the retry has cascaded to the skipped tasks.
+    d.execute(Retry(b"o" * 16, [id_of(1)]))
     assert settle(d) <= 6
     assert {name: n for name, n in d.machine.task_counts.items() if n} == {
         "cancelled": 1,
@@ -54,12 +55,12 @@ def test_children_are_notified_in_ordered_slices() -> None:
 
 
 def test_slice_size_does_not_affect_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
-    chance = random.Random(5)
+    rng = random.Random(5)
     batch = [
         child(
             n,
-            *chance.sample(range(1, n), min(n - 1, chance.randrange(4))),
-            on=chance.choice([ON_SUCCESS, ON_FAILURE, ON_DONE]),
+            *rng.sample(range(1, n), min(n - 1, rng.randrange(4))),
+            on=rng.choice([ON_SUCCESS, ON_FAILURE, ON_DONE]),
         )
         for n in range(1, 200)
     ]
@@ -91,9 +92,9 @@ def test_too_many_edges_in_a_request_are_rejected() -> None:
     d = Driver()
     d.execute(Submit([encode(Spec(id_of(n), "echo", b"")) for n in range(1, 1_001)]))
     batch = [child(5_000 + n, *range(1, 1_001)) for n in range(11)]
-    answers = d.execute(Submit(batch))
-    assert [item[0] for item in answers] == [SubmitOutcome.CREATED] * 10 + [SubmitOutcome.INVALID]
-    assert "10,000 dependencies" in answers[-1][3][1]
+    responses = d.execute(Submit(batch))
+    assert [item[0] for item in responses] == [SubmitOutcome.CREATED] * 10 + [SubmitOutcome.INVALID]
+    assert "10,000 dependencies" in responses[-1][3][1]
 
 
 def test_a_cycle_is_named() -> None:
@@ -117,13 +118,13 @@ def test_explain_describes_dependencies() -> None:
     d.execute(Submit([child(2, 1), child(3, 1, 2), child(4, 3, on=ON_FAILURE)]))
     one, two = id_of(1).hex(), id_of(2).hex()
 
-    def why(number: int) -> str:
+    def explanation(number: int) -> str:
         return queries.explain(d.txn, id_of(number), d.now_ms, None)[0]
 
-    assert f"{one} to succeed" in why(2)
-    assert why(3) == f"{why(2)}, and for 1 more"
+    assert f"{one} to succeed" in explanation(2)
+    assert explanation(3) == f"{explanation(2)}, and for 1 more"
     d.execute(Cancel([id_of(2)], 0))
-    assert re.fullmatch(f"skipped: .*{two} to succeed.*cancelled; retry.*", why(3))
+    assert re.fullmatch(f"skipped: .*{two} to succeed.*cancelled; retry.*", explanation(3))
     assert d.state(4) == "pending"
     d.execute(Purge(b"o" * 16, [id_of(2), id_of(3)]))
     assert queries.get_task(d.txn, id_of(4), 0)["depends_on"] == [[id_of(3), "failure"]]

@@ -1,4 +1,4 @@
-"""Members that a group can do without, and the one that is to blame."""
+"""Group members whose failure a group tolerates, and the member that is reported as the cause of a failure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tq.statemachine.views import queries
 GROUP = b"g" * 16
 
 
-def grouped(d: Driver, *specs: Spec, steps: tuple[int, ...] = ()) -> None:
+def submit_group(d: Driver, *specs: Spec, steps: tuple[int, ...] = ()) -> None:
     ids = [spec.id for spec in specs]
     members = [id for id in ids if id not in map(id_of, steps)]
     row = [GROUP, "all", None, members, list(map(id_of, steps))]
@@ -19,16 +19,17 @@ def grouped(d: Driver, *specs: Spec, steps: tuple[int, ...] = ()) -> None:
 
 
 def state(d: Driver) -> str:
-    found: str = queries.get_task(d.txn, GROUP, 0)["state"]
-    return found
+    group_state: str = queries.get_task(d.txn, GROUP, 0)["state"]
+    return group_state
 
 
 def test_replaced_member_counts_as_unneeded() -> None:
     d = Driver()
     d.open_session()
-    grouped(d, Spec(id_of(1), "echo", b"", debounce=("k", 1_000, 0)), Spec(id_of(2), "echo", b""))
+    submit_group(d, Spec(id_of(1), "echo", b"", debounce=("k", 1_000, 0)), Spec(id_of(2), "echo", b""))
     other = encode(Spec(id_of(3), "echo", b"", debounce=("k", 1_000, 0)))
-    d.execute(c.SubmitGroups([other], [[b"h" * 16, "other", None, [id_of(3)], []]]))  # so it cannot take that place
+    # Task 3 joins another group, so it cannot replace task 1 in this one.
+    d.execute(c.SubmitGroups([other], [[b"h" * 16, "other", None, [id_of(3)], []]]))
     members = queries.get_task(d.txn, GROUP, 0)["members"]
     assert (d.state(1), members["unneeded"], members["failed"]) == ("cancelled", 1, 0)
     ((id, fence),) = d.claim()
@@ -46,9 +47,9 @@ def test_failed_member_is_reported_instead_of_skipped_one() -> None:
     d.submit(9, type="other")
     parents = {1: id_of(2), 3: id_of(9)}
     specs = [Spec(id_of(n), "echo", b"", depends_on=((parents[n], 0),) if n in parents else ()) for n in (1, 2, 3)]
-    grouped(d, *specs, steps=(2,))
+    submit_group(d, *specs, steps=(2,))
     d.execute(c.Cancel([id_of(9)], 0))
     d.fail(*d.claim()[0], permanent=True)
-    why, facts = queries.explain(d.txn, GROUP, d.now_ms, None)
-    assert id_of(2).hex() in why
+    sentence, facts = queries.explain(d.txn, GROUP, d.now_ms, None)
+    assert id_of(2).hex() in sentence
     assert facts["failed_members"] == [[id_of(2), "dead"], [id_of(9), "cancelled"]]

@@ -1,5 +1,8 @@
-"""Large groups, and the bounds of all. The rules themselves are told by
-tests/simulation/statemachine/scripts/groups*.txt, and compared with a naive model."""
+"""Large groups and the limits on groups.
+
+The scripts tests/simulation/statemachine/scripts/groups*.txt cover the rules, which are also compared with a naive
+model.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +28,8 @@ def specs(numbers: range, **fields: Any) -> list[bytes]:
     return [encode(Spec(id=id_of(n), **{"type": "echo", "payload": b"", **fields})) for n in numbers]
 
 
-def grown(d: Driver, id: bytes, numbers: range) -> None:
-    """A closed group of these, made in parts."""
+def build_group(d: Driver, id: bytes, numbers: range) -> None:
+    """Create a closed group of these tasks in several submissions."""
     for first in numbers[::1_000]:
         part = range(first, min(first + 1_000, numbers.stop))
         row = [id, "many" if first == numbers.start else None, 60_000, list(map(id_of, part)), []]
@@ -43,7 +46,7 @@ def counts(d: Driver, id: bytes = GROUP) -> dict[str, int]:
 
 def test_group_operations_run_in_slices() -> None:
     d = Driver()
-    grown(d, GROUP, range(2_200))
+    build_group(d, GROUP, range(2_200))
     assert d.execute(c.Cancel([GROUP], 0)) == [[State.RUNNING, None]]
     done = [counts(d)["cancelled"]]
     while queries.has_workflow_work(d.txn):
@@ -57,10 +60,10 @@ def test_group_operations_run_in_slices() -> None:
 
 @pytest.mark.parametrize("failed", [0, 1_999])
 def test_retried_group_resumes_immediately(failed: int) -> None:
-    """Who waits for it, or for what follows it, must not be told of the old end."""
+    """A caller that waits for the group or its dependents must not receive the previous final state."""
     d = Driver()
     d.open_session()
-    grown(d, GROUP, range(2_000))
+    build_group(d, GROUP, range(2_000))
     d.submit(9_000, type="total", depends_on=((GROUP, 0),))
     d.execute(c.Cancel([id_of(failed)], 0))
     for _ in range(2):
@@ -77,11 +80,11 @@ def test_retried_group_resumes_immediately(failed: int) -> None:
 
 
 def test_large_group_does_not_block_other_work() -> None:
-    """Neither another one, nor who depends on what has ended."""
+    """Other groups and the dependents of finished tasks must still make progress."""
     d = Driver()
     d.open_session()
-    grown(d, GROUP, range(3_000))
-    grown(d, OTHER, range(5_000, 5_010))
+    build_group(d, GROUP, range(3_000))
+    build_group(d, OTHER, range(5_000, 5_010))
     d.execute(c.Cancel([GROUP], 0))
     d.execute(c.Cancel([OTHER], 0))
     d.execute(c.DependentsStep())
@@ -97,7 +100,7 @@ def test_large_group_does_not_block_other_work() -> None:
 def test_large_group_ends_with_last_member_and_is_purged_whole() -> None:
     d = Driver()
     d.open_session()
-    grown(d, GROUP, range(2_000))
+    build_group(d, GROUP, range(2_000))
     d.submit(9_000, type="total", depends_on=((GROUP, 0),))
     for _ in range(2):
         assert queries.get_task(d.txn, id_of(9_000), 0)["state"] == "waiting"
@@ -114,44 +117,46 @@ def test_large_group_ends_with_last_member_and_is_purged_whole() -> None:
 
 def test_pages_of_members_are_in_the_order_of_submission() -> None:
     d = Driver()
-    grown(d, GROUP, range(25))
-    found, cursor = queries.group_members(d.txn, GROUP, 0, 10, None)
+    build_group(d, GROUP, range(25))
+    views, cursor = queries.group_members(d.txn, GROUP, 0, 10, None)
     while cursor is not None:
         page, cursor = queries.group_members(d.txn, GROUP, 0, 10, cursor)
-        found += page
-    assert [task["id"] for task in found] == list(map(id_of, range(25)))
+        views += page
+    assert [task["id"] for task in views] == list(map(id_of, range(25)))
 
 
 @pytest.mark.parametrize(
-    ("name", "bound", "why"),
+    ("name", "bound", "reason"),
     [
         ("GROUP_MEMBERS_MAX", 1, "at most 1 members"),
         ("GROUP_DEPTH_MAX", 1, "at most 1 levels"),
         ("GROUP_QUEUES_MAX", 1, "at most 1 different queues"),
     ],
 )
-def test_bounds(monkeypatch: pytest.MonkeyPatch, name: str, bound: int, why: str) -> None:
+def test_bounds(monkeypatch: pytest.MonkeyPatch, name: str, bound: int, reason: str) -> None:
     monkeypatch.setattr(limits, name, bound)
     d = Driver()
     tasks = [*specs(range(1)), *specs(range(1, 2), queue="other")]
     rows = [[GROUP, "outer", None, [id_of(0), OTHER], []], [OTHER, "inner", None, [id_of(1)], []]]
     _, groups = d.execute(c.SubmitGroups(tasks, rows, None))
-    assert why in next(from_wire(item[3]).message for item in groups if item[0] == SubmitOutcome.INVALID)
+    assert reason in next(from_wire(item[3]).message for item in groups if item[0] == SubmitOutcome.INVALID)
     assert sum(queries.count_tasks(d.txn).values()) == 0, "nothing is kept of it"
 
 
 def test_a_task_cannot_have_the_id_of_a_group() -> None:
     d = Driver()
-    grown(d, GROUP, range(1))
+    build_group(d, GROUP, range(1))
     (item,) = d.execute(c.Submit([encode(Spec(id=GROUP, type="echo", payload=b""))]))
     assert from_wire(item[3]).code == "CONFLICT"
     d.submit(5)
-    _, (refused,) = d.execute(c.SubmitGroups([], [[id_of(5), "g", None, [], []]], None))
-    assert from_wire(refused[3]).code == "CONFLICT"
+    _, (rejected,) = d.execute(c.SubmitGroups([], [[id_of(5), "g", None, [], []]], None))
+    assert from_wire(rejected[3]).code == "CONFLICT"
 
 
 def test_a_running_member_adds_to_its_own_group() -> None:
-    """It need not know which one, and does not close it; and only while it runs."""
+    """The member does not need the group's ID, and does not close the group. It can add members only while it is
+    running.
+    """
     d = Driver()
     d.open_session()
     d.execute(c.SubmitGroups(specs(range(1)), [[GROUP, "many", 60_000, [id_of(0)], []]], None))
@@ -171,8 +176,10 @@ def test_a_running_member_adds_to_its_own_group() -> None:
 
 
 @pytest.mark.parametrize("end", ["completed", "dead", None])
-def test_later_members_may_depend_on_what_earlier_ones_do(end: str | None) -> None:
-    """Whatever has become of that meanwhile. On nothing else that may wait for the group."""
+def test_later_members_may_share_dependencies_with_earlier_ones(end: str | None) -> None:
+    """The dependency's current state does not matter. Other dependencies are rejected if they could be waiting for the
+    group.
+    """
     d = Driver()
     d.open_session()
     d.submit(1)
@@ -193,32 +200,32 @@ def test_later_members_may_depend_on_what_earlier_ones_do(end: str | None) -> No
     assert "deadlock" in add(6, 3)
 
 
-def shown(d: Driver, group_id: bytes) -> list[tuple[bytes, str]]:
-    found, _cursor = queries.group_members(d.txn, group_id, 0, 100, None)
-    return [(task["id"], task["state"]) for task in found]
+def member_states(d: Driver, group_id: bytes) -> list[tuple[bytes, str]]:
+    views, _cursor = queries.group_members(d.txn, group_id, 0, 100, None)
+    return [(task["id"], task["state"]) for task in views]
 
 
-def handed(d: Driver, taker: int) -> list[tuple[bytes, str]]:
-    """What a new task that takes the results of the group gets. It completes."""
-    taking = b"taking".ljust(16, b"-")
-    d.open_session(taking, types=("taker", Feature.INPUTS))
-    spec = Spec(id_of(taker), "taker", b"", depends_on=((GROUP, ON_DONE),), inputs=((GROUP, ""),))
+def received_inputs(d: Driver, consumer: int) -> list[tuple[bytes, str]]:
+    """Run a new task that takes the group's results, and return the inputs that it received."""
+    consumer_session = b"taking".ljust(16, b"-")
+    d.open_session(consumer_session, types=("taker", Feature.INPUTS))
+    spec = Spec(id_of(consumer), "taker", b"", depends_on=((GROUP, ON_DONE),), inputs=((GROUP, ""),))
     d.execute(c.Submit([encode(spec)]))
-    (grant,) = queries.attach_inputs(d.txn, d.execute(c.Claim(taking, d.index, [], 1)))
-    d.complete(id_of(taker), grant[3])
+    (grant,) = queries.attach_inputs(d.txn, d.execute(c.Claim(consumer_session, d.index, [], 1)))
+    d.complete(id_of(consumer), grant[3])
     return [(row[1], row[2]) for row in grant[GRANT_INPUTS][1]]
 
 
 def test_each_call_has_a_position() -> None:
-    """Also where two calls are one task, one was replaced, or one was purged."""
+    """This includes calls that were deduplicated into one task, and tasks that were replaced or purged."""
     d = Driver()
     d.open_session()
-    once = [Spec(id_of(n), "echo", b"", unique=("same", 1)) for n in (1, 2)]
+    duplicates = [Spec(id_of(n), "echo", b"", unique=("same", 1)) for n in (1, 2)]
     late = [Spec(id_of(n), "echo", b"", debounce=("key", 1_000, 0)) for n in (3, 4)]
-    calls = [once[0], late[0], Spec(id_of(5), "echo", b""), once[1], late[1]]
+    calls = [duplicates[0], late[0], Spec(id_of(5), "echo", b""), duplicates[1], late[1]]
     make = c.SubmitGroups([encode(spec) for spec in calls], [[GROUP, "g", 60_000, [spec.id for spec in calls], []]])
     d.execute(make)
-    d.execute(make)  # sent again, it gives no others
+    d.execute(make)  # Repeating the command adds no members.
     grow = c.SubmitGroups(
         [encode(Spec(id_of(6), "echo", b"", unique=("same", 1)))], [[GROUP, None, None, [id_of(6)], []]]
     )
@@ -228,27 +235,29 @@ def test_each_call_has_a_position() -> None:
     d.advance(Timer.DUE)
     for id, fence in d.claim(9):
         d.complete(id, fence)
-    places = [(id_of(n), "completed") for n in (1, 4, 5, 1, 4, 1)]
-    assert shown(d, GROUP) == places
-    assert handed(d, 50) == places
+    positions = [(id_of(n), "completed") for n in (1, 4, 5, 1, 4, 1)]
+    assert member_states(d, GROUP) == positions
+    assert received_inputs(d, 50) == positions
     d.execute(c.Purge(d.new_operation_id(), [id_of(5), id_of(1)]))
-    assert shown(d, GROUP) == [(id, "purged" if id in (id_of(5), id_of(1)) else state) for id, state in places]
+    assert member_states(d, GROUP) == [
+        (id, "purged" if id in (id_of(5), id_of(1)) else state) for id, state in positions
+    ]
     d.execute(c.Purge(d.new_operation_id(), [GROUP]))
     assert group.read(d.txn, GROUP) is None
     assert not group.read_members(d.txn, GROUP, b"", 10)
 
 
 def test_rejection_reports_root_cause() -> None:
-    """One task is in the group of others: so this group cannot be made, nor what waits for it."""
+    """One task already belongs to another group, so this group and its dependents are rejected."""
     d = Driver()
-    once = [Spec(id_of(n), "echo", b"", unique=("logo", 1)) for n in (1, 2)]
-    d.execute(c.SubmitGroups([encode(once[0])], [[GROUP, "a", None, [id_of(1)], []]]))
+    duplicates = [Spec(id_of(n), "echo", b"", unique=("logo", 1)) for n in (1, 2)]
+    d.execute(c.SubmitGroups([encode(duplicates[0])], [[GROUP, "a", None, [id_of(1)], []]]))
     second = id_of(200)
     page = Spec(id_of(3), "page", b"", depends_on=((second, 0),))
     mail = Spec(id_of(4), "mail", b"", depends_on=((id_of(3), 0),))
     outer = id_of(201)
     rows = [[second, "b", None, [id_of(2)], []], [outer, "c", None, [id_of(4)], []]]
-    tasks, groups = d.execute(c.SubmitGroups([encode(page), encode(mail), encode(once[1])], rows))
+    tasks, groups = d.execute(c.SubmitGroups([encode(page), encode(mail), encode(duplicates[1])], rows))
     assert [item[0] for item in [*tasks, *groups]] == [
         *[SubmitOutcome.NOT_DONE] * 3,
         SubmitOutcome.CONFLICT,
@@ -259,12 +268,12 @@ def test_rejection_reports_root_cause() -> None:
         Spec(id_of(5), "echo", b"", depends_on=((id_of(99), 0),)),
         Spec(id_of(6), "echo", b"", depends_on=((id_of(5), 0),)),
     ]
-    refused = [from_wire(item[3]).message for item in d.execute(c.Submit([encode(spec) for spec in reversed(alone)]))]
-    assert refused[1] in refused[0], "the reason stands in what followed from it, if that is answered, too"
+    rejected = [from_wire(item[3]).message for item in d.execute(c.Submit([encode(spec) for spec in reversed(alone)]))]
+    assert rejected[1] in rejected[0], "the reason stands in what followed from it, if that is answered, too"
 
 
 def test_explaining_failed_group_scans_members_once() -> None:
-    """Not at those of another one, because of which it was skipped, for each of them."""
+    """The group that caused the members to be skipped must not be scanned again for each member."""
     size = 300
     d = Driver()
     d.open_session(types=("first",))
@@ -272,18 +281,18 @@ def test_explaining_failed_group_scans_members_once() -> None:
     for id, start, options in ((first, 1, {}), (second, 1_001, {"type": "second", "depends_on": ((first, 0),)})):
         specs = [Spec(id_of(start + n), **{"type": "first", "payload": b"", **options}) for n in range(size)]
         d.execute(c.SubmitGroups([encode(spec) for spec in specs], [[id, "g", None, [spec.id for spec in specs], []]]))
-    taker = Spec(id_of(9_000), "taker", b"", depends_on=((second, ON_DONE),), inputs=((second, "all"),))
-    d.execute(c.Submit([encode(taker)]))
+    consumer = Spec(id_of(9_000), "taker", b"", depends_on=((second, ON_DONE),), inputs=((second, "all"),))
+    d.execute(c.Submit([encode(consumer)]))
     *done, (last, fence) = d.claim(size)
-    d.execute(c.Report(SESSION, [[id, mine, int(Outcome.COMPLETE), ["", b""]] for id, mine in done], 0))
+    d.execute(c.Report(SESSION, [[id, task_fence, int(Outcome.COMPLETE), ["", b""]] for id, task_fence in done], 0))
     d.fail(last, fence, permanent=True)
-    taking = b"taking".ljust(16, b"-")
-    d.open_session(taking, types=("taker", Feature.INPUTS))
-    grants = d.execute(c.Claim(taking, d.index, [], 1))
-    for look in (
+    consumer_session = b"taking".ljust(16, b"-")
+    d.open_session(consumer_session, types=("taker", Feature.INPUTS))
+    grants = d.execute(c.Claim(consumer_session, d.index, [], 1))
+    for read in (
         lambda txn: queries.explain(txn, second, d.now_ms, None)[1]["failed_members"],
         lambda txn: [[row[1], row[2]] for row in queries.attach_inputs(txn, grants)[0][GRANT_INPUTS][1]],
     ):
         txn = CountingTxn(d.txn)
-        assert set(map(tuple, look(txn))) == {(last, "dead")}
+        assert set(map(tuple, read(txn))) == {(last, "dead")}
         assert txn.reads < 20 * size

@@ -1,5 +1,4 @@
-"""A workflow is kept as a whole: who retries on Monday what died on Friday, and who asks for the steps of what takes
-days."""
+"""A workflow is retained as a whole, so that you can retry it days later or inspect the early tasks of a long run."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ def d() -> Driver:
 
 
 def wait(d: Driver, days: float) -> None:
-    """Time passes, and the leader looks each hour."""
+    """Advance the time, and run retention every hour as the leader would."""
     end_ms = d.now_ms + int(days * DAY_MS)
     while d.now_ms < end_ms:
         d.now_ms = min(end_ms, d.now_ms + HOUR_MS)
@@ -43,7 +42,7 @@ def wait(d: Driver, days: float) -> None:
 
 
 def chain(d: Driver, *ns: int, takes: bool = False, **options: Any) -> None:
-    """Each depends on the one before it."""
+    """Submit tasks that each depend on the previous one."""
     specs = [Spec(id_of(ns[0]), "echo", b"", **options)]
     for before, n in pairwise(ns):
         inputs = ((id_of(before), ""),) if takes else ()
@@ -51,7 +50,8 @@ def chain(d: Driver, *ns: int, takes: bool = False, **options: Any) -> None:
     d.execute(c.Submit([encode(spec) for spec in specs]))
 
 
-def left(d: Driver) -> dict[int, str]:
+def remaining_states(d: Driver) -> dict[int, str]:
+    """Return the states of the tasks that were not purged, by task number."""
     tasks, _cursor = queries.list_tasks(d.txn, {}, 1_000, None)
     return {int.from_bytes(task["id"]): task["state"] for task in tasks}
 
@@ -70,19 +70,19 @@ def test_late_retry_restores_dependents(d: Driver, takes: bool) -> None:
     chain(d, 1, 2, 3, 4, takes=takes)
     run(d, 2)
     wait(d, 20)
-    assert left(d) == {1: "completed", 2: "dead", 3: "skipped", 4: "skipped"}
+    assert remaining_states(d) == {1: "completed", 2: "dead", 3: "skipped", 4: "skipped"}
     d.execute(c.Retry(d.new_operation_id(), [id_of(2)]))
     run(d)
-    assert set(left(d).values()) == {"completed"}
+    assert set(remaining_states(d).values()) == {"completed"}
     wait(d, 4)
-    assert left(d) == {}, "and it leaves as a whole"
+    assert remaining_states(d) == {}, "and it leaves as a whole"
 
 
 def test_unretried_workflow_is_eventually_purged(d: Driver) -> None:
     chain(d, 1, 2, 3, 4, takes=True)
     run(d, 2)
     wait(d, 34)
-    assert left(d) == {}
+    assert remaining_states(d) == {}
 
 
 def test_steps_are_retained_while_later_step_is_unfinished(d: Driver) -> None:
@@ -90,7 +90,7 @@ def test_steps_are_retained_while_later_step_is_unfinished(d: Driver) -> None:
     d.complete(*d.claim()[0])
     d.complete(*d.claim()[0])
     wait(d, 5)
-    assert left(d) == {1: "completed", 2: "completed", 3: "pending"}
+    assert remaining_states(d) == {1: "completed", 2: "completed", 3: "pending"}
     assert d.view(1)["result"] == b"r"
 
 
@@ -101,7 +101,7 @@ def test_endless_chain_is_not_retained_forever(d: Driver, monkeypatch: pytest.Mo
         run(d)
         d.submit(n + 1, depends_on=((id_of(n), ON_SUCCESS),))
         wait(d, 0.25)
-    assert len(left(d)) < 40
+    assert len(remaining_states(d)) < 40
 
 
 def test_long_running_group_keeps_all_results(d: Driver) -> None:
@@ -110,14 +110,14 @@ def test_long_running_group_keeps_all_results(d: Driver) -> None:
     specs = [encode(short), *[encode(Spec(id, "echo", b"")) for id in ids[1:]]]
     d.execute(c.SubmitGroups(specs, [[OUTER, "o", None, [GROUP], []], [GROUP, "g", None, ids, []]]))
     *done, (last, fence) = d.claim(5)
-    for id, mine in done:
-        d.complete(id, mine)
+    for id, task_fence in done:
+        d.complete(id, task_fence)
     wait(d, 5)
     d.complete(last, fence)
-    found, _cursor = queries.group_members(d.txn, GROUP, 2, 10, None)
-    assert [task["result"] for task in found] == [b"r"] * 5
+    views, _cursor = queries.group_members(d.txn, GROUP, 2, 10, None)
+    assert [task["result"] for task in views] == [b"r"] * 5
     wait(d, 3)
-    assert left(d) == {}
+    assert remaining_states(d) == {}
     assert queries.count_tasks(d.txn)["completed"] == 0
 
 
@@ -129,10 +129,10 @@ def test_failed_group_is_intact_when_retried(d: Driver) -> None:
     )
     run(d, 2)
     wait(d, 25)
-    assert left(d) == {1: "completed", 2: "dead", 3: "completed", 4: "completed", 9: "skipped"}
+    assert remaining_states(d) == {1: "completed", 2: "dead", 3: "completed", 4: "completed", 9: "skipped"}
     d.execute(c.Retry(d.new_operation_id(), [GROUP]))
     run(d)
-    assert set(left(d).values()) == {"completed"}
+    assert set(remaining_states(d).values()) == {"completed"}
 
 
 def test_a_queue_with_a_longer_retention_keeps_the_group(d: Driver) -> None:
@@ -145,43 +145,43 @@ def test_a_queue_with_a_longer_retention_keeps_the_group(d: Driver) -> None:
     done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(2, session=b"s" * 16)]
     d.execute(c.Report(b"s" * 16, done, 0))
     wait(d, 4)
-    assert len(left(d)) == 2
+    assert len(remaining_states(d)) == 2
     wait(d, 2)
-    assert left(d) == {}
+    assert remaining_states(d) == {}
 
 
 def test_reference_cycle_is_not_retained(d: Driver) -> None:
-    """3 was skipped because of 2, and depends on the failure of 1; 4 the other way round."""
+    """Task 3 was skipped because of task 2 and depends on the failure of task 1. Task 4 is the reverse."""
     d.submit(1, 2)
     both = (id_of(1), id_of(2))
     d.submit(3, depends_on=((both[0], ON_FAILURE), (both[1], ON_SUCCESS)))
     d.submit(4, depends_on=((both[0], ON_SUCCESS), (both[1], ON_FAILURE)))
     run(d, 1, 2)
     wait(d, 34)
-    assert left(d) == {}
+    assert remaining_states(d) == {}
 
 
 def test_excess_workflows_are_purged_whole() -> None:
-    """What runs stays whole; what has ended leaves, the oldest first, and takes nobody else's place."""
+    """Running workflows stay complete. Finished ones are purged oldest first, without displacing other tasks."""
     d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
     d.open_session(types=("echo", Feature.INPUTS))
     ids = [id_of(n) for n in range(100, 130)]
     specs = [encode(Spec(id, "echo", b"")) for id in ids]
     d.execute(c.SubmitGroups(specs, [[GROUP, "g", None, ids, []]]))
     *done, (last, fence) = d.claim(30)
-    for id, mine in done:
-        d.complete(id, mine)
+    for id, task_fence in done:
+        d.complete(id, task_fence)
     d.now_ms += 1_000
     chain(d, 1, 2, 3)
     run(d)
     wait(d, 0.1)
-    assert len(left(d)) == 33
+    assert len(remaining_states(d)) == 33
     d.complete(last, fence)
     for n in range(1_000, 1_020):
         d.submit(n)
         run(d)
     wait(d, 2)
-    assert len(left(d)) <= 10
+    assert len(remaining_states(d)) <= 10
 
 
 def test_dead_task_with_skipped_dependent_can_be_purged(d: Driver) -> None:
@@ -192,7 +192,7 @@ def test_dead_task_with_skipped_dependent_can_be_purged(d: Driver) -> None:
     assert purged[1][1] is None, "who needed it cannot run any more"
     assert d.execute(c.Retry(d.new_operation_id(), [id_of(3)]))[0][1][0] == "INVALID_STATE"
     wait(d, 3)
-    assert left(d) == {}
+    assert remaining_states(d) == {}
 
 
 def test_format_upgrade_retains_known_references() -> None:
@@ -202,11 +202,11 @@ def test_format_upgrade_retains_known_references() -> None:
     ids = [id_of(n) for n in range(10, 14)]
     d.execute(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[GROUP, "g", None, ids, []]]))
     *rest, (last, fence) = d.claim(5)
-    for id, mine in rest:
-        d.fail(id, mine, permanent=True) if id == id_of(1) else d.complete(id, mine)
+    for id, task_fence in rest:
+        d.fail(id, task_fence, permanent=True) if id == id_of(1) else d.complete(id, task_fence)
     d.format = c.FORMAT
     wait(d, 10)
-    assert left(d) == {
+    assert remaining_states(d) == {
         1: "dead",
         2: "skipped",
         3: "skipped",
@@ -217,7 +217,7 @@ def test_format_upgrade_retains_known_references() -> None:
     d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     run(d)
     wait(d, 5)
-    assert left(d) == {}
+    assert remaining_states(d) == {}
 
 
 def test_excess_groups_are_evicted_when_others_end() -> None:
@@ -229,11 +229,11 @@ def test_excess_groups_are_evicted_when_others_end() -> None:
         run(d)
         assert len(queries.group_members(d.txn, id_of(n), 0, 100, None)[0]) == 8, "what has ended last is there"
         wait(d, 0.1)
-        assert len(left(d)) <= 24
+        assert len(remaining_states(d)) <= 24
 
 
 def test_long_workflow_is_searched_once(d: Driver) -> None:
-    """Not for each of its steps."""
+    """The search must not be repeated for each task in the workflow."""
     size = 500
     chain(d, *range(1, size + 1))
     run(d)
@@ -244,5 +244,5 @@ def test_long_workflow_is_searched_once(d: Driver) -> None:
         while d.advance(Timer.RETENTION):
             pass
         d.machine._txn = d.txn
-        assert bool(left(d)) is is_left
+        assert bool(remaining_states(d)) is is_left
         assert txn.reads < 100 * size
