@@ -29,10 +29,10 @@ def test_largest_task_fits_a_submission_and_a_grant() -> None:
 
 def test_largest_batches_fit_a_frame() -> None:
     """``BATCH_BYTES_MAX`` counts only the contents, so the encoding overhead must fit in the rest of the frame."""
-    each = limits.BATCH_BYTES_MAX // limits.BATCH_TASKS_MAX
+    bytes_per_task = limits.BATCH_BYTES_MAX // limits.BATCH_TASKS_MAX
     count = limits.BATCH_TASKS_MAX
-    assert len(encode(m.SubmitTask(1, [bytes(each)] * count))) < limits.FRAME_BYTES_MAX
-    results = [[ID, 1 << 62, 0, ["c" * limits.CONTENT_TYPE_CHARS_MAX, bytes(each)]]] * count
+    assert len(encode(m.SubmitTask(1, [bytes(bytes_per_task)] * count))) < limits.FRAME_BYTES_MAX
+    results = [[ID, 1 << 62, 0, ["c" * limits.CONTENT_TYPE_CHARS_MAX, bytes(bytes_per_task)]]] * count
     assert len(encode(m.TaskResult(1, ID, results))) < limits.FRAME_BYTES_MAX
     grants = [[bytes(limits.GRANT_BYTES_MAX // count), 1, 1, 1 << 62, 1 << 40, 1 << 40, 1 << 47]] * count
     assert len(encode(m.ClaimReply(1, 1, grants))) < limits.FRAME_BYTES_MAX

@@ -54,11 +54,11 @@ def test_threads_share_one_client(app: App) -> None:
     clients: list[Any] = []
     barrier = threading.Barrier(8)
 
-    def look() -> None:
+    def inspect_context() -> None:
         barrier.wait(10)
         clients.append(app.client)
 
-    threads = [threading.Thread(target=look) for _ in range(8)]
+    threads = [threading.Thread(target=inspect_context) for _ in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:

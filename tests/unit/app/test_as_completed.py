@@ -68,11 +68,11 @@ def test_only_final_events_are_subscribed(broker: MemoryBroker, monkeypatch: pyt
     """A busy cluster has more events than a client can read."""
     events, kinds = broker.client.events, set()
 
-    def asked(**only: Any) -> Any:
+    def fake_events(**only: Any) -> Any:
         kinds.update(only["kind"])
         return events(**only)
 
-    monkeypatch.setattr(app.client, "events", asked)
+    monkeypatch.setattr(app.client, "events", fake_events)
     assert len(list(as_completed([nap.submit(1)]))) == 1
     assert "completed" in kinds
     assert kinds.isdisjoint({"created", "started", "failed"})

@@ -113,7 +113,7 @@ def test_matchers_decide_which_errors_are_permanent(retry_on: Any, give_up_on: A
         (Exception, ExceptionGroup, [True, True, True]),
     ],
 )
-def test_exception_group_is_judged_by_its_contents(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
+def test_exception_group_is_classified_by_its_contents(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
     """Nurseries and task groups wrap even a single error in a group."""
     refused = ConnectionError("x")
     groups = [
@@ -126,7 +126,7 @@ def test_exception_group_is_judged_by_its_contents(retry_on: Any, give_up_on: An
     assert [bool(test(error)) for error in groups] == permanent
 
 
-def test_middleware_error_is_judged_by_its_cause() -> None:
+def test_middleware_error_is_classified_by_its_cause() -> None:
     """A brief database outage must not permanently fail a task that retries on that error."""
     error = MiddlewareFailed("Database.before() raised ConnectionError")
     error.__cause__ = ConnectionError()

@@ -96,8 +96,13 @@ def test_limit_keys_can_be_computed_from_arguments(app: App) -> None:
     spec = limited.spec("ana")
     assert (spec.concurrency_key, spec.concurrency, spec.rate_key, spec.rate) == ("ana", 2, "all", "5/s")
     assert (spec.order_key, spec.fair_key) == ("ana", "ana")
-    nobody = limited.spec("")
-    assert (nobody.concurrency_key, nobody.concurrency, nobody.rate, nobody.fair_key) == (None, None, "5/s", None)
+    without_key = limited.spec("")
+    assert (without_key.concurrency_key, without_key.concurrency, without_key.rate, without_key.fair_key) == (
+        None,
+        None,
+        "5/s",
+        None,
+    )
     assert limited.submit("").outcome == limited.submit("ana").outcome == "created"
     with pytest.raises(InvalidRequest, match="requires a concurrency_key"):
         app.task(name="wrong", concurrency=2)(send)
@@ -132,7 +137,7 @@ def test_unique_key_can_be_computed_from_arguments(app: App) -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "made"),
+    ("key", "expected_keys"),
     [
         (lambda to: to, ["a", "a", "a"]),
         (lambda body: body, ["hi", "b", "c"]),
@@ -142,13 +147,13 @@ def test_unique_key_can_be_computed_from_arguments(app: App) -> None:
         (lambda: "all", ["all"] * 3),
     ],
 )
-def test_key_function_receives_the_arguments_that_it_names(app: App, key: Any, made: list[Any]) -> None:
+def test_key_function_receives_the_arguments_that_it_names(app: App, key: Any, expected_keys: list[Any]) -> None:
     """They may be passed by position or keyword, or left to their defaults."""
     task = app.task(order_key=key)(send)
     for args, kwargs, expected in (
-        (("a",), {}, made[0]),
-        (("a", "b"), {}, made[1]),
-        ((), {"to": "a", "body": "c"}, made[2]),
+        (("a",), {}, expected_keys[0]),
+        (("a", "b"), {}, expected_keys[1]),
+        ((), {"to": "a", "body": "c"}, expected_keys[2]),
     ):
         if expected is TypeError:
             with pytest.raises(TypeError):

@@ -95,7 +95,7 @@ def test_task_waits_for_a_worker_with_matching_class_fields() -> None:
         assert right.handle(task.id).result(timeout=120) == "to,text"
 
 
-def test_explain_says_why_a_task_was_not_retried() -> None:
+def test_explain_reports_why_a_task_was_not_retried() -> None:
     app = App()
 
     class CardRefused(Exception):

@@ -135,7 +135,7 @@ async def test_only_the_admin_file_key_is_accepted() -> None:
             await other.call(m.Hello, 1, 1, "ci", [], ["key", api_keys.new(SeededRandom(2)).text])
 
 
-async def test_exempt_local_client_is_told_to_wait() -> None:
+async def test_exempt_local_client_is_asked_to_wait() -> None:
     node = Node()
     config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
     node.waiting = BootstrapResponder(config, node.clock, lambda: ["n2"], lambda: node.peer_states)

@@ -44,11 +44,11 @@ class LoopBroker:
             raise ConnectionRefusedError(111, "Connection refused")
         if address[0] in self.hanging_hosts:
             await trio.sleep_forever()
-        ours, theirs = socket.socketpair()
+        client_socket, broker_socket = socket.socketpair()
         self.connections += 1
-        self._nursery.start_soon(self._serve, trio.SocketStream(trio.socket.from_stdlib_socket(theirs)))
-        ours.setblocking(False)
-        return ConnectedSocket(ours, None)
+        self._nursery.start_soon(self._serve, trio.SocketStream(trio.socket.from_stdlib_socket(broker_socket)))
+        client_socket.setblocking(False)
+        return ConnectedSocket(client_socket, None)
 
     def push(self, *messages: m.Message) -> None:
         """Send messages on the newest connection in a single write."""

@@ -27,7 +27,7 @@ from tq.client.specs import TaskFields, encode
 from tq.errors import InvalidRequest, ProtocolError, TqError
 from tq.protocol import messages as m
 
-WORDS_OF_OURS = re.compile(
+OWN_MESSAGES = re.compile(
     r"CBOR|cbor|[Pp]rotocol|frame|codec|[A-Z]\.\w|[A-Z]_[A-Z]|[a-z]_ms\b|encode type|has no attribute|not iterable|byte string"
 )
 ID = uuid.UUID(int=7)
@@ -133,7 +133,7 @@ NOT_TRIED = {
 
 def arguments(cls: type, verbs: type) -> Iterator[tuple[str, str]]:
     """List each method's arguments, including task fields and filters."""
-    for name, _verb in vars(cls).items():
+    for name, _method in vars(cls).items():
         if name.startswith("_") or not hasattr(verbs, name):
             continue
         for argument in inspect.signature(getattr(verbs, name)).parameters.values():
@@ -160,14 +160,14 @@ def needed(verbs: type, method: str) -> dict[str, Any]:
         return {}
     if method == "register_worker":
         return {"types": ["echo"]}
-    wanted = [
+    expected = [
         one.name
         for one in inspect.signature(getattr(verbs, method)).parameters.values()
         if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD and one.name != "self"
     ]
-    for name in wanted:
+    for name in expected:
         assert name in NEEDED, f"{name} of {method}: add a value that is right to NEEDED"
-    return {name: NEEDED[name] for name in wanted}
+    return {name: NEEDED[name] for name in expected}
 
 
 def deep() -> list[Any]:
@@ -212,7 +212,7 @@ def check_error(error: TqError, where: str) -> None:
     assert not isinstance(error, ProtocolError), f"{where}: {text}"
     assert len(text) < 1_000, where
     if isinstance(error, InvalidRequest):
-        assert not WORDS_OF_OURS.search(text.replace(str(error.detail.get("value")), "")), f"{where}: {text}"
+        assert not OWN_MESSAGES.search(text.replace(str(error.detail.get("value")), "")), f"{where}: {text}"
 
 
 def cases(arguments: list[tuple[str, str]], verbs: type, every: int) -> Iterator[tuple[str, dict[str, Any], str]]:

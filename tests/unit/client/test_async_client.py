@@ -69,10 +69,10 @@ def test_both_clients_have_the_same_methods_and_arguments(blocking: type, awaite
         members = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
         return {name: inspect.signature(value).parameters for name, value in members.items() if callable(value)}
 
-    ours, theirs = public(blocking), public(awaited)
-    assert list(ours) == list(theirs)
-    for name, parameters in ours.items():
-        assert list(parameters.values()) == list(theirs[name].values()), name
+    sync_members, async_members = public(blocking), public(awaited)
+    assert list(sync_members) == list(async_members)
+    for name, parameters in sync_members.items():
+        assert list(parameters.values()) == list(async_members[name].values()), name
     facts = {name for name in dir(blocking) if isinstance(getattr(blocking, name), property)}
     assert facts == {name for name in dir(awaited) if isinstance(getattr(awaited, name), property)}
     assert inspect.signature(blocking) == inspect.signature(awaited) or blocking is Session

@@ -219,8 +219,8 @@ def test_broker_is_not_notified_of_quick_or_unsent_calls() -> None:
     rig.core.give_up(unsent)
     ping = rig.ping()
     rig.connect()
-    (asked,) = rig.read()
-    assert isinstance(asked, m.Ping)
+    (request,) = rig.read()
+    assert isinstance(request, m.Ping)
     rig.core.give_up(ping)
     assert rig.read() == []
 
@@ -812,7 +812,7 @@ def test_subscription_survives_a_long_outage() -> None:
 
 def test_slow_subscriber_resumes_after_being_dropped() -> None:
     rig = CoreRig()
-    _subscription, _got, request = subscribed(rig)
+    _subscription, _received, request = subscribed(rig)
     rig.reply(m.Event(request.rid, [row(5, 0)]), m.Event(request.rid, [], last=True))
     (again,) = rig.read()
     assert again.after == [5, 0]

@@ -14,7 +14,7 @@ from tq.sim.random import SeededRandom
 from tq.system import RealRandom
 
 
-class Told:
+class ForkObserver:
     def __init__(self) -> None:
         self.times = 0
         register_for_fork(self)
@@ -36,13 +36,13 @@ def in_child(action: object) -> int:
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_only_the_child_is_reset() -> None:
-    told = Told()
+    told = ForkObserver()
     assert in_child(lambda: told.times) == 1
     assert told.times == 0
 
 
 def test_registration_does_not_keep_objects_alive() -> None:
-    told = Told()
+    told = ForkObserver()
     seen = weakref.ref(told)
     del told
     assert seen() is None

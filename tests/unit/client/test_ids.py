@@ -14,7 +14,7 @@ from tq.sim.random import SeededRandom
 from tq.system import RealClock, RealRandom
 
 
-def made(maker: IdGenerator, count: int) -> list[bytes]:
+def generate_ids(maker: IdGenerator, count: int) -> list[bytes]:
     return [number.to_bytes(16, "big") for number in maker.take(count)]
 
 
@@ -23,7 +23,7 @@ def test_ids_are_uuid7_with_a_timestamp() -> None:
     maker = IdGenerator(clock, SeededRandom(1))
     for _ in range(50):
         clock.advance_ms(1)
-        (raw,) = made(maker, 1)
+        (raw,) = generate_ids(maker, 1)
         read = uuid.UUID(bytes=raw)
         assert (read.version, read.variant) == (7, uuid.RFC_4122)
         assert int.from_bytes(raw[:6], "big") == clock.wall_ms()
@@ -35,7 +35,7 @@ def test_ids_increase_even_if_the_clock_moves_backwards() -> None:
     ids: list[bytes] = []
     for by_ms in (0, 0, 1, -5_000, 0, 3, 10_000):
         clock.jump_wall_ms(by_ms)
-        ids += made(maker, 1_000)
+        ids += generate_ids(maker, 1_000)
     assert ids == sorted(set(ids))
 
 
@@ -54,11 +54,11 @@ def test_generator_is_reentrant() -> None:
         def bytes(self, count: int) -> bytes:
             if len(nested) < 3:
                 nested.append(b"")
-                nested.extend(made(maker, 2))
+                nested.extend(generate_ids(maker, 2))
             return super().bytes(count)
 
     maker = IdGenerator(VirtualClock(), Interrupted(0))
-    ids = made(maker, 9) + made(maker, 9)
+    ids = generate_ids(maker, 9) + generate_ids(maker, 9)
     assert ids == sorted(set(ids))
     inner = [id for id in nested if id]
     assert len(inner) >= 4
@@ -81,14 +81,14 @@ def test_ids_increase_for_a_delayed_caller(seed):
                 clock.delays = False
                 for _ in range(20):
                     clock.advance_ms(1)
-                    made(maker, 1)
+                    generate_ids(maker, 1)
             return super().__hash__()
 
     clock = DelayingClock()
     maker = IdGenerator(clock, SeededRandom(seed))
-    first = made(maker, 1)
+    first = generate_ids(maker, 1)
     clock.delays = True
-    assert made(maker, 1) > first
+    assert generate_ids(maker, 1) > first
 
 
 def test_threads_get_increasing_unique_ids() -> None:
@@ -97,7 +97,7 @@ def test_threads_get_increasing_unique_ids() -> None:
 
     def take(ids: list[bytes]) -> None:
         for _ in range(2_000):
-            ids.extend(made(maker, 1))
+            ids.extend(generate_ids(maker, 1))
 
     threads = [threading.Thread(target=take, args=(ids,)) for ids in taken]
     for thread in threads:
@@ -111,7 +111,7 @@ def test_threads_get_increasing_unique_ids() -> None:
 def test_two_generators_do_not_collide() -> None:
     clock = VirtualClock()
     one, two = IdGenerator(clock, SeededRandom(1)), IdGenerator(clock, SeededRandom(2))
-    assert not set(made(one, 1_000)) & set(made(two, 1_000))
+    assert not set(generate_ids(one, 1_000)) & set(generate_ids(two, 1_000))
 
 
 @pytest.mark.parametrize("form", [str, lambda u: u.bytes, lambda u: u, lambda u: bytearray(u.bytes), lambda u: u.hex])

@@ -54,11 +54,11 @@ def both(request: pytest.FixtureRequest) -> Callable[..., Any]:
     """Provide a fake broker with the given responses, and a client for it."""
 
     @contextmanager
-    def made(answer: Callable[[Any], Any] = reply_created) -> Iterator[tuple[FakeBroker, Both]]:
+    def make_client(answer: Callable[[Any], Any] = reply_created) -> Iterator[tuple[FakeBroker, Both]]:
         with FakeBroker(answer) as broker:
             yield broker, Both(broker.address, request.param)
 
-    return made
+    return make_client
 
 
 class Header(ClientMiddleware):
@@ -214,9 +214,9 @@ def test_aborted_operation_gives_up_its_calls(both: Any) -> None:
     with both(answer) as (broker, client):
         client.calls(
             [BreaksOff()],
-            lambda made: made.submit("echo"),
-            lambda made: made.submit_many([TaskSpec("echo")] * 4_500),
-            lambda made: made.submit("echo"),
+            lambda client: client.submit("echo"),
+            lambda client: client.submit_many([TaskSpec("echo")] * 4_500),
+            lambda client: client.submit("echo"),
         )
         assert broker.connections == 2
         assert [len(request.specs) for request in broker.requests] == [1, 1_000, 1_000, 1_000, 1]

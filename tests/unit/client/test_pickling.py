@@ -38,7 +38,7 @@ def test_unknown_error_keeps_its_attributes(carry: Callable[[Any], Any]) -> None
     assert vars(carry(FUTURE)) == vars(FUTURE)
 
 
-GIVEN = [
+VALUES = [
     TaskSpec("echo", b"x", headers={"a": "b"}, tags=["t"], retry=Retry(2), unique=Unique("k")), SpecTemplate(TaskSpec("echo")).spec(b"1"),
     models.Submitted(ID), models.Changed("i", "dead"), models.Job("i", "retry", 1, 2, True), models.TaskInfo("i", "t", "q", "dead", 1),
     models.Page([], b"c"), models.Explanation("why", {}), models.TaskEvent(1, 2, "created", "i", 1.0, "q", "t", 3), models.QueueInfo("q"),
@@ -47,7 +47,7 @@ GIVEN = [
 
 
 @pytest.mark.parametrize("carry", CARRY)
-@pytest.mark.parametrize("value", GIVEN, ids=lambda value: type(value).__name__)
+@pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
 def test_records_stay_equal(value: object, carry: Callable[[Any], Any]) -> None:
     assert carry(value) == value
 

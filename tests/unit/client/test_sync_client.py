@@ -39,8 +39,8 @@ ID = bytes(range(16))
 TASK: dict[str, Any] = {"id": ID, "type": "echo", "queue": "default", "priority": 150, "state": "pending"}
 
 
-def error(request: Any, what: Exception) -> m.ErrorReply:
-    return m.ErrorReply(request.rid, to_wire(what))  # type: ignore[arg-type]
+def error(request: Any, exception: Exception) -> m.ErrorReply:
+    return m.ErrorReply(request.rid, to_wire(exception))  # type: ignore[arg-type]
 
 
 def assert_no_client_thread() -> None:
@@ -322,11 +322,11 @@ def test_forked_child_is_rejected_and_the_parent_continues() -> None:
             pipe.close()
             os._exit(0)
 
-        ours, theirs = multiprocessing.Pipe()
-        process = multiprocessing.get_context("fork").Process(target=child, args=(theirs,))
+        parent_pipe, child_pipe = multiprocessing.Pipe()
+        process = multiprocessing.get_context("fork").Process(target=child, args=(child_pipe,))
         process.start()
-        assert ours.poll(10)
-        assert "fork" in ours.recv()
+        assert parent_pipe.poll(10)
+        assert "fork" in parent_pipe.recv()
         process.join(10)
         assert process.exitcode == 0
         assert client.submit("echo").outcome == "created"

@@ -165,8 +165,8 @@ def test_apply_async_options_are_translated(broker: MemoryBroker) -> None:
     assert (info.state, info.queue, info.priority, info.headers) == ("scheduled", "other", 200, {"a": "b"})
     assert later.state == "PENDING"
     assert add.apply_async((1,), eta=at).tq.status().due_at == at.timestamp()
-    given = add.apply_async(kwargs={"x": 1}, task_id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
-    assert given.id == "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
+    with_id = add.apply_async(kwargs={"x": 1}, task_id="0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90")
+    assert with_id.id == "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
     assert app.AsyncResult("0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c91").state == "PENDING"
 
 

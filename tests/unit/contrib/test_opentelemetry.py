@@ -154,8 +154,8 @@ def test_each_batch_item_has_its_own_outcome(traced: Traced, broker: MemoryBroke
 
 
 def test_existing_trace_context_is_kept(traced: Traced, broker: MemoryBroker) -> None:
-    mine = f"00-{7:032x}-{8:016x}-01"
-    assert traced.greet.options(headers={"traceparent": mine}).submit("Ada").result(timeout=10) == mine
+    traceparent = f"00-{7:032x}-{8:016x}-01"
+    assert traced.greet.options(headers={"traceparent": traceparent}).submit("Ada").result(timeout=10) == traceparent
     (send,) = traced.spans(SpanKind.PRODUCER)
     assert [link.context.span_id for link in send.links] == [8]
 

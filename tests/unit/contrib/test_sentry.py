@@ -25,13 +25,13 @@ from tq.worker.middleware import Middleware
 @pytest.fixture
 def reported() -> Iterator[list[str]]:
     """Collect the error type and the attempt of each event, instead of sending it."""
-    found: list[str] = []
+    collected: list[str] = []
 
     def take(event: Any, _hint: Any) -> None:
-        found.append(f"{event['exception']['values'][-1]['type']} {event['tags']['task_attempt']}")
+        collected.append(f"{event['exception']['values'][-1]['type']} {event['tags']['task_attempt']}")
 
     sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=take, send_client_reports=False, default_integrations=False)
-    yield found
+    yield collected
     sentry_sdk.get_client().close()
     sentry_sdk.get_global_scope().set_client(None)
 

@@ -102,7 +102,7 @@ def banner(plan: DevOptions, nodes: NodeAddresses = PLACES, environ: dict[str, s
 
 
 @pytest.mark.parametrize(
-    ("listen", "environ", "is_told"),
+    ("listen", "environ", "is_reported"),
     [
         ("127.0.0.1:7379", {}, False),
         ("127.0.0.1:7379", {"TQ_BROKERS": "127.0.0.1:7379"}, False),
@@ -111,9 +111,9 @@ def banner(plan: DevOptions, nodes: NodeAddresses = PLACES, environ: dict[str, s
         ("127.0.0.1:4000", {"TQ_BROKERS": "127.0.0.1:4000"}, False),
     ],
 )
-def test_banner_exports_brokers_only_when_needed(listen: str, environ: dict[str, str], is_told: bool) -> None:
+def test_banner_exports_brokers_only_when_needed(listen: str, environ: dict[str, str], is_reported: bool) -> None:
     lines = banner(DevOptions(), NodeAddresses(listen, "127.0.0.1:9091"), environ)
-    assert (f"  export TQ_BROKERS={listen}" in lines) == is_told
+    assert (f"  export TQ_BROKERS={listen}" in lines) == is_reported
 
 
 def test_data_directory_is_temporary_unless_given(tmp_path: Path) -> None:

@@ -76,11 +76,13 @@ def test_address_families_alternate(deaf: socket.socket) -> None:
 
 
 def test_close_interrupts_connect(deaf: socket.socket) -> None:
-    ours, theirs = socket.socketpair()
-    theirs.send(b"x")
-    with ours, theirs, pytest.raises(TimeoutError, match="cancelled"):
+    client_socket, server_socket = socket.socketpair()
+    server_socket.send(b"x")
+    with client_socket, server_socket, pytest.raises(TimeoutError, match="cancelled"):
         run_blocking(
-            connect_steps(ConnectionOptions("here"), ADDRESS, [place(deaf)]), 60_000, (ours.fileno(), lambda: True)
+            connect_steps(ConnectionOptions("here"), ADDRESS, [place(deaf)]),
+            60_000,
+            (client_socket.fileno(), lambda: True),
         )
 
 

@@ -104,9 +104,9 @@ def test_custom_secret_is_sent_unchanged(tmp_path: Path) -> None:
 
 
 def test_invalid_options_fail_immediately(tmp_path: Path) -> None:
-    with pytest.raises(InvalidRequest, match="wrong or missing character") as told:
+    with pytest.raises(InvalidRequest, match="wrong or missing character") as raised:
         ConnectionOptions("a:1", api_key=KEY[:-1] + "x")
-    assert KEY[16:-1] not in str(told.value)
+    assert KEY[16:-1] not in str(raised.value)
     file = tmp_path / "key"
     with pytest.raises(ConfigError, match=r"cannot read.*No such file"):
         ConnectionOptions("a:1", api_key=file)

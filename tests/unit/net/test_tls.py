@@ -90,27 +90,27 @@ def worker(brokers: str, **more: Any) -> None:
     wire.close()
 
 
-WAYS = [blocking, on("trio"), on("asyncio"), worker]
-each_way = pytest.mark.parametrize("way", WAYS, ids=["blocking", "trio", "asyncio", "worker"])
+CONNECTORS = [blocking, on("trio"), on("asyncio"), worker]
+each_connector = pytest.mark.parametrize("connector", CONNECTORS, ids=["blocking", "trio", "asyncio", "worker"])
 
 
-@each_way
-def test_requests_and_api_key_work_over_tls(signer: Signer, way: Callable[..., None]) -> None:
+@each_connector
+def test_requests_and_api_key_work_over_tls(signer: Signer, connector: Callable[..., None]) -> None:
     with FakeBroker(answer, tls=certified(signer)) as broker:
-        way(f"tqs://{broker.address}", ca_file=signer.ca_file, api_key=KEY)
-        assert broker.auths == [["key", KEY]] * (2 if way is worker else 1)
+        connector(f"tqs://{broker.address}", ca_file=signer.ca_file, api_key=KEY)
+        assert broker.auths == [["key", KEY]] * (2 if connector is worker else 1)
 
 
-@each_way
-def test_plaintext_api_key_works_on_localhost(way: Callable[..., None]) -> None:
+@each_connector
+def test_plaintext_api_key_works_on_localhost(connector: Callable[..., None]) -> None:
     with FakeBroker(answer) as broker:
-        way(broker.address, api_key=KEY)
+        connector(broker.address, api_key=KEY)
         assert set(map(tuple, broker.auths)) == {("key", KEY)}
 
 
-@each_way
+@each_connector
 @pytest.mark.parametrize(
-    ("case", "told"),
+    ("case", "message"),
     [
         ("signer", "is not signed by a trusted CA.*ca_file="),
         ("expired", "has expired"),
@@ -119,13 +119,13 @@ def test_plaintext_api_key_works_on_localhost(way: Callable[..., None]) -> None:
     ],
 )
 def test_tls_mismatch_fails_immediately(
-    signer: Signer, tmp_path: Path, way: Callable[..., None], case: str, told: str
+    signer: Signer, tmp_path: Path, connector: Callable[..., None], case: str, message: str
 ) -> None:
     more = {"not_after": datetime(2020, 1, 1, tzinfo=UTC)} if case == "expired" else {}
     tls = None if case == "plain" else certified(signer, "elsewhere.test" if case == "host" else "127.0.0.1", **more)
     ca_file = Signer(tmp_path).ca_file if case == "signer" else signer.ca_file
-    with FakeBroker(answer, tls=tls) as broker, pytest.raises(ConfigError, match=rf"{broker.address}.* {told}"):
-        way(f"tqs://{broker.address}", ca_file=ca_file, api_key=KEY)
+    with FakeBroker(answer, tls=tls) as broker, pytest.raises(ConfigError, match=rf"{broker.address}.* {message}"):
+        connector(f"tqs://{broker.address}", ca_file=ca_file, api_key=KEY)
     assert broker.auths == [], "the key was not sent"
 
 

@@ -48,14 +48,14 @@ def test_discovered_addresses_are_tried_after_configured_ones() -> None:
     assert [addresses.next_address() for _ in range(4)] == [("a", 1), ("b", 2), ("e", 5), ("a", 1)]
 
 
-@pytest.mark.parametrize(("given", "learned"), [("127.0.0.1:1", 1), ("localhost:1", 1), ("unix:/run/tq", 0)])
-def test_loopback_client_ignores_discovered_addresses(given: str, learned: int) -> None:
-    addresses = AddressRotation(parse(given))
+@pytest.mark.parametrize(("configured", "learned"), [("127.0.0.1:1", 1), ("localhost:1", 1), ("unix:/run/tq", 0)])
+def test_loopback_client_ignores_discovered_addresses(configured: str, learned: int) -> None:
+    addresses = AddressRotation(parse(configured))
     addresses.learn(Nodes(["broker4:7379", "127.0.0.1:2"]), bytes(16))
     assert [addresses.next_address() for _ in range(2 + learned)] == [
-        *parse(given),
+        *parse(configured),
         *[("127.0.0.1", 2)] * learned,
-        *parse(given),
+        *parse(configured),
     ]
 
 

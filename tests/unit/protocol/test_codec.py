@@ -50,20 +50,20 @@ def test_decoding_matches_expected_message(message: Message, frame: str, how: st
     raw = bytes.fromhex(frame)
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     pieces = {"whole": [raw], "byte by byte": [bytes((byte,)) for byte in raw], "with a tail": [raw + raw[:6]]}[how]
-    got = []
+    received = []
     for piece in pieces:
         reader.receive(piece)
-        while (found := reader.next_frame()) is not None:
-            got.append(decode(*found))
-    assert got == [message]
+        while (next_frame := reader.next_frame()) is not None:
+            received.append(decode(*next_frame))
+    assert received == [message]
     assert reader.is_at_boundary == (how != "with a tail")
 
 
 @pytest.mark.parametrize(("message", "frame"), CASES, ids=NAMES)
 def test_trailing_defaults_can_be_omitted(message: Message, frame: str) -> None:
     fields = list(attrs.astuple(message, recurse=False))
-    least = [field.default is attrs.NOTHING for field in attrs.fields(type(message))].count(True)
-    while len(fields) > least:
+    is_required = [field.default is attrs.NOTHING for field in attrs.fields(type(message))].count(True)
+    while len(fields) > is_required:
         fields.pop()
         cut = decode(message.TYPE, cbor.dumps(fields))
         assert cut == type(message)(*fields)
@@ -194,7 +194,7 @@ def test_out_of_range_field_fails_only_its_request(frame: tuple[int, bytes], nam
 
 
 @pytest.mark.parametrize(
-    ("frame", "says"),
+    ("frame", "fragment"),
     [
         (bad(GET, id=None), "GET_TASK.id is null: it must be a byte string"),
         (bad(GET, id=b"\x01\xff"), "GET_TASK.id is h'01ff': it must be a byte string of 16"),
@@ -209,10 +209,10 @@ def test_out_of_range_field_fails_only_its_request(frame: tuple[int, bytes], nam
         (bad(GET, id="x" * 10_000_000), "..."),
     ],
 )  # fmt: skip
-def test_rejections_use_protocol_terms(frame: tuple[int, bytes], says: str) -> None:
+def test_rejections_use_protocol_terms(frame: tuple[int, bytes], fragment: str) -> None:
     with pytest.raises((ProtocolError, InvalidRequest)) as caught:
         decode(*frame)
-    assert says in caught.value.message
+    assert fragment in caught.value.message
     assert len(caught.value.message) < 250
 
 
@@ -223,7 +223,7 @@ def test_type_error_names_field_and_request() -> None:
 
 
 def test_whole_floats_are_integers() -> None:
-    """Encoders of JavaScript, Lua and PHP write integers from 2**32 up as floats; fences get there after weeks."""
+    """JavaScript, Lua and PHP encode integers from 2**32 as floats, and fencing tokens reach that in weeks."""
     fence = 5 << 32
     assert decode(*bad(BEAT, tasks=[[ID, float(fence)]])) == attrs.evolve(BEAT, tasks=[[ID, fence]])
     assert decode(*item(2, None, fence=float(fence))) == m.TaskResult(1, SESSION, [[ID, fence, 2, None]])

@@ -90,12 +90,12 @@ def test_frames_arrive_bytewise_or_batched() -> None:
     data = b"".join(encode(request) for request in requests)
     for pieces in ([data], [bytes((byte,)) for byte in data]):
         pair = Pair()
-        got: list[Event] = []
+        events: list[Event] = []
         for piece in pieces:
             pair.broker.receive_data(piece)
             while (event := pair.broker.next_event()) is not NEED_DATA:
-                got.append(event)
-        assert got == requests
+                events.append(event)
+        assert events == requests
 
 
 def test_eof_inside_frame_is_an_error() -> None:
@@ -119,10 +119,10 @@ def test_complete_frames_before_eof_are_read() -> None:
 
 def test_hello_comes_first_and_once() -> None:
     cases = ((False, m.Ping(1), "PING before HELLO"), (True, HELLO, "HELLO while"))
-    for greeted, message, says in cases:
+    for greeted, message, fragment in cases:
         broker = Pair(greeted).broker
         broker.receive_data(encode(message))
-        with pytest.raises(ProtocolError, match=says):
+        with pytest.raises(ProtocolError, match=fragment):
             broker.next_event()
         assert broker.state is State.BROKEN
 
@@ -135,10 +135,10 @@ def test_no_request_is_allowed_before_hello_reply() -> None:
         pair.broker.next_event()
 
 
-@pytest.mark.parametrize(("least", "most"), [(2, 3), (0, 0), (3, 1)])
-def test_no_common_version(least: int, most: int) -> None:
+@pytest.mark.parametrize(("minimum", "maximum"), [(2, 3), (0, 0), (3, 1)])
+def test_no_common_version(minimum: int, maximum: int) -> None:
     pair = Pair(greeted=False)
-    refused = pair.ask(m.Hello(9, least, most, "future"))
+    refused = pair.ask(m.Hello(9, minimum, maximum, "future"))
     assert isinstance(refused, RejectedRequest)
     assert refused.rid == 9
     assert isinstance(refused.error, Unsupported)
@@ -208,25 +208,25 @@ def test_request_id_is_reusable_after_reply() -> None:
 
 def test_too_many_requests_are_rejected_without_closing() -> None:
     pair = Pair()
-    most = limits.REQUESTS_IN_FLIGHT_MAX
-    for rid in range(most):
+    maximum = limits.REQUESTS_IN_FLIGHT_MAX
+    for rid in range(maximum):
         assert pair.ask(m.Ping(rid)) == m.Ping(rid)
-    refused = pair.ask(m.Ping(most))
+    refused = pair.ask(m.Ping(maximum))
     assert isinstance(refused, RejectedRequest)
-    assert refused.rid == most
+    assert refused.rid == maximum
     assert refused.error.code == "BACKPRESSURE"
     assert refused.error.retryable
     assert refused.error.retry_after == limits.OVERLOAD_RETRY_AFTER_MS / 1000
-    assert isinstance(pair.tell(error(most, refused.error)), m.ErrorReply)
+    assert isinstance(pair.tell(error(maximum, refused.error)), m.ErrorReply)
     assert pair.tell(m.PingReply(0, 1)) == m.PingReply(0, 1)
-    assert pair.ask(m.Ping(most)) == m.Ping(most)
-    assert pair.broker.in_flight == most
+    assert pair.ask(m.Ping(maximum)) == m.Ping(maximum)
+    assert pair.broker.in_flight == maximum
 
 
 def test_replies_match_their_requests() -> None:
     for data in (
         encode(m.PingReply(2, 1)),  # not in flight
-        encode(m.StatsReply(1, 1, {})),  # of another request
+        encode(m.StatsReply(1, 1, {})),  # This reply type belongs to a different request.
         encode(error(2, Unsupported("no"))),
         encode(m.HelloReply(1, 1, [], {}, 1, ID, "n1", None, "tq", 1)),
     ):

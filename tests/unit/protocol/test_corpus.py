@@ -1,7 +1,8 @@
-"""Kept hostile input: each file is fed to an open connection, whole and byte by byte, and says what must come of it.
+"""A corpus of malformed input. Each file is fed to an open connection, both at once and byte by byte.
 
-A file is: ``# why it is here``, ``side: broker | client`` (who reads it), ``expect: PROTOCOL``, or the code of a
-refusal and the request id it is answered under; then the bytes in hexadecimal. New findings are added, never changed.
+A file has a comment that describes it, ``side: broker | client`` for the side that reads it, and ``expect:`` followed
+by either PROTOCOL or the error code and request ID of the rejection. The bytes follow in hexadecimal. Add a file for
+each new finding, and never change existing files.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ def outcome(end: BrokerConnection | ClientConnection, pieces: list[bytes]) -> st
 @pytest.mark.parametrize("file", FILES, ids=[file.stem for file in FILES])
 @pytest.mark.parametrize("how", ["whole", "byte by byte"])
 def test_corpus_input_gives_expected_outcome(file: Path, how: str) -> None:
-    why, side, expect, *lines = file.read_text().splitlines()
-    assert why.startswith("# ")
+    description, side, expect, *lines = file.read_text().splitlines()
+    assert description.startswith("# ")
     data = bytes.fromhex("".join(lines))
     pair = Pair()
     if side == "side: client":

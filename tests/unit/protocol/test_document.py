@@ -30,11 +30,11 @@ BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```$", DOCUMENT, re.MULTILINE | re.DOTALL
 
 
 def blocks(kind: str) -> list[str]:
-    return [text for found, text in BLOCKS if found == kind]
+    return [text for parsed, text in BLOCKS if parsed == kind]
 
 
 def test_example_conversation_is_valid() -> None:
-    """Each frame is decoded by the other end, in order, through both state tables; the remark names the message."""
+    """The receiving side decodes each frame in order. The comment on each frame names its message."""
     (text,) = blocks("conversation")
     ends = {"C": ClientConnection(), "B": BrokerConnection()}
     count = 0
@@ -54,21 +54,21 @@ def test_example_conversation_is_valid() -> None:
 
 
 def test_example_specs_are_valid() -> None:
-    found = [task_spec.parse(bytes.fromhex("".join(text.split()))) for text in blocks("spec")]
-    plain = found[0]
+    parsed = [task_spec.parse(bytes.fromhex("".join(text.split()))) for text in blocks("spec")]
+    plain = parsed[0]
     assert (plain.type, plain.payload) == ("echo", b"hello")
-    assert found[1:] == [
+    assert parsed[1:] == [
         plain._replace(queue="mail", priority=200, delay_ms=60_000, idempotency_key="order-7", tags=("eu",))
     ]
 
 
 def test_example_frames_are_valid() -> None:
-    """Requests and replies as they stand in the middle of a conversation; the remark names the message."""
+    """These requests and replies occur on an open connection. The comment on each frame names its message."""
     (text,) = blocks("frames")
     ends = {"C": ClientConnection(), "B": BrokerConnection()}
     for end in ends.values():
         end.state = ConnectionState.OPEN
-    found = []
+    parsed = []
     for remark, side, frame in re.findall(r"^# (.*)\n([CB]) ((?:.*\n)(?:  .*\n)*)", text, re.MULTILINE):
         raw = bytes.fromhex("".join(frame.split()))
         message = decode(raw[4], raw[5:])
@@ -78,9 +78,9 @@ def test_example_frames_are_valid() -> None:
         hearer = ends["B" if side == "C" else "C"]
         hearer.receive_data(raw)
         assert hearer.next_event() == message
-        found.append(message)
-    assert [type(message) for message in found] == [m.SetQueue, m.SetQueueReply] * 2
-    assert found[1].settings.keys() == QueueSettings().to_view().keys()
+        parsed.append(message)
+    assert [type(message) for message in parsed] == [m.SetQueue, m.SetQueueReply] * 2
+    assert parsed[1].settings.keys() == QueueSettings().to_view().keys()
 
 
 def test_queue_settings_match_code() -> None:
@@ -113,7 +113,7 @@ def test_documented_messages_exist() -> None:
 NOT_SENT = {
     *("BATCH_REFUSED", "WAIT_TIMEOUT", "TASK_FAILED", "TASK_CANCELLED", "TASK_EXPIRED", "TASK_SKIPPED"),  # by clients
     *("NOT_IN_HANDLER", "RESOURCE_FAILED"),  # in workers
-    *("CONFIG", "DATA_DAMAGED", "STORAGE_FAILED"),  # by brokers that do not start, or stop
+    *("CONFIG", "DATA_DAMAGED", "STORAGE_FAILED"),  # Raised only when a broker fails to start or stops.
     "WRONG_HOST",  # only over HTTP
 }
 

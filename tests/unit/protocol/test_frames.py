@@ -30,27 +30,27 @@ def test_frame_layout() -> None:
 
 
 FRAMES: list[Frame] = [(1, b""), (255, b"a"), (0, bytes(3)), (7, b"x" * 300), (9, bytes(70_000))]
-WHOLE = b"".join(encode_frame(*frame) for frame in FRAMES)
+STREAM = b"".join(encode_frame(*frame) for frame in FRAMES)
 
 
 def test_frames_are_read_in_one_chunk() -> None:
-    assert read([WHOLE]) == FRAMES
+    assert read([STREAM]) == FRAMES
 
 
 def test_frames_are_read_byte_by_byte() -> None:
-    assert read([bytes((byte,)) for byte in WHOLE]) == FRAMES
+    assert read([bytes((byte,)) for byte in STREAM]) == FRAMES
 
 
 @pytest.mark.parametrize("size", [2, 3, 5, 7, 299, 304, 305, 306, 65_536])
 def test_frames_are_read_in_chunks(size: int) -> None:
-    assert read([WHOLE[at : at + size] for at in range(0, len(WHOLE), size)]) == FRAMES
+    assert read([STREAM[at : at + size] for at in range(0, len(STREAM), size)]) == FRAMES
 
 
 def test_partial_frame_is_buffered() -> None:
     for end in range(1, 12):
         reader = FrameReader(100)
-        whole = encode_frame(3, b"hello")
-        reader.receive(whole + encode_frame(4, b"world!!")[:end])
+        encoded = encode_frame(3, b"hello")
+        reader.receive(encoded + encode_frame(4, b"world!!")[:end])
         assert reader.next_frame() == (3, b"hello")
         assert reader.next_frame() is None
         assert not reader.is_at_boundary
@@ -86,7 +86,7 @@ def test_invalid_length_is_rejected(length: int, by_byte: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "fragment"),
     [
         (b"GET / HTTP/1.1\r\n", "HTTP"),
         (b'{"type": "echo"}', "JSON"),
@@ -94,10 +94,10 @@ def test_invalid_length_is_rejected(length: int, by_byte: bool) -> None:
         (b"\x7f\xff\xff\xff", "2,147,483,647 bytes"),
     ],
 )
-def test_foreign_protocol_gets_helpful_error(data: bytes, says: str) -> None:
+def test_foreign_protocol_gets_helpful_error(data: bytes, fragment: str) -> None:
     reader = FrameReader(100)
     reader.receive(data)
-    with pytest.raises(ProtocolError, match=says):
+    with pytest.raises(ProtocolError, match=fragment):
         reader.next_frame()
 
 
@@ -131,18 +131,18 @@ def test_oversized_frame_is_not_written() -> None:
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=40)), max_size=6), st.data())
 def test_frames_survive_any_split(frames: list[Frame], data: st.DataObject) -> None:
-    whole = b"".join(encode_frame(*frame) for frame in frames)
-    cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=8)))
-    edges = [0, *cuts, len(whole)]
-    assert read([whole[a:b] for a, b in pairwise(edges)]) == frames
+    encoded = b"".join(encode_frame(*frame) for frame in frames)
+    cuts = sorted(data.draw(st.lists(st.integers(0, len(encoded)), max_size=8)))
+    edges = [0, *cuts, len(encoded)]
+    assert read([encoded[a:b] for a, b in pairwise(edges)]) == frames
 
 
 def test_partial_frame_does_not_retain_earlier_data() -> None:
     reader = FrameReader(limits.FRAME_BYTES_MAX)
-    whole = encode_frame(1, bytes(1_000))
-    reader.receive(whole * 100 + whole[:3])
+    encoded = encode_frame(1, bytes(1_000))
+    reader.receive(encoded * 100 + encoded[:3])
     while reader.next_frame() is not None:
         pass
     assert len(reader._data) == 3
-    reader.receive(whole[3:])
+    reader.receive(encoded[3:])
     assert reader.next_frame() == (1, bytes(1_000))

@@ -54,8 +54,8 @@ class ScriptedPeers:
 
     # ---- input -------------------------------------------------------------------------------------
 
-    def receive(self, peer: str, *said: Message) -> None:
-        for message in said:
+    def receive(self, peer: str, *incoming: Message) -> None:
+        for message in incoming:
             self.node.receive(peer, messages.encode(message))
 
     def sync(self) -> None:

@@ -373,9 +373,9 @@ def test_leader_without_quorum_steps_down(size):
     harness = ScriptedPeers(size=size)
     term = harness.become_leader()
     harness.node.propose(b"x")
-    heard = harness.peers[: size // 2 - 1]
+    responders = harness.peers[: size // 2 - 1]
     for _ in range(15):
-        for peer in heard:
+        for peer in responders:
             harness.receive(peer, ack(term, 1))
         harness.wait(0.1)
     assert (harness.syncobj_role, harness.node.role, harness.node.term) == (Role.FOLLOWER, Role.FOLLOWER, term)

@@ -43,14 +43,14 @@ def test_heartbeat_reply_is_sent_before_sync(harness):
         answer = harness.only_sent(Ack)
         assert (answer.matched_index, answer.sequence, answer.round) == (2, 10 + at, at + 1)
         harness.replicate(1)
-        assert harness.sent() == []  # one is enough for a while
+        assert harness.sent() == []  # The follower does not repeat its reply so soon.
         harness.now_s += 0.08
         harness.replicate(1)
         assert harness.only_sent(Ack).matched_index == 2
 
 
 def test_no_acknowledgement_before_term_is_synced(harness):
-    """It could forget the term, vote again in it, and a second leader be elected."""
+    """Otherwise the node could forget the term and vote in it again, which could elect a second leader."""
     harness.receive("n2", append(5, 1, 0))
     assert harness.only_sent(Ack).matched_index == 0
     harness.sync()

@@ -66,11 +66,11 @@ def test_first_field_is_sender_term(message):
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
 @pytest.mark.parametrize("wrong", [-1, 1 << 63, "x", None, 1.0, b"\x01", [], [1], {}, True, 2], ids=repr)
 def test_wrong_field_type_is_rejected(message, wrong):
-    whole = cbor2.loads(encode(message))
-    for at in range(1, len(whole)):
-        if type(whole[at]) is type(wrong) and wrong not in (-1, 1 << 63, [1]):  # a valid value
+    fields = cbor2.loads(encode(message))
+    for at in range(1, len(fields)):
+        if type(fields[at]) is type(wrong) and wrong not in (-1, 1 << 63, [1]):  # a valid value
             continue
-        values = list(whole)
+        values = list(fields)
         values[at] = wrong
         with pytest.raises(ProtocolError):
             decode(cbor2.dumps(values))

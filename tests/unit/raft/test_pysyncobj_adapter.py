@@ -65,12 +65,12 @@ def test_missing_attribute_is_rejected(monkeypatch, name):
 
 
 def test_clock_is_replaced_only_during_calls():
-    theirs = pysyncobj.syncobj.monotonicTime
+    library_clock = pysyncobj.syncobj.monotonicTime
     journal = open_test_journal(SimDisk())
     core = core_on(journal, now_s=0.0)
     core.campaign(0.0)
     assert core.role == Role.LEADER
-    assert pysyncobj.syncobj.monotonicTime is theirs
+    assert pysyncobj.syncobj.monotonicTime is library_clock
     journal.sync()
     journal._segments[-1].file.close()
     core.tick(5.0)
@@ -79,7 +79,7 @@ def test_clock_is_replaced_only_during_calls():
     journal.close()
     with pytest.raises(StorageFailed):
         core.tick(6.0)
-    assert pysyncobj.syncobj.monotonicTime is theirs
+    assert pysyncobj.syncobj.monotonicTime is library_clock
 
 
 def test_library_timers_never_fire():

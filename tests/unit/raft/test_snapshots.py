@@ -204,26 +204,26 @@ def test_transfer_survives_power_loss_at_any_step(disk):
         chance = SeededRandom(step)
         incoming = IncomingSnapshot(disk)
         disk.stop_at(disk.steps + 1 + step)
-        told: list[str] = []
+        notifications: list[str] = []
         try:
             incoming.write_part(id_of(), 0, DATA[:3000])
             incoming.write_part(id_of(), 3000, DATA[3000:])
             incoming.finish()
-            told.append("whole")
+            notifications.append("whole")
             incoming.on_installed()
-            told.append("installed")
+            notifications.append("installed")
         except PowerLoss:
             pass
         disk.stop_at(None)
         disk.power_loss(chance)
         source = open_pending_snapshot(disk)
-        if told == ["whole"] and source is None:
+        if notifications == ["whole"] and source is None:
             assert disk.list(DIRECTORY) == [], "the mark went by installed() alone"
-        if told == ["whole", "installed"]:
+        if notifications == ["whole", "installed"]:
             assert source is None
         if source is not None:
             assert source.read(0, 1 << 20) == DATA
-        elif told != ["whole", "installed"]:
+        elif notifications != ["whole", "installed"]:
             incoming = IncomingSnapshot(disk)
             offset = incoming.write_part(id_of(), 0, b"")
             incoming.write_part(id_of(), offset, DATA[offset:])
@@ -667,20 +667,20 @@ def test_second_snapshot_can_complete_during_sync():
     disk, sync = SimDisk(), DelayedSync()
     node = open_node(disk, sync=sync, peers=["n1", "n2", "n3"])
 
-    def say(message: Append | SnapshotPart) -> None:
+    def deliver(message: Append | SnapshotPart) -> None:
         node.receive("n2", encode(message))
 
-    say(append(5, 1, 0))
+    deliver(append(5, 1, 0))
     node.turn()
     sync.run()
     node.turn()
-    say(part(0, DATA, id_of()))
+    deliver(part(0, DATA, id_of()))
     first = node.commit_queue.pending_snapshot
     assert first is not None
-    say(append(5, 50, 3, ((5, b"\x01a"),), commit=51))
+    deliver(append(5, 50, 3, ((5, b"\x01a"),), commit=51))
     node.turn()
     assert sync.in_flight
-    say(part(0, DATA[:99], id_of(DATA[:99], 80, 5)))
+    deliver(part(0, DATA[:99], id_of(DATA[:99], 80, 5)))
     assert (node.commit_queue.pending_snapshot, node.journal.base_index) == (None, 50)
     assert node.commit_queue.take(1 << 20) == []
     sync.run()

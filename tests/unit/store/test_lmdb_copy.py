@@ -44,16 +44,16 @@ def test_copy_is_readable_during_writes(store: LmdbStore, disk: RealDisk) -> Non
     digest = state_digest(store.txn)
     copy = store.copy(60_000)
     pieces: list[bytes] = []
-    begun = threading.Event()
+    started = threading.Event()
 
     def read() -> None:
         while data := copy.read():
             pieces.append(data)
-            begun.set()
+            started.set()
 
     thread = threading.Thread(target=read)
     thread.start()
-    assert begun.wait(10)
+    assert started.wait(10)
     for number in range(ROWS):
         store.txn.put(TASKS, b"%06d" % number, b"new")
         if number % 400 == 0:

@@ -83,7 +83,7 @@ def test_install_is_atomic_at_every_step(
     tmp_path: Path, open_old: Callable[[], tuple[StoppingDisk, LmdbStore]]
 ) -> None:
     pieces = state(tmp_path / "leader")
-    found = []
+    results = []
     for left in range(20):
         disk, store = open_old()
         intake = filled(store, pieces)
@@ -98,13 +98,13 @@ def test_install_is_atomic_at_every_step(
         _, store = open_old()
         rows = (store.checkpointed_index, [key for key, _ in store.txn.scan(TASKS, b"", None, 9)])
         assert rows in [(4, [b"old"]), (9, [b"new"])]
-        found.append(rows[0])
+        results.append(rows[0])
         store.close()
         if is_done:
             break
-    assert found == sorted(found)
-    assert (found[0], found[-1]) == (4, 9)
-    assert len(found) > 4
+    assert results == sorted(results)
+    assert (results[0], results[-1]) == (4, 9)
+    assert len(results) > 4
 
 
 def test_install_leaves_no_temporary_files(

@@ -139,8 +139,8 @@ def test_unwritable_directory_is_reported(data: Path) -> None:
 def test_truncated_file_is_corruption_without_crash(
     filled: Path, open_store: Callable[[], LmdbStore], pages: int
 ) -> None:
-    whole = filled.stat().st_size // PAGE_BYTES
-    os.truncate(filled, (pages if pages > 0 else whole + pages) * PAGE_BYTES)
+    page_count = filled.stat().st_size // PAGE_BYTES
+    os.truncate(filled, (pages if pages > 0 else page_count + pages) * PAGE_BYTES)
     with pytest.raises(DataDamaged, match=r"requires \d+ .*beyond EOF"):
         open_store()
 
@@ -181,7 +181,7 @@ def test_garbage_page_is_corruption(filled: Path, open_store: Callable[[], LmdbS
     """A full scan detects any garbage page, except unused and overflow pages, because LMDB has no checksums."""
     content = filled.read_bytes()
     before = state_digest_of(open_store)
-    found = 0
+    detected = 0
     for page in range(2, len(content) // PAGE_BYTES):
         garbage = b"\xff" * PAGE_BYTES
         filled.write_bytes(content[: page * PAGE_BYTES] + garbage + content[(page + 1) * PAGE_BYTES :])
@@ -190,11 +190,11 @@ def test_garbage_page_is_corruption(filled: Path, open_store: Callable[[], LmdbS
             store = open_store()
             assert state_digest(store.txn) == before or store.txn.get(SPECS, b"large") != bytes(50_000)
         except DataDamaged:
-            found += 1
+            detected += 1
         finally:
             if store is not None:
                 store.close()
-    assert found > 20
+    assert detected > 20
 
 
 def test_unordered_keys_are_corruption(filled: Path, open_store: Callable[[], LmdbStore]) -> None:
@@ -280,9 +280,9 @@ def test_a_full_map_is_rolled_back_and_grown(small: LmdbStore) -> None:
 
 def test_map_can_fill_during_commit(small: LmdbStore) -> None:
     """A commit needs pages too, so the writes can succeed while the checkpoint fails."""
-    most = fill_up(small)
+    capacity = fill_up(small)
     full_at_commit = 0
-    for count in range(most, most - 20, -1):
+    for count in range(capacity, capacity - 20, -1):
         small.rollback()
         try:
             for number in range(count):
@@ -364,14 +364,14 @@ def test_full_disk_at_checkpoint_keeps_previous_checkpoint(data: Path, open_stor
     store.txn.put(TASKS, b"old", b"1")
     store.checkpoint(1)
     store.close()
-    said = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", FULL_DISK, str(data)], capture_output=True, text=True, check=True
     ).stdout.splitlines()
-    assert said[0].startswith("failed:")
-    assert "checkpoint at index 2" in said[0]
-    assert "the disk is full" in said[0]
-    assert [line.partition(":")[0] for line in said[1:]] == ["refused", "refused", "refused", "checkpointed 1"]
-    assert said[3].partition(": ")[2] == said[0].partition(": ")[2], "what is read then says why it cannot be"
+    assert process[0].startswith("failed:")
+    assert "checkpoint at index 2" in process[0]
+    assert "the disk is full" in process[0]
+    assert [line.partition(":")[0] for line in process[1:]] == ["refused", "refused", "refused", "checkpointed 1"]
+    assert process[3].partition(": ")[2] == process[0].partition(": ")[2], "what is read then says why it cannot be"
     again = open_store()
     assert again.checkpointed_index == 1
     assert again.txn.count(SPECS) == 0

@@ -146,15 +146,15 @@ async def ships_beside_its_steps(order: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("task", "why"),
+    ("task", "fragment"),
     [
         (pays_each_time, "not deterministic"),
         (differs, "after a crash"),
         (ships_beside_its_steps, "it has left already"),
     ],
 )
-def test_nondeterministic_task_is_detected(task: Any, why: str) -> None:
-    with pytest.raises(AssertionError, match=why) as caught:
+def test_nondeterministic_task_is_detected(task: Any, fragment: str) -> None:
+    with pytest.raises(AssertionError, match=fragment) as caught:
         crash_at_each_step(task, "o")
     assert "before write" in caught.value.__notes__[0]
 

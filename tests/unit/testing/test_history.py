@@ -51,11 +51,11 @@ def test_history_records_all_requests() -> None:
         }  # fmt: skip
 
 
-def run_with_corrupted_history(what: str) -> None:
+def run_with_corrupted_history(case: str) -> None:
     with memory_broker() as broker:
         busy(broker)
         records = history_of(broker).records
-        match what:
+        match case:
             case "invented":
                 records.submits = [one for one in records.submits if one.type != "fail"]
             case "outcome":
@@ -70,10 +70,10 @@ def run_with_corrupted_history(what: str) -> None:
                 records.grants[1] = attrs.evolve(records.grants[1], attempt=7)
 
 
-@pytest.mark.parametrize("what", ["invented", "outcome", "fence", "read", "duplicate", "count"])
-def test_violation_is_detected(what: str) -> None:
-    with pytest.raises(InvariantViolation, match=rf"bug in tq:\n(.|\n)*{what}"):
-        run_with_corrupted_history(what)
+@pytest.mark.parametrize("case", ["invented", "outcome", "fence", "read", "duplicate", "count"])
+def test_violation_is_detected(case: str) -> None:
+    with pytest.raises(InvariantViolation, match=rf"bug in tq:\n(.|\n)*{case}"):
+        run_with_corrupted_history(case)
 
 
 def test_unanswered_request_may_have_been_applied() -> None:

@@ -17,7 +17,7 @@ AT_PORT = "http://tasks.example:8000"
         (AT_PORT, "tasks.example:8000", {}),
         (AT_PORT, "tasks.example", {}),  # nginx: Host $host
         (AT_PORT, "tasks.example:80", {}),  # nginx: Host $host:$server_port, with ports changed before it
-        (AT_PORT, "127.0.0.1:8080", {}),  # nginx: proxy_pass alone
+        (AT_PORT, "127.0.0.1:8080", {}),  # nginx: only proxy_pass
         (AT_PORT, "tq_servers", {}),  # nginx: proxy_pass to an upstream
         ("https://tasks.example", "tasks.example:443", {}),
         ("http://Tasks.Example", "TASKS.example.", {}),

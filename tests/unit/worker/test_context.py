@@ -83,14 +83,14 @@ def test_current_raises_outside_a_handler() -> None:
 def test_plain_thread_has_no_context() -> None:
     codes: list[str] = []
 
-    def look() -> None:
+    def inspect_context() -> None:
         try:
             current()
         except NotInHandler as error:
             codes.append(error.code)
 
     def handler(payload: bytes, ctx: Context) -> None:
-        thread = threading.Thread(target=look)
+        thread = threading.Thread(target=inspect_context)
         thread.start()
         thread.join(20)
 

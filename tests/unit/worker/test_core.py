@@ -537,15 +537,17 @@ def test_unkillable_handler_keeps_its_slot_and_loses_its_lease(type_: str) -> No
     assert only_message(out, m.ClaimTask).max_n == 1
 
 
-@pytest.mark.parametrize(("why", "limit"), [(StopReason.TIMEOUT, "timeout_ms"), (StopReason.DEADLINE, "deadline_ms")])
-def test_time_limit_stops_the_handler_without_a_report(why: StopReason, limit: str) -> None:
+@pytest.mark.parametrize(
+    ("reason", "limit"), [(StopReason.TIMEOUT, "timeout_ms"), (StopReason.DEADLINE, "deadline_ms")]
+)
+def test_time_limit_stops_the_handler_without_a_report(reason: StopReason, limit: str) -> None:
     rig = CoreRig()
     end_ms = 2_000 if limit == "timeout_ms" else rig.clock.wall_ms() + 2_000
     (attempt,) = rig.reply_with_grants(rig.open(), create_grant(1, **{limit: end_ms}))  # type: ignore[arg-type]
     rig.advance(1_999)
     assert not attempt.context.cancelled
     rig.advance(1)
-    assert attempt.stop_reason is why
+    assert attempt.stop_reason is reason
     assert rig.stopped == [attempt]
     rig.core.on_finished(attempt, STOPPED_OUTCOME)
     assert reports(rig.step()) == []

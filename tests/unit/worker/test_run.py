@@ -30,13 +30,13 @@ class AnApp:
 
 
 @pytest.mark.parametrize(
-    ("of_app", "are_said", "there"),
+    ("of_app", "are_logged", "there"),
     [(None, False, "told:1"), (None, True, "told:1"), ("app:1", False, "app:1"), ("app:1", True, "told:1")],
 )
-def test_worker_and_handlers_use_the_same_brokers(of_app: str | None, are_said: bool, there: str) -> None:
+def test_worker_and_handlers_use_the_same_brokers(of_app: str | None, are_logged: bool, there: str) -> None:
     """The command line overrides the app, which overrides the environment."""
     app = AnApp(of_app)
-    options = run.WorkerOptions("m", "told:1", 1, ["q"], None, 1.0, "info", "text", has_explicit_brokers=are_said)
+    options = run.WorkerOptions("m", "told:1", 1, ["q"], None, 1.0, "info", "text", has_explicit_brokers=are_logged)
     assert run.resolve_connection_options(options, LoadedApp(Handlers(), app=app)).addresses == parse(there)
     assert app.brokers == there
     assert run.resolve_connection_options(options, LoadedApp(Handlers())).addresses == parse("told:1")

@@ -229,7 +229,7 @@ def test_failure_in_a_nested_group(broker: MemoryBroker) -> None:
 
 
 @app.task
-def told(answers: list[Any]) -> list[str]:
+def outcome_names(answers: list[Any]) -> list[str]:
     return [one.type if isinstance(one, RemoteError) else str(one) for one in answers]
 
 
@@ -238,9 +238,9 @@ def test_member_that_never_ran_is_kept_as_an_error(broker: MemoryBroker) -> None
     calls = [half.task(2), half.task(3), late.options(deadline=1).task(4), late.options(expires_in=1).task(6)]
     expected = ["1", "ValueError", "DeadlinePassed", "TaskExpired"]
     flow = group(calls, failed="keep")
-    handed = flow.then(told).submit().result(timeout=90)
+    handed = flow.then(outcome_names).submit().result(timeout=90)
     assert handed in (expected, [*expected[:2], "TaskFailed", expected[3]]), "a broker may not say what ended it"
-    assert told(flow.submit().results(timeout=90)) == expected
+    assert outcome_names(flow.submit().results(timeout=90)) == expected
 
 
 def test_nested_group_results_are_streamed(broker: MemoryBroker) -> None:

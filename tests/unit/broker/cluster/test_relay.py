@@ -41,7 +41,7 @@ class Two:
                 out.append(message)
             return self.reaches
 
-        def open_connection(sink: RelaySink, peer: str, _who: str | None) -> Connection:
+        def open_connection(sink: RelaySink, peer: str, _caller: str | None) -> Connection:
             broker = rig.broker
             connection = Connection(sink, peer, broker.unflushed, broker.release_undelivered)
             connection.protocol.skip_hello()

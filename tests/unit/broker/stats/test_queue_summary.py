@@ -90,9 +90,9 @@ def test_summary_is_cached_for_a_second_unless_min_index_is_newer(rig: BrokerRig
 
 def test_unchanged_queues_are_not_read_again(rig: BrokerRig) -> None:
     client = fill(rig)
-    whole = count_bytecodes(lambda: queues_read(rig))
+    full_cost = count_bytecodes(lambda: queues_read(rig))
     client.submit(task(MANY, queue="queue-007"))
-    assert count_bytecodes(lambda: queues_read(rig)) < whole / 5
+    assert count_bytecodes(lambda: queues_read(rig)) < full_cost / 5
 
 
 def test_disconnected_caller_does_not_block_a_refresh(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,7 +119,7 @@ def test_concurrent_callers_share_one_refresh(rig: BrokerRig, monkeypatch: pytes
                 actual.append(end.value)
                 requesters.remove(requester)
     assert len(actual) == 10
-    assert all(look is actual[0] for look in actual)
+    assert all(sample is actual[0] for sample in actual)
     assert pieces < 2 * MANY * queries.QUEUE_COST / 20 + 10
 
 

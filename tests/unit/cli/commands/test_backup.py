@@ -210,22 +210,22 @@ def test_restore_makes_all_unfinished_tasks_pending(tmp_path: Path, file: Path) 
     assert "a restore never overwrites data" in again.stderr
 
 
-@pytest.mark.parametrize("is_kept", [True, False])
-def test_restore_lists_or_omits_api_keys(tmp_path: Path, file: Path, is_kept: bool) -> None:
+@pytest.mark.parametrize("is_preserved", [True, False])
+def test_restore_lists_or_omits_api_keys(tmp_path: Path, file: Path, is_preserved: bool) -> None:
     done = run(
         FakeClient(),
         "restore",
         str(file),
         "--config",
         str(config_of(tmp_path)),
-        *([] if is_kept else ["--without-keys"]),
+        *([] if is_preserved else ["--without-keys"]),
     )
     assert done.exit_code == 0
-    assert ("valid: ci. " in done.stderr) == is_kept
+    assert ("valid: ci. " in done.stderr) == is_preserved
     with read_tasks.open_state(str(tmp_path / "data")) as txn:
-        assert list(Keyring(txn).keys) == (["kkkkkkkkkkkk"] if is_kept else [])
+        assert list(Keyring(txn).keys) == (["kkkkkkkkkkkk"] if is_preserved else [])
         timers = [key for key, _ in txn.scan(Table.TIMERS, b"\0", None, 100) if key[0] == Timer.KEY]
-        assert len(timers) == is_kept
+        assert len(timers) == is_preserved
 
 
 def test_restore_prints_the_old_peers_if_they_differ(tmp_path: Path, file: Path) -> None:

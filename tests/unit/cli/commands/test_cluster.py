@@ -203,7 +203,7 @@ def test_wait_ready_waits_for_a_leader_and_for_all_nodes() -> None:
 
 
 def test_standby_counts_as_ready() -> None:
-    joins, spare = (make_three_nodes(n3={"joining": True, "standing": standing}) for standing in ("joins", "spare"))
+    joins, spare = (make_three_nodes(n3={"joining": True, "standing": status}) for status in ("joins", "spare"))
     result, paused = wait_ready(joins, spare)
     assert (result.exit_code, len(paused)) == (0, 1)
 

@@ -173,7 +173,7 @@ def test_admin_key_is_not_sent_to_other_addresses(machine: Path) -> None:
     assert client.access == {}
 
 
-def test_every_node_of_an_unformed_cluster_is_asked() -> None:
+def test_every_node_of_an_unformed_cluster_is_queried() -> None:
     """Only one of the nodes may know which peer is blocking the formation."""
     waits = status(NODE, leader=None)
     answers = iter(["n1 waits for n2", "n1 waits for n2", "n2 waits for n3 (its version of tq is too old)"])

@@ -192,7 +192,7 @@ def test_invalid_usage_exits_with_2(args: list[str]) -> None:
 
 def test_ctrl_c_at_the_prompt_changes_nothing() -> None:
     client = FakeClient()
-    result = run(client, "purge", ID, interactive=True, text="")  # the end of the input is taken for it
+    result = run(client, "purge", ID, interactive=True, text="")  # End of input is treated like Ctrl-C.
     assert result.exit_code == 130
     assert "\ntq: aborted" in result.stderr
     assert [method for method, *_ in client.requests] == ["get"]

@@ -86,14 +86,14 @@ def test_reply_is_not_read_after_the_loan_ends(here: Lent) -> None:
     assert here.near.recv(1_000) == data
 
 
-@pytest.mark.parametrize("what", ["more", "less", "another", "nonsense", "the end"])
-def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, what: str) -> None:
+@pytest.mark.parametrize("case", ["more", "less", "another", "nonsense", "the end"])
+def test_anything_but_a_single_reply_is_left_to_the_io_thread(here: Lent, case: str) -> None:
     call, trip = begin(here)
     frame = encode(m.QueuesReply(call.number + 1, 5, []))
     data = {
         "more": frame + frame[:3], "less": frame[:-1], "another": encode(m.QueuesReply(call.number, 5, [])),
         "nonsense": frame[:-1] + b"\xff", "the end": b"",
-    }[what]  # fmt: skip
+    }[case]  # fmt: skip
     here.far.sendall(data)
     if not data:
         here.far.shutdown(socket.SHUT_WR)

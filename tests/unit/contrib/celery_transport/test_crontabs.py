@@ -21,7 +21,7 @@ def app() -> Celery:
 
 
 @pytest.mark.parametrize(
-    "given",
+    "fields",
     [
         {},
         {"minute": 0, "hour": 0},
@@ -45,16 +45,16 @@ def app() -> Celery:
     ],
     ids=str,
 )
-def test_converted_crontab_fires_at_the_same_times(app: Celery, given: dict[str, Any]) -> None:
-    schedule = crontab(**given, app=app, nowfun=lambda: NOW)
+def test_converted_crontab_fires_at_the_same_times(app: Celery, fields: dict[str, Any]) -> None:
+    schedule = crontab(**fields, app=app, nowfun=lambda: NOW)
     expression = to_cron_expression(schedule)
     assert expression is not None
     ours = get_timetable(expression, "UTC")
-    theirs = moment = NOW
+    celery_time = moment = NOW
     for _ in range(50):
-        last, delta, _now = schedule.remaining_delta(theirs)
-        theirs = last + delta
+        last, delta, _now = schedule.remaining_delta(celery_time)
+        celery_time = last + delta
         next_ms = ours.next_after(int(moment.timestamp() * 1000))
         assert next_ms is not None
         moment = datetime.datetime.fromtimestamp(next_ms / 1000, datetime.UTC)
-        assert moment == theirs, expression
+        assert moment == celery_time, expression

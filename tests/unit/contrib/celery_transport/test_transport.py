@@ -87,10 +87,10 @@ def test_taken_or_invalid_id_becomes_a_tag() -> None:
     assert (other.id, other.tags) == (uuid.uuid5(uuid.UUID(TAG), "q"), (ID,))
 
 
-@pytest.mark.parametrize(("given", "rabbitmq", "redis"), [(None, 150, 150), (0, 150, 150), (9, 240, 60), (99, 240, 60)])
-def test_priorities_are_translated(given: int | None, rabbitmq: int, redis: int) -> None:
-    assert build_task_spec("q", message(given)).priority == rabbitmq
-    assert build_task_spec("q", message(given), "redis").priority == redis
+@pytest.mark.parametrize(("value", "rabbitmq", "redis"), [(None, 150, 150), (0, 150, 150), (9, 240, 60), (99, 240, 60)])
+def test_priorities_are_translated(value: int | None, rabbitmq: int, redis: int) -> None:
+    assert build_task_spec("q", message(value)).priority == rabbitmq
+    assert build_task_spec("q", message(value), "redis").priority == redis
 
 
 def test_descriptor_is_readable_while_items_are_queued() -> None:
@@ -105,7 +105,7 @@ def test_descriptor_is_readable_while_items_are_queued() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "expression"),
+    ("value", "expression"),
     [
         ({"minute": "*/15", "hour": "8-18/2", "day_of_week": "mon-fri"}, "*/15 8-18/2 * * mon-fri"),
         ({"minute": 0, "day_of_week": "sunday"}, "0 * * * 0"),
@@ -114,5 +114,5 @@ def test_descriptor_is_readable_while_items_are_queued() -> None:
         ({"day_of_month": 1, "day_of_week": 1}, None),
     ],
 )
-def test_schedule_is_converted_to_an_expression(given: dict[str, Any], expression: str | None) -> None:
-    assert to_cron_expression(crontab(**given)) == expression
+def test_schedule_is_converted_to_an_expression(value: dict[str, Any], expression: str | None) -> None:
+    assert to_cron_expression(crontab(**value)) == expression

@@ -97,8 +97,8 @@ def test_settings_may_change_after_a_task_was_enqueued(worker: MemoryBroker, mon
     with pytest.raises(getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError):
         add.using(queue_name="mail")
     assert ended(worker, result).return_value == 3
-    found = add.get_result(result.id)
-    assert (found.task.queue_name, found.task.priority, found.task.func) == ("mail", -100, add.func)
+    fetched = add.get_result(result.id)
+    assert (fetched.task.queue_name, fetched.task.priority, fetched.task.func) == ("mail", -100, add.func)
 
 
 def test_async_task_runs_and_returns_its_result(worker: MemoryBroker) -> None:
@@ -123,22 +123,22 @@ def test_task_context_has_the_attempt(worker: MemoryBroker) -> None:
 
 def test_task_is_not_retried_by_default(worker: MemoryBroker) -> None:
     """Signals report only the final outcome."""
-    told: list[tuple[str, list[Any]]] = []
+    received_signals: list[tuple[str, list[Any]]] = []
 
-    def hear(task_result: Any, **_: Any) -> None:
-        told.append((task_result.status, [error.exception_class for error in task_result.errors]))
+    def on_signal(task_result: Any, **_: Any) -> None:
+        received_signals.append((task_result.status, [error.exception_class for error in task_result.errors]))
         raise ArithmeticError("costs no task")
 
-    signals.task_finished.connect(hear)
+    signals.task_finished.connect(on_signal)
     try:
         failed, retried = ended(worker, add.enqueue("x")), ended(worker, charge.enqueue("mine"))
     finally:
-        signals.task_finished.disconnect(hear)
+        signals.task_finished.disconnect(on_signal)
     assert (failed.status, failed.attempts, failed.errors[0].exception_class) == ("FAILED", 1, TypeError)
     assert (retried.status, retried.attempts) == ("FAILED", 2)
     assert [error.exception_class for error in retried.errors] == [ConnectionError] * 2
     assert "/tq/" not in retried.errors[0].traceback.replace("/tests/unit/", "")
-    assert told == [("FAILED", [TypeError]), ("FAILED", [ConnectionError])]
+    assert received_signals == [("FAILED", [TypeError]), ("FAILED", [ConnectionError])]
     assert worker.client.get(retried.id).tags == ("money",)
 
 
@@ -188,12 +188,12 @@ def test_enqueue_on_commit_waits_for_the_transaction(broker: MemoryBroker) -> No
 
 
 def test_settings_are_validated(broker: MemoryBroker) -> None:
-    for wrong, why in [
+    for wrong, reason in [
         ({"broker": "127.0.0.1:1"}, "Did you mean 'brokers'"),
         ({"task": {"timeout": -1}}, "timeout"),
         ({"task": {"queue": "mail"}}, "has no option 'queue'"),
     ]:
-        with pytest.raises(ImproperlyConfigured, match=why):
+        with pytest.raises(ImproperlyConfigured, match=reason):
             TqBackend("wrong", {"OPTIONS": wrong})
     with pytest.raises(TypeError, match="Did you mean 'timeout'"):
         options(time_out=5)

@@ -85,14 +85,14 @@ def test_old_connections_are_closed_between_attempts(broker: MemoryBroker) -> No
     seen: list[Any] = []
 
     @app.task(name="look")
-    def look() -> None:
+    def observe() -> None:
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
         seen.append(connection.connection)
 
     broker.worker(app)
     for _ in range(2):
-        look.submit().result(timeout=10)
+        observe.submit().result(timeout=10)
         assert connection.connection is None, "CONN_MAX_AGE is 0"
     assert len(set(map(id, seen))) == 2
 
@@ -108,7 +108,7 @@ def test_old_connections_are_closed_between_async_attempts(broker: MemoryBroker)
         seen.append(connection.connection)
 
     @app.task(name="alook", runtime="asyncio")
-    async def look() -> None:
+    async def observe() -> None:
         await sync_to_async(query)()
 
     @app.task(name="on-trio")
@@ -117,7 +117,7 @@ def test_old_connections_are_closed_between_async_attempts(broker: MemoryBroker)
 
     broker.worker(app)
     for _ in range(2):
-        look.submit().result(timeout=10)
+        observe.submit().result(timeout=10)
     assert len(set(map(id, seen))) == 2
     assert on_trio.submit().result(timeout=10) == 1
 

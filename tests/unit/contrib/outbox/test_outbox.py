@@ -35,9 +35,9 @@ def total(numbers: list[int]) -> int:
 
 @pytest.fixture
 def url(tmp_path: Path) -> str:
-    found = f"sqlite:///{tmp_path}/shop.db"
-    create_tables(found)
-    return found
+    sqlite_url = f"sqlite:///{tmp_path}/shop.db"
+    create_tables(sqlite_url)
+    return sqlite_url
 
 
 @pytest.fixture

@@ -98,9 +98,9 @@ def test_objects_without_a_transaction_are_rejected(path: str) -> None:
     closed = sqlite3.connect(path)
     closed.close()
     ambiguous = Session(binds={int: engine, str: other})
-    for given in (engine, sessionmaker(engine), Session, closed, ambiguous, transaction.atomic()):
+    for target in (engine, sessionmaker(engine), Session, closed, ambiguous, transaction.atomic()):
         with pytest.raises(InvalidRequest):
-            outbox(given)
+            outbox(target)
 
 
 def test_a_session_that_is_bound_by_model_writes_to_its_only_database(broker: MemoryBroker, path: str) -> None:
@@ -109,11 +109,11 @@ def test_a_session_that_is_bound_by_model_writes_to_its_only_database(broker: Me
     with Session(binds={table: engine}) as session, outbox(session):
         ship.submit(1)
         session.rollback()
-        kept = ship.submit(2)
+        committed = ship.submit(2)
         session.commit()
     engine.dispose()
     Relay(f"sqlite:///{path}", app).send()
-    assert [task.id for task in broker.client.list().tasks] == [kept.id]
+    assert [task.id for task in broker.client.list().tasks] == [committed.id]
 
 
 def test_a_thread_that_inherits_the_block_writes_to_its_scoped_session(broker: MemoryBroker, path: str) -> None:
@@ -175,11 +175,11 @@ def test_a_manual_django_transaction_has_an_outbox(broker: MemoryBroker) -> None
     try:
         ship.submit(1)
         transaction.rollback()
-        kept = ship.submit(2)
+        committed = ship.submit(2)
         transaction.commit()
     finally:
         transaction.set_autocommit(True)
-    assert [row.task for row in OutboxRow.objects.all()] == [kept.id]
+    assert [row.task for row in OutboxRow.objects.all()] == [committed.id]
     assert broker.client.list().tasks == []
 
 

@@ -11,7 +11,7 @@ from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
-RECORD = RECORD_HEADER_BYTES + 51  # of ``fill``'s entries
+RECORD = RECORD_HEADER_BYTES + 51  # The size of each record that ``fill`` writes.
 
 
 def stored(journal: Journal) -> list[tuple[int, int, bytes]]:
@@ -285,8 +285,8 @@ def test_torn_tail_is_truncated_at_any_length():
     journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 5)
     path = segment_paths(disk)[0]
-    whole = disk.open(path).size()
-    for size in range(whole - 1, whole - RECORD - 1, -1):
+    full_size = disk.open(path).size()
+    for size in range(full_size - 1, full_size - RECORD - 1, -1):
         twin = disk.clone()
         twin.open(path).truncate(size)
         journal = open_test_journal(twin)
@@ -574,7 +574,7 @@ def test_open_rewrites_only_possibly_unsynced_data():
 
 def test_lost_syncs_are_detected_by_applied_index():
     """If syncs do nothing, only the store's state reveals the loss, and the journal refuses to open."""
-    found = 0
+    detected = 0
     for seed in range(20):
         disk = SimDisk()
         journal = open_test_journal(disk, segment_bytes=1 << 20)
@@ -586,10 +586,10 @@ def test_lost_syncs_are_detected_by_applied_index():
         try:
             journal = open_test_journal(disk, floor=13)
         except DataDamaged:
-            found += 1
+            detected += 1
         else:
             assert stored(journal) == expected(2, 13)
-    assert found > 10
+    assert detected > 10
 
 
 # ---- truncation --------------------------------------------------------------------------------------------
@@ -647,9 +647,9 @@ def test_truncation_is_safe_at_every_step(seed):
             break
         except PowerLoss:
             disk.power_loss(SeededRandom(seed * 100 + steps))
-        got = stored(open_test_journal(disk))
-        assert got in (old[: len(got)], new[: len(got)])
-        assert len(got) >= 13
+        recovered = stored(open_test_journal(disk))
+        assert recovered in (old[: len(recovered)], new[: len(recovered)])
+        assert len(recovered) >= 13
     assert steps > 5
 
 

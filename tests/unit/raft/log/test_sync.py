@@ -116,11 +116,11 @@ def test_auto_mode_considers_typical_and_outlier_latency(took_ms: list[int], mod
     sync.wake = rung.set
     for took in [*took_ms * 3, 0]:
         sync.start(lambda took=took: clock.advance_ms(took))
-        found = sync.statistics().mode
-        done = sync.take() if found == "auto: inline" else until_done(sync, rung)
+        actual_mode = sync.statistics().mode
+        done = sync.take() if actual_mode == "auto: inline" else until_done(sync, rung)
         assert done is not None
     sync.close()
-    assert found == mode
+    assert actual_mode == mode
 
 
 def test_sync_modes_are_selected_by_name():

@@ -35,18 +35,18 @@ def test_membership_list_round_trips():
 
 
 def test_truncation_restores_previous_list():
-    kept = MembershipHistory(SimDisk(), MembershipList(3, ("a",)), [])
-    kept.on_append(7, entry_of("a", "b"))
-    kept.on_append(9, entry_of("a", "b", "c"))
-    assert kept.current == MembershipList(9, ("a", "b", "c"))
-    assert kept.at(8) == MembershipList(7, ("a", "b"))
-    assert kept.at(2) is None
-    kept.truncate_from(9)
-    assert kept.current == MembershipList(7, ("a", "b"))
-    kept.truncate_from(5)
-    assert kept.current == MembershipList(3, ("a",))
+    history = MembershipHistory(SimDisk(), MembershipList(3, ("a",)), [])
+    history.on_append(7, entry_of("a", "b"))
+    history.on_append(9, entry_of("a", "b", "c"))
+    assert history.current == MembershipList(9, ("a", "b", "c"))
+    assert history.at(8) == MembershipList(7, ("a", "b"))
+    assert history.at(2) is None
+    history.truncate_from(9)
+    assert history.current == MembershipList(7, ("a", "b"))
+    history.truncate_from(5)
+    assert history.current == MembershipList(3, ("a",))
     with pytest.raises(InternalError, match="invalid membership list"):
-        kept.on_append(10, b"\x01\xffnonsense")
+        history.on_append(10, b"\x01\xffnonsense")
 
 
 def test_compacted_list_is_saved_to_file():
@@ -71,14 +71,14 @@ def test_catching_up_member_keeps_list_that_includes_it():
     open_test_journal(disk)
     now = MembershipList(100, ("a", "c"))
     MembershipHistory(disk, None, []).store(now)
-    kept = MembershipHistory(disk, voter_lists.load(disk), [])
-    kept.on_append(20, entry_of("a", "b"))
-    kept.persist_up_to(50)
-    assert kept.current == now
-    kept.store(MembershipList(60, ("a", "b")))
-    assert kept.current == voter_lists.load(disk) == now
-    kept.store(MembershipList(120, ("a", "d")))
-    assert kept.current == voter_lists.load(disk) == MembershipList(120, ("a", "d"))
+    history = MembershipHistory(disk, voter_lists.load(disk), [])
+    history.on_append(20, entry_of("a", "b"))
+    history.persist_up_to(50)
+    assert history.current == now
+    history.store(MembershipList(60, ("a", "b")))
+    assert history.current == voter_lists.load(disk) == now
+    history.store(MembershipList(120, ("a", "d")))
+    assert history.current == voter_lists.load(disk) == MembershipList(120, ("a", "d"))
 
 
 def test_list_file_is_durable_before_compaction():
@@ -172,15 +172,15 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(harness)
         harness.node.change_voters(["n1", "n2", "n3", "n4"])
 
 
-@pytest.mark.parametrize(("voters", "why"), [
+@pytest.mark.parametrize(("voters", "reason"), [
     (["n1", "n2", "n3"], "exactly one voter"), (["n1"], "exactly one voter"), ([], "exactly one voter"),
     (["n1", "n2", "n3", "n4", "n5"], "exactly one voter"), (["n1", "n2", "n4"], "exactly one voter"),
     (["n1", "n2", "n3", ""], "exactly one voter"), (["n2", "n3"], "n1 is the leader"),
 ])  # fmt: skip
-def test_multi_step_change_is_rejected(harness, voters, why):
+def test_multi_step_change_is_rejected(harness, voters, reason):
     """The leader cannot remove itself, because SyncObj silently ignores that (line 1405)."""
     harness.become_leader()
-    with pytest.raises(InvalidRequest, match=why):
+    with pytest.raises(InvalidRequest, match=reason):
         harness.node.change_voters(voters)
 
 

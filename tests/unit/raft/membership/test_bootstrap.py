@@ -39,8 +39,8 @@ class Group:
     def meet(self, one: str, other: str) -> tuple[Rejection | None, Rejection | None]:
         """Let two nodes check each other's identity, and return both results."""
         first, second = self.nodes[one], self.nodes[other]
-        mine, theirs = first.build_ident(), second.build_ident()
-        return first.validate_peer(theirs), second.validate_peer(mine)
+        first_ident, second_ident = first.build_ident(), second.build_ident()
+        return first.validate_peer(second_ident), second.validate_peer(first_ident)
 
 
 def test_single_node_bootstraps_immediately() -> None:
@@ -67,7 +67,7 @@ def test_bootstrap_needs_two_rounds_with_all_nodes() -> None:
     group.meet("n1", "n2")
     assert n1.missing_founders == ["n3"]
     assert n1.cluster_id is None
-    group.meet("n1", "n3")  # n1 has promised; the others have not heard of each other
+    group.meet("n1", "n3")  # n1 has promised, but n2 and n3 have not connected.
     assert n1.cluster_id is not None
     assert not n1.is_formed
     assert n1.missing_founders == ["n2", "n3"]
@@ -110,9 +110,9 @@ def test_lost_disk_is_detected_once_voting_is_possible(meetings: int) -> None:
         group.nodes[wiped] = group.open(wiped)
         for _ in range(3):
             for one, other in PAIRS:
-                said = group.meet(one, other)
+                rejection = group.meet(one, other)
                 if wiped in (one, other):
-                    assert (said[1] if one == wiped else said[0]) == Rejection(
+                    assert (rejection[1] if one == wiped else rejection[0]) == Rejection(
                         f"{describe_replaced_directory(wiped)}. {KEEP_DIRECTORY_ADVICE}", OUTDATED
                     )
         assert not group.nodes[wiped].is_formed
@@ -129,8 +129,8 @@ def test_nodes_of_different_clusters_reject_each_other() -> None:
     two.disks = {id: SimDisk() for id in two.ids}
     two.nodes = {id: two.open(id) for id in two.ids}
     two.meet("n1", "n2")
-    said = one.nodes["n1"].validate_peer(two.nodes["n2"].build_ident())
-    assert said == Rejection(describe_cluster_mismatch("n2", "n1"))
+    rejection = one.nodes["n1"].validate_peer(two.nodes["n2"].build_ident())
+    assert rejection == Rejection(describe_cluster_mismatch("n2", "n1"))
 
 
 def test_unlisted_or_duplicate_name_is_rejected() -> None:
@@ -218,10 +218,10 @@ def test_later_admission_is_accepted_until_log_decides() -> None:
     rebuilt = attrs.evolve(lost, admitted_index=9)
     assert (n1.validate_peer(founder), n1.validate_peer(rebuilt)) == (None, None)
     assert "`tq cluster rebuild`" in str(n1.validate_peer(lost))
-    asked: list[tuple[str, bytes, int]] = []
+    requests: list[tuple[str, bytes, int]] = []
 
     def refusal(name: str, incarnation: bytes, index: int) -> str | None:
-        asked.append((name, incarnation, index))
+        requests.append((name, incarnation, index))
         return "rebuilt" if incarnation == founder.incarnation else None
 
     n1.check_incarnation = refusal
@@ -229,7 +229,7 @@ def test_later_admission_is_accepted_until_log_decides() -> None:
         Rejection(f"rebuilt. {KEEP_DIRECTORY_ADVICE}", OUTDATED),
         None,
     )
-    assert asked[1] == ("n2", b"x" * 16, 9)
+    assert requests[1] == ("n2", b"x" * 16, 9)
     assert n1.should_disconnect(founder)
     assert not n1.should_disconnect(rebuilt)
     assert "another cluster" in str(n1.validate_peer(attrs.evolve(rebuilt, cluster_id=b"o" * 16)))
@@ -247,7 +247,7 @@ def test_bootstrap_survives_power_loss_at_any_step() -> None:
     for seed in range(30):
         group = Group(["n1", "n2"])
         group.random = SeededRandom(seed)
-        told = {id: node.build_ident().incarnation for id, node in group.nodes.items()}
+        incarnations = {id: node.build_ident().incarnation for id, node in group.nodes.items()}
         for _ in range(3):
             group.restart("n1")
             group.meet("n1", "n2")
@@ -255,7 +255,7 @@ def test_bootstrap_survives_power_loss_at_any_step() -> None:
         group.meet("n1", "n2")
         group.meet("n1", "n2")
         assert group.nodes["n1"].is_formed
-        assert {id: node.build_ident().incarnation for id, node in group.nodes.items()} == told
+        assert {id: node.build_ident().incarnation for id, node in group.nodes.items()} == incarnations
         assert group.nodes["n1"].cluster_id == group.nodes["n2"].cluster_id is not None
 
 
@@ -312,8 +312,8 @@ def test_old_version_cannot_bootstrap_restored_cluster() -> None:
         n2.validate_peer(attrs.evolve(n1.build_ident(), admitted_index=0))
         old = attrs.evolve(n2.build_ident(), admitted_index=0)
         group.nodes["n3"].validate_peer(old)
-        said = n1.validate_peer(old)
-    assert "its version of tq is too old" in str(said)
+        rejection = n1.validate_peer(old)
+    assert "its version of tq is too old" in str(rejection)
     assert n1.cluster_id is None
     assert not any(node.is_formed for node in group.nodes.values())
 
@@ -322,8 +322,8 @@ def test_two_restored_nodes_conflict() -> None:
     group = restored("n1", "n2")
     for _ in range(3):
         assert all(
-            "n1 and n2 were both restored" in str(said) or "n2 and n1 were" in str(said)
-            for said in group.meet("n1", "n2")
+            "n1 and n2 were both restored" in str(rejection) or "n2 and n1 were" in str(rejection)
+            for rejection in group.meet("n1", "n2")
         )
         group.meet("n1", "n3")
         assert "were both restored" in str(group.meet("n2", "n3")[1])

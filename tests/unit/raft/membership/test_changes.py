@@ -43,9 +43,9 @@ def test_list_with_incarnations_round_trips():
     assert voter_lists.decode(payload, 9).rejoining == ["b"]
     voters = MembershipList(7, ("a", "b"), admitted)
     assert voter_lists.unpack(voter_lists.pack(voters)) == voters
-    for seat in (b"short", [b"short", 0], [NEW, 10], [NEW, -1], [NEW, "x"], [NEW]):
+    for record in (b"short", [b"short", 0], [NEW, 10], [NEW, -1], [NEW, "x"], [NEW]):
         with pytest.raises(ValueError):
-            voter_lists.decode(b"\x01\xff" + voter_lists.cbor.dumps([["a"], {"b": seat}]), 9)
+            voter_lists.decode(b"\x01\xff" + voter_lists.cbor.dumps([["a"], {"b": record}]), 9)
 
 
 def next_list(voting: Membership, committed_index: int, *, waits: bool) -> bytes | None:
@@ -77,9 +77,9 @@ def test_replacement_takes_two_sequential_lists(journal):
     assert voting.records["n2"] == MemberRecord(OLD["n2"], 0)
 
 
-@pytest.mark.parametrize(("name", "why"), [("n1", "running leader"), ("n9", "members n1, n2, n3"), ("", "one of")])
-def test_invalid_replacement_is_rejected(journal, name, why):
-    with pytest.raises(InvalidRequest, match=why):
+@pytest.mark.parametrize(("name", "reason"), [("n1", "running leader"), ("n9", "members n1, n2, n3"), ("", "one of")])
+def test_invalid_replacement_is_rejected(journal, name, reason):
+    with pytest.raises(InvalidRequest, match=reason):
         voting_on(journal).encode_replacement(name, NEW, 1, has_queued_change=False)
 
 
@@ -148,10 +148,10 @@ def test_only_committed_list_excludes_incarnation(journal):
 
 def test_restored_cluster_distinguishes_lost_from_rebuilt_directory(journal):
     """In a restored cluster, the list has an admission index for every node."""
-    begun = append(journal, voter_lists.encode(OLD, {id: MemberRecord(disk, 1) for id, disk in OLD.items()}))
+    first_index = append(journal, voter_lists.encode(OLD, {id: MemberRecord(disk, 1) for id, disk in OLD.items()}))
     voting = voting_on(journal)
-    assert voting.check_incarnation("n2", NEW, 0, begun) == describe_replaced_directory("n2")
-    append(journal, voting.encode_replacement("n2", NEW, begun, has_queued_change=False))
+    assert voting.check_incarnation("n2", NEW, 0, first_index) == describe_replaced_directory("n2")
+    append(journal, voting.encode_replacement("n2", NEW, first_index, has_queued_change=False))
     voting.reload()
     assert "was rebuilt on another data directory" in (
         voting.check_incarnation("n2", OLD["n2"], 0, journal.last_index) or ""
@@ -160,13 +160,13 @@ def test_restored_cluster_distinguishes_lost_from_rebuilt_directory(journal):
 
 def test_replies_from_other_incarnation_are_dropped():
     harness = ScriptedPeers(founders=OLD)
-    told: list[int] = []
-    harness.node.membership.on_change = lambda: told.append(harness.node.commit_queue.commit_index)
+    notifications: list[int] = []
+    harness.node.membership.on_change = lambda: notifications.append(harness.node.commit_queue.commit_index)
     for answer in (Vote(1), Ack(1, 1, 1, 0, 1), PreVoteReply(1, 1, True)):
         harness.node.receive("n2", encode(answer), NEW)
     assert harness.node.ignored_messages == 3
     harness.node.receive("n2", encode(Vote(1)), OLD["n2"])
-    assert (harness.node.ignored_messages, told) == (3, [])
+    assert (harness.node.ignored_messages, notifications) == (3, [])
 
 
 def test_last_member_cannot_be_removed(journal):

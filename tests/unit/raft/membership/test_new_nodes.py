@@ -15,11 +15,11 @@ CLUSTER = b"c" * 16
 
 def place(group: Group, name: str) -> MembershipList:
     """Return the membership list of n9's cluster after it has admitted ``name``."""
-    seats = {
+    records = {
         "n9": MemberRecord(b"9" * 16, 0),
         name: MemberRecord(group.nodes[name].build_ident().incarnation or b"", 7),
     }
-    return MembershipList(7, ("n9",), seats)
+    return MembershipList(7, ("n9",), records)
 
 
 def test_waiting_node_never_bootstraps() -> None:

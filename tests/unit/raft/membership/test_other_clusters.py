@@ -65,7 +65,7 @@ def test_a_promise_is_withdrawn_despite_a_power_loss(steps: int) -> None:
     assert (formed(group) == []) == disk.exists(FILE_NAME)
 
 
-def test_a_founder_that_hears_the_cluster_id_early_still_forms() -> None:
+def test_founder_that_receives_the_cluster_id_early_still_forms() -> None:
     group = Group()
     for one, other in [("n1", "n2"), ("n1", "n3"), ("n1", "n2")]:
         group.meet(one, other)

@@ -13,28 +13,28 @@ from tq.raft.membership.reconciler import MembershipChange, plan_next_change
 VOTES, FOLLOWS, LEAVES = MemberState
 
 
-def seats(**standings: MemberState) -> dict[str, MemberRecord]:
-    return {id: MemberRecord(id.encode() * 8, 0, standing) for id, standing in standings.items()}
+def make_records(**states: MemberState) -> dict[str, MemberRecord]:
+    return {id: MemberRecord(id.encode() * 8, 0, state) for id, state in states.items()}
 
 
 def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = "", away: str = "") -> list[str]:
     """Return the successive lists until the target is reached. ``me`` transfers leadership to the first remaining
     member.
     """
-    now, found = tuple(voters.split()), []
+    now, changes = tuple(voters.split()), []
     while True:
         step = plan_next_change(
             me, now, admitted, is_ready=lambda id: id in ready.split(), is_unavailable=lambda id: id in away.split()
         )
         if step is None:
-            return found
+            return changes
         if step.needs_transfer:
             me = next(id for id in now if admitted[id].state is not LEAVES)
-            found.append(f"{me} leads")
+            changes.append(f"{me} leads")
             continue
         now, admitted = step.voters, dict(step.records)
-        found.append(" ".join(now) + (f" x{len(step.new_voters)}" if len(step.new_voters) > 1 else ""))
-        assert len(found) < 20
+        changes.append(" ".join(now) + (f" x{len(step.new_voters)}" if len(step.new_voters) > 1 else ""))
+        assert len(changes) < 20
 
 
 @pytest.mark.parametrize(
@@ -64,16 +64,16 @@ def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = 
     ],
 )
 def test_steps_lead_to_target_membership(voters, others, ready, away, expected):
-    admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
+    admitted = make_records(**dict.fromkeys(voters.split(), VOTES) | others)
     assert steps("a", voters, admitted, ready, away) == expected
 
 
 def test_any_target_ends_with_odd_voter_count():
     """Covers all combinations of states for up to seven members that are reachable and caught up."""
     for size in range(1, 7):
-        for standings in itertools.product(MemberState, repeat=size):
+        for states in itertools.product(MemberState, repeat=size):
             ids = "abcdefg"[: size + 1]
-            admitted = seats(a=VOTES, **dict(zip(ids[1:], standings, strict=True)))
+            admitted = make_records(a=VOTES, **dict(zip(ids[1:], states, strict=True)))
             voters = [id for id in ids if admitted[id].state is not FOLLOWS]
             if len(voters) % 2 == 0:
                 continue
@@ -90,7 +90,7 @@ def test_any_target_ends_with_odd_voter_count():
 
 
 def test_voters_are_limited_to_seven():
-    admitted = seats(**dict.fromkeys("abcdefg", VOTES), h=FOLLOWS, i=FOLLOWS)
+    admitted = make_records(**dict.fromkeys("abcdefg", VOTES), h=FOLLOWS, i=FOLLOWS)
     assert plan_next_change("a", tuple("abcdefg"), admitted, is_ready=bool, is_unavailable=lambda _: False) is None
     assert MembershipChange() == MembershipChange((), {})
 
@@ -108,5 +108,5 @@ def test_voters_are_limited_to_seven():
     ],
 )
 def test_member_states_are_reported(voters, others, expected):
-    admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
+    admitted = make_records(**dict.fromkeys(voters.split(), VOTES) | others)
     assert " ".join(reconciler.compute_statuses(tuple(voters.split()), admitted).values()) == expected

@@ -76,7 +76,7 @@ def test_outdated_copy_is_rejected_on_every_start(group: Group, starts: int) -> 
     group.restart("n3")
     assert group.n3_says() == OLDER_COPY
 
-    group.disks["n2"] = latest  # as it should have been
+    group.disks["n2"] = latest  # Restore the up-to-date disk.
     group.restart("n2")
     assert group.n3_says() is None
 

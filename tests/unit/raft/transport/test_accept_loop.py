@@ -60,9 +60,9 @@ async def test_an_error_of_the_listener_is_raised(listener: Listener) -> None:
 async def test_pending_connections_are_accepted_up_to_limit(listener: Listener) -> None:
     callers = [call(listener) for _ in range(5)]
     with trio.fail_after(30):
-        found = [*await accept(listener, 3), *await accept(listener, 3)]
-    assert len(found) == 5
-    for sock in [*callers, *(sock for sock, _ in found)]:
+        accepted = [*await accept(listener, 3), *await accept(listener, 3)]
+    assert len(accepted) == 5
+    for sock in [*callers, *(sock for sock, _ in accepted)]:
         sock.close()
 
 

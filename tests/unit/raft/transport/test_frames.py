@@ -18,25 +18,25 @@ def opened(message_bytes_max: int = limits.PEER_MESSAGE_BYTES_MAX) -> MessageRea
 
 def feed(box: MessageReader, *frames: bytes) -> list[tuple[int, int, bytes]]:
     box.receive(b"".join(frames))
-    found = []
+    messages = []
     while (frame := box.next()) is not None:
-        found.append(frame)
-    return found
+        messages.append(frame)
+    return messages
 
 
 def test_frames_interleave_with_message_fragments() -> None:
-    found = feed(
+    messages = feed(
         opened(),
         encode_frame(CHUNK, bytes([1, MORE]) + b"ab"),
         encode_frame(PING, b"12345678"),
         encode_frame(WHOLE, b"\0small"),
         encode_frame(CHUNK, bytes([1, LAST]) + b"cd"),
     )
-    assert found == [(PING, 0, b"12345678"), (WHOLE, 0, b"small"), (WHOLE, 1, b"abcd")]
+    assert messages == [(PING, 0, b"12345678"), (WHOLE, 0, b"small"), (WHOLE, 1, b"abcd")]
 
 
 @pytest.mark.parametrize(
-    ("frame", "says"),
+    ("frame", "fragment"),
     [
         (encode_frame(99, b""), "type 99"),
         (encode_frame(WHOLE, b""), "unknown channel"),
@@ -48,8 +48,8 @@ def test_frames_interleave_with_message_fragments() -> None:
         ((limits.PEER_CHUNK_BYTES + 100).to_bytes(4) + b"\x04", "the limit is"),
     ],
 )
-def test_foreign_frames_are_rejected(frame: bytes, says: str) -> None:
-    with pytest.raises(ProtocolError, match=says):
+def test_foreign_frames_are_rejected(frame: bytes, fragment: str) -> None:
+    with pytest.raises(ProtocolError, match=fragment):
         feed(opened(), frame)
 
 

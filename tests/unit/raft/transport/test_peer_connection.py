@@ -83,15 +83,15 @@ def test_message_in_wrong_direction_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("n1", "n2", "says"),
+    ("n1", "n2", "fragment"),
     [
         (attrs.evolve(N1, to_id="n3"), N2, "to n3, but reached n2"),
         (N1, attrs.evolve(N2, node_id="n9"), "to n2, but reached n9"),
     ],
 )
-def test_unexpected_node_is_rejected(n1: Ident, n2: Ident, says: str) -> None:
+def test_unexpected_node_is_rejected(n1: Ident, n2: Ident, fragment: str) -> None:
     pair = Pair(n1, n2)
-    with pytest.raises(ProtocolError, match=says):
+    with pytest.raises(ProtocolError, match=fragment):
         pair.move()
 
 
@@ -174,20 +174,20 @@ MARKS = RollbackTokens(3, (b"c" * 8, b"b" * 8, b"a" * 8))
 
 
 def test_dialer_sends_tokens_before_messages() -> None:
-    judged: list[RollbackTokens | None] = []
+    validated: list[RollbackTokens | None] = []
 
     def judge(ident: Ident) -> Rejection | None:
-        judged.append(ident.rollback_tokens)
+        validated.append(ident.rollback_tokens)
         return None
 
     pair = Pair(n1=attrs.evolve(N1, rollback_tokens=MARKS), judge=judge)
     assert pair.move() == []
-    assert judged == [None, MARKS]
+    assert validated == [None, MARKS]
     later = RollbackTokens(4, (b"d" * 8, *MARKS.recent))
     pair.dialer.send_tokens(later)
     pair.dialer.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))
     assert pair.move() == [(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))]
-    assert judged == [None, MARKS, later]
+    assert validated == [None, MARKS, later]
 
 
 def test_outdated_peer_is_rejected_and_silenced() -> None:

@@ -82,11 +82,11 @@ def test_reconnect_replaces_older_connection() -> None:
 
 def test_peer_exit_needs_refused_connect_and_no_inbound() -> None:
     pair = Pair()
-    _, heard = pair.connect(pair.n2, pair.n1)
+    _, received = pair.connect(pair.n2, pair.n1)
     pair.n1.table.on_connecting("n2")
     pair.n1.table.on_outbound_closed("n2", "refused", is_refused=True)
     assert pair.n1.told == []
-    pair.n1.table.on_inbound_closed(heard)
+    pair.n1.table.on_inbound_closed(received)
     assert pair.n1.told == [("n2", "gone")]
     pair.n1.table.on_connecting("n2")
     pair.n1.table.on_outbound_closed("n2", "refused", is_refused=True)
@@ -115,17 +115,17 @@ def test_newly_rejected_peer_is_disconnected() -> None:
     assert there[0].protocol.is_closed
 
 
-@pytest.mark.parametrize("says", [b"", GREETING])
-def test_unauthenticated_connections_do_not_block_peers(says: bytes) -> None:
+@pytest.mark.parametrize("data", [b"", GREETING])
+def test_unauthenticated_connections_do_not_block_peers(data: bytes) -> None:
     """This holds for any number of connections that never authenticate."""
     pair = Pair()
-    strangers = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
-    for stranger in strangers:
-        if says:
-            pair.n2.table.receive(stranger, says)
+    unauthenticated = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
+    for connection in unauthenticated:
+        if data:
+            pair.n2.table.receive(connection, data)
     pair.connect(pair.n1, pair.n2)
     assert pair.n1.table.reachable == ["n2"]
-    assert pair.n2.stopped == [strangers[0], "n1"]
+    assert pair.n2.stopped == [unauthenticated[0], "n1"]
     for _ in range(2 * limits.PEER_UNAUTHENTICATED_MAX):  # an authenticated peer is not throttled
         pair.n2.accepted()
     assert pair.n1.table.send("n2", CHANNEL_RAFT, b"still here")
@@ -133,14 +133,14 @@ def test_unauthenticated_connections_do_not_block_peers(says: bytes) -> None:
 
 def test_silent_connections_are_evicted_first() -> None:
     pair = Pair()
-    strangers = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
-    pair.n2.table.receive(strangers[0], GREETING)
+    unauthenticated = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
+    pair.n2.table.receive(unauthenticated[0], GREETING)
     with pytest.raises(ProtocolError):
-        pair.n2.table.receive(strangers[1], b"GET / HTTP/1.1\r\n\r\n")
-    pair.n2.table.on_inbound_closed(strangers[1])
+        pair.n2.table.receive(unauthenticated[1], b"GET / HTTP/1.1\r\n\r\n")
+    pair.n2.table.on_inbound_closed(unauthenticated[1])
     pair.n2.accepted()
     pair.n2.accepted()
-    assert pair.n2.stopped == [strangers[2]]
+    assert pair.n2.stopped == [unauthenticated[2]]
 
 
 def test_unknown_nodes_are_limited() -> None:

@@ -30,8 +30,8 @@ def busy() -> PreauthBudget:
     return PreauthBudget(trio.current_time)
 
 
-async def visit(strangers: PreauthBudget, come: Come, address: str = "192.0.2.1") -> None:
-    one = PreauthTicket(strangers, address)
+async def visit(budget: PreauthBudget, come: Come, address: str = "192.0.2.1") -> None:
+    one = PreauthTicket(budget, address)
     await one.wait_for_turn()
     one.spend(HANDSHAKE_S)
     come(one)
@@ -39,11 +39,11 @@ async def visit(strangers: PreauthBudget, come: Come, address: str = "192.0.2.1"
 
 
 async def test_thousand_clients_are_not_throttled(autojump_clock: object) -> None:
-    strangers = PreauthBudget()
+    budget = PreauthBudget()
     began_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         for number in range(1_000):
-            nursery.start_soon(visit, strangers, PreauthTicket.on_authenticated, f"192.0.2.{number}")
+            nursery.start_soon(visit, budget, PreauthTicket.on_authenticated, f"192.0.2.{number}")
     assert trio.current_time() - began_s < 1
 
 
@@ -53,44 +53,44 @@ async def test_unthrottled_connection_does_not_yield(autojump_clock: object) -> 
 
 
 async def test_idle_loop_raises_budget(autojump_clock: object) -> None:
-    for strangers, waits_s in (
+    for budget, waits_s in (
         (busy(), 0.04 / CPU_SHARE),
         (PreauthBudget(lambda: 0.0), 0.04 / (CPU_SHARE + IDLE_SHARE)),
     ):
-        await strangers.wait_for_turn()
-        strangers.charge(BURST_S + 0.04)
+        await budget.wait_for_turn()
+        budget.charge(BURST_S + 0.04)
         began_s = trio.current_time()
-        await strangers.wait_for_turn()
+        await budget.wait_for_turn()
         assert trio.current_time() - began_s == pytest.approx(waits_s, abs=0.1)
 
 
 async def test_unauthenticated_connections_are_limited_to_budget(autojump_clock: object) -> None:
-    strangers = busy()
-    came = [0]
+    budget = busy()
+    arrivals = [0]
 
     def count(_visit: PreauthTicket) -> None:
-        came[0] += 1
+        arrivals[0] += 1
 
     async def knock() -> None:
         while True:
             with suppress(Backpressure):
-                await visit(strangers, count)
+                await visit(budget, count)
 
     with trio.move_on_after(100):
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(knock)
-    assert came[0] * HANDSHAKE_S == pytest.approx(BURST_S + CPU_SHARE * 100, rel=0.1)
+    assert arrivals[0] * HANDSHAKE_S == pytest.approx(BURST_S + CPU_SHARE * 100, rel=0.1)
 
 
 async def test_flood_admits_newest_and_rejects_oldest(autojump_clock: object) -> None:
-    strangers = busy()
-    strangers.charge(BURST_S + CPU_SHARE * (WAIT_TIMEOUT_S - 0.1))
+    budget = busy()
+    budget.charge(BURST_S + CPU_SHARE * (WAIT_TIMEOUT_S - 0.1))
     order: list[int] = []
 
     async def knock(number: int) -> None:
         try:
-            await visit(strangers, lambda _visit: order.append(number))
+            await visit(budget, lambda _visit: order.append(number))
         except Backpressure:
             order.append(-number)
 
@@ -102,21 +102,21 @@ async def test_flood_admits_newest_and_rejects_oldest(autojump_clock: object) ->
 
 
 async def test_known_address_is_not_throttled(autojump_clock: object) -> None:
-    strangers = busy()
-    await visit(strangers, PreauthTicket.on_authenticated)
-    strangers.charge(100)
+    budget = busy()
+    await visit(budget, PreauthTicket.on_authenticated)
+    budget.charge(100)
     with trio.fail_after(0.1):
-        await visit(strangers, PreauthTicket.on_authenticated)
-        await visit(strangers, lambda _visit: None)
+        await visit(budget, PreauthTicket.on_authenticated)
+        await visit(budget, lambda _visit: None)
     with pytest.raises(Backpressure):  # it did not authenticate, so the next connection is throttled again
-        await visit(strangers, PreauthTicket.on_authenticated)
+        await visit(budget, PreauthTicket.on_authenticated)
 
 
 async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
     used_s = [0.0]
     began_s = trio.current_time()
-    strangers = PreauthBudget(lambda: trio.current_time() + used_s[0])
-    one = PreauthTicket(strangers, "192.0.2.1")
+    budget = PreauthBudget(lambda: trio.current_time() + used_s[0])
+    one = PreauthTicket(budget, "192.0.2.1")
 
     async def work() -> str:
         used_s[0] += 50  # not yet known to be silent
@@ -132,70 +132,70 @@ async def test_work_per_connection_is_measured(autojump_clock: object) -> None:
     assert await Metered(one, work()) == "done"
     one.close()
     with pytest.raises(Backpressure):
-        await strangers.wait_for_turn()
+        await budget.wait_for_turn()
     await trio.sleep((2 - BURST_S) / CPU_SHARE - 2 * WAIT_TIMEOUT_S)
-    await strangers.wait_for_turn()
+    await budget.wait_for_turn()
     assert trio.current_time() - began_s == pytest.approx((2 - BURST_S) / CPU_SHARE, abs=1)
 
 
 async def test_earlier_work_does_not_delay_waiters(autojump_clock: object) -> None:
     """Otherwise one flood would lock clients out for hours."""
-    strangers = PreauthBudget(lambda: 1_000 + trio.current_time())
-    strangers.charge(BURST_S + 0.01)
+    budget = PreauthBudget(lambda: 1_000 + trio.current_time())
+    budget.charge(BURST_S + 0.01)
     for _ in range(2):
-        one = PreauthTicket(strangers, "192.0.2.1")
+        one = PreauthTicket(budget, "192.0.2.1")
         with trio.fail_after(1):
             await Metered(one, one.wait_for_turn())
         one.close()
 
 
 async def test_cancelled_waiter_leaves_no_task(autojump_clock: object) -> None:
-    looks = [0]
+    polls = [0]
 
     def used_s() -> float:
-        looks[0] += 1
+        polls[0] += 1
         return trio.current_time()
 
-    strangers = PreauthBudget(used_s)
-    strangers.charge(100)
+    budget = PreauthBudget(used_s)
+    budget.charge(100)
     for _ in range(100):
         with trio.move_on_after(0.001):
-            await strangers.wait_for_turn()
-    looks[0] = 0
+            await budget.wait_for_turn()
+    polls[0] = 0
     with trio.move_on_after(1):
-        await strangers.wait_for_turn()
-    assert looks[0] <= 1 / POLL_S + 1
+        await budget.wait_for_turn()
+    assert polls[0] <= 1 / POLL_S + 1
 
 
 def test_burst_rejects_unknown_addresses_only():
-    strangers = PreauthBudget()
-    patience = AcceptLimiter(strangers, 0)
+    budget = PreauthBudget()
+    limiter = AcceptLimiter(budget, 0)
     for _ in range(5 * limits.HANDSHAKES_MAX):
-        assert patience.admit("192.0.2.1", 0)
-        patience.on_authenticated()
+        assert limiter.admit("192.0.2.1", 0)
+        limiter.on_authenticated()
     flood = limits.HANDSHAKES_MAX - limits.HANDSHAKES_PER_S
-    assert [patience.admit("192.0.2.1", 0) is None for _ in range(flood + 1)][-2:] == [False, True]
-    assert [patience.admit("192.0.2.1", 1) is None for _ in range(limits.HANDSHAKES_PER_S + 1)][-2:] == [False, True]
-    strangers.add_pass("192.0.2.1")
-    assert [patience.admit("192.0.2.1", 1) is None for _ in range(2)] == [False, True], "as often as there were clients"
+    assert [limiter.admit("192.0.2.1", 0) is None for _ in range(flood + 1)][-2:] == [False, True]
+    assert [limiter.admit("192.0.2.1", 1) is None for _ in range(limits.HANDSHAKES_PER_S + 1)][-2:] == [False, True]
+    budget.add_pass("192.0.2.1")
+    assert [limiter.admit("192.0.2.1", 1) is None for _ in range(2)] == [False, True], "as often as there were clients"
 
 
 def test_flood_from_one_address_does_not_block_others():
-    patience = AcceptLimiter(PreauthBudget(), 0)
-    while patience.admit("192.0.2.1", 0):
+    limiter = AcceptLimiter(PreauthBudget(), 0)
+    while limiter.admit("192.0.2.1", 0):
         pass
-    others = [patience.admit(f"192.0.3.{number}", 0) is None for number in range(limits.HANDSHAKES_PER_S + 1)]
+    others = [limiter.admit(f"192.0.3.{number}", 0) is None for number in range(limits.HANDSHAKES_PER_S + 1)]
     assert others == [False] * limits.HANDSHAKES_PER_S + [True], "and if it comes from everywhere there is a bound, too"
 
 
 async def test_expected_connection_is_not_throttled(autojump_clock: object) -> None:
-    strangers = busy()
-    patience = AcceptLimiter(strangers, 0)
-    while patience.admit("192.0.2.1", 0):
+    budget = busy()
+    limiter = AcceptLimiter(budget, 0)
+    while limiter.admit("192.0.2.1", 0):
         pass
-    strangers.charge(100)
-    strangers.add_pass("192.0.2.2")
-    expected = patience.admit("192.0.2.2", 0)
+    budget.charge(100)
+    budget.add_pass("192.0.2.2")
+    expected = limiter.admit("192.0.2.2", 0)
     assert expected
     with trio.fail_after(0.1):
         await expected.wait_for_turn()

@@ -70,7 +70,7 @@ def test_a_restored_directory_is_not_empty() -> None:
     assert node.kind() == "other"
 
 
-def test_an_empty_broker_is_a_duplicate_only_if_the_member_is_heard_after_it() -> None:
+def test_an_empty_broker_is_a_duplicate_only_if_the_member_responds_after_it() -> None:
     node = Node()
     member = node.connect(MEMBER)
     for _ in range(2):

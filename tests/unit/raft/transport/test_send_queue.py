@@ -18,30 +18,30 @@ def inbox() -> MessageReader:
 
 def read(box: MessageReader, data: bytes) -> list[tuple[int, int, bytes]]:
     box.receive(data)
-    found = []
+    messages = []
     while (frame := box.next()) is not None:
-        found.append(frame)
-    return found
+        messages.append(frame)
+    return messages
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3 * CHUNK), st.booleans()), max_size=8))
 def test_messages_keep_order_within_lane(messages: list[tuple[bool, int, bool]]) -> None:
     outbox = SendQueue()
-    wanted: dict[bool, list[tuple[int, bytes]]] = {True: [], False: []}
+    expected: dict[bool, list[tuple[int, bytes]]] = {True: [], False: []}
     for number, (urgent, size, forward) in enumerate(messages):
         size = min(size, CHUNK) if urgent else size
         channel = CHANNEL_FORWARD if forward else CHANNEL_RAFT
         body = bytes([number, urgent]) + b"x" * max(0, size - 2)
         assert outbox.push(channel, body, urgent=urgent)
-        wanted[urgent].append((channel, body))
+        expected[urgent].append((channel, body))
     box = inbox()
-    got: dict[bool, list[tuple[int, bytes]]] = {True: [], False: []}
+    received: dict[bool, list[tuple[int, bytes]]] = {True: [], False: []}
     while data := outbox.take():
         assert len(data) < TAKE_BYTES + CHUNK + 16
         for type_, channel, body in read(box, data):
             assert type_ == WHOLE
-            got[bool(body[1])].append((channel, body))
-    assert got == wanted
+            received[bool(body[1])].append((channel, body))
+    assert received == expected
     assert outbox.is_empty
     assert outbox.queued_bytes == 0
 
@@ -53,11 +53,11 @@ def test_heartbeat_overtakes_large_entry() -> None:
     assert read(box, outbox.take()) == []
     outbox.push(CHANNEL_RAFT, b"alive", urgent=True)
     outbox.push_frame(PING, b"12345678")
-    found = read(box, outbox.take())
-    assert found == [(WHOLE, CHANNEL_RAFT, b"alive"), (PING, 0, b"12345678")]
+    messages = read(box, outbox.take())
+    assert messages == [(WHOLE, CHANNEL_RAFT, b"alive"), (PING, 0, b"12345678")]
 
 
-def test_full_queue_reserves_room_for_heartbeats() -> None:
+def test_full_queue_reserves_capacity_for_heartbeats() -> None:
     outbox = SendQueue(bytes_max=3 * limits.PEER_URGENT_BYTES_MAX)
     big = b"x" * limits.PEER_URGENT_BYTES_MAX
     assert outbox.push(CHANNEL_RAFT, big)

@@ -115,7 +115,7 @@ async def test_a_cancelled_connect_leaves_no_socket() -> None:
 
 async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) -> tuple[str, str]:
     """Return the errors that the acceptor and the dialer report."""
-    found = {"server": "", "client": ""}
+    errors = {"server": "", "client": ""}
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         async def exchange(name: str, opening: Awaitable[PeerStream]) -> None:
@@ -126,14 +126,14 @@ async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) 
                     while data := await stream.receive_some():
                         handshake.receive(data)
             except (OSError, ProtocolError) as error:
-                found[name] = describe_error(error)
+                errors[name] = describe_error(error)
 
         with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(exchange, "client", connect(listener.getsockname(), client))
                 await trio.lowlevel.wait_readable(listener)
                 nursery.start_soon(exchange, "server", open_stream(listener.accept()[0], server))
-    return found["server"], found["client"]
+    return errors["server"], errors["client"]
 
 
 async def test_both_sides_report_tls_mismatch() -> None:

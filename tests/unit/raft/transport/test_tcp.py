@@ -95,9 +95,9 @@ class Peer:
         self.moved.set()
         self.moved = trio.Event()
 
-    async def until(self, look: Callable[[], bool]) -> None:
+    async def until(self, condition: Callable[[], bool]) -> None:
         with trio.fail_after(30):
-            while not look():
+            while not condition():
                 await self.moved.wait()
 
     def close(self) -> None:
@@ -186,7 +186,7 @@ async def test_rejection_follows_message_in_progress() -> None:
     link = PeerConnection(
         Side.INITIATOR, Ident(None, "n1", None, "n2"), SECRET, lambda _: None, RealClock(), RealRandom()
     )
-    link._handshake = None  # as after it
+    link._handshake = None  # Simulate a completed handshake.
     near, far = socket.socketpair()
     near.setblocking(False)
     writer = tcp.Writer(link, stream.SocketStream(near))
@@ -219,9 +219,9 @@ async def test_peer_exit_is_reported(pair: tuple[Peer, Peer]) -> None:
 async def test_peer_with_inbound_traffic_has_not_exited(pair: tuple[Peer, Peer]) -> None:
     """Its messages are still arriving or waiting to be read."""
     one, two = pair
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # bound but not listening
-        async with one.running(n2=nobody.getsockname()[1]) as to_two:
+    with socket.socket() as unused_socket:
+        unused_socket.bind(("127.0.0.1", 0))  # bound but not listening
+        async with one.running(n2=unused_socket.getsockname()[1]) as to_two:
             async with two.running(n1=one.port) as to_one:
                 await two.until(lambda: reaches(to_one, "n1"))
                 await one.until(lambda: bool(one.gone) or "refused" in str(to_two.statistics()["n2"]["reason"]))
@@ -264,8 +264,8 @@ async def test_unreachable_peer_falls_back_to_original_address(
     pair: tuple[Peer, Peer],
 ) -> None:
     one, two = pair
-    with listener() as nobody:
-        port = nobody.getsockname()[1]
+    with listener() as unused_socket:
+        port = unused_socket.getsockname()[1]
     async with one.running(n2=two.port) as to_two:
         assert one.transport is not None
         one.transport.set_peers({"n2": ("127.0.0.1", port)})
@@ -288,19 +288,19 @@ async def test_reconnect_replaces_older_connection(pair: tuple[Peer, Peer]) -> N
 async def test_oldest_unauthenticated_connection_is_evicted(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with two.running(n1=one.port):
-        strangers = [
+        unauthenticated = [
             socket.create_connection(("127.0.0.1", two.port)) for _ in range(limits.PEER_UNAUTHENTICATED_MAX + 1)
         ]
-        strangers[0].setblocking(False)
+        unauthenticated[0].setblocking(False)
         with trio.fail_after(30):
-            await trio.lowlevel.wait_readable(strangers[0])
-        assert strangers[0].recv(1) == b""
-        strangers[1].sendall(b"GET / HTTP/1.1\r\n\r\n")
-        strangers[1].setblocking(False)
+            await trio.lowlevel.wait_readable(unauthenticated[0])
+        assert unauthenticated[0].recv(1) == b""
+        unauthenticated[1].sendall(b"GET / HTTP/1.1\r\n\r\n")
+        unauthenticated[1].setblocking(False)
         with trio.fail_after(30):
-            await trio.lowlevel.wait_readable(strangers[1])
-        assert strangers[1].recv(1) == b""  # disconnected immediately
-        for sock in strangers:
+            await trio.lowlevel.wait_readable(unauthenticated[1])
+        assert unauthenticated[1].recv(1) == b""  # disconnected immediately
+        for sock in unauthenticated:
             sock.close()
 
 
@@ -320,12 +320,12 @@ async def test_peers_reconnect_while_unauthenticated_work_is_throttled(
         await one.until(lambda: one.changes == [("n2", True), ("n2", False), ("n2", True)])
         assert trio.current_time() - began_s < 1
         two.transport._budget._passes.clear()
-        with socket.create_connection(("127.0.0.1", two.port)) as stranger:
-            stranger.sendall(Handshake(Side.INITIATOR, SECRET, RealRandom()).data_to_send())
-            stranger.setblocking(False)
-            await trio.lowlevel.wait_readable(stranger)
+        with socket.create_connection(("127.0.0.1", two.port)) as unauthenticated_socket:
+            unauthenticated_socket.sendall(Handshake(Side.INITIATOR, SECRET, RealRandom()).data_to_send())
+            unauthenticated_socket.setblocking(False)
+            await trio.lowlevel.wait_readable(unauthenticated_socket)
             with pytest.raises(ConnectionResetError):  # nothing was read
-                stranger.recv(1)
+                unauthenticated_socket.recv(1)
 
 
 async def test_restarted_peer_is_dialed_immediately(pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch) -> None:

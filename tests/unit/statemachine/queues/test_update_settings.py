@@ -129,7 +129,7 @@ def test_settings_events_name_the_actor() -> None:
 # ---- paused -------------------------------------------------------------------------------------------
 
 
-def test_the_leader_is_told_of_what_can_be_claimed_and_nothing_else() -> None:
+def test_leader_is_notified_only_of_claimable_tasks() -> None:
     d = Driver()
     d.open_session(types=("x", "y"), queues=("mail", "default"))
     plain = [encode(Spec(id_of(n), "xy"[n % 2], b"", "mail")) for n in range(5)]

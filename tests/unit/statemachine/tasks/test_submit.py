@@ -154,7 +154,7 @@ def test_keys_apply_within_a_batch(field: dict[str, Any]) -> None:
     assert d.execute(c.Submit(specs)) == [0, [SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
 
 
-def test_an_id_and_a_key_that_name_different_tasks_are_a_conflict() -> None:
+def test_id_and_key_of_different_tasks_conflict() -> None:
     d = Driver()
     d.submit(1, idempotency_key="k")
     d.submit(2)

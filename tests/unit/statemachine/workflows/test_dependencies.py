@@ -97,7 +97,7 @@ def test_too_many_edges_in_a_request_are_rejected() -> None:
     assert "10,000 dependencies" in responses[-1][3][1]
 
 
-def test_a_cycle_is_named() -> None:
+def test_cycle_error_lists_its_tasks() -> None:
     (first, *_) = Driver().execute(Submit([child(1, 2), child(2, 3), child(3, 1)]))
     cycle = " → ".join(id_of(n).hex() for n in (1, 2, 3, 1))
     assert first[3][1].endswith(f"cycle: {cycle}")

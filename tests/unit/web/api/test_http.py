@@ -8,7 +8,7 @@ from tq.web.api.http import build_content_headers, unquote_header
 
 
 @pytest.mark.parametrize(
-    ("given", "sent", "name"),
+    ("header", "sent", "name"),
     [
         ("image/png", "image/png", None),
         ('text/csv; charset="utf-8"; header=present', 'text/csv; charset="utf-8"; header=present', None),
@@ -21,8 +21,8 @@ from tq.web.api.http import build_content_headers, unquote_header
         ("", "application/octet-stream", None),
     ],
 )
-def test_any_content_type_becomes_a_valid_header(given: str, sent: str, name: str | None) -> None:
-    headers = build_content_headers(given)
+def test_any_content_type_becomes_a_valid_header(header: str, sent: str, name: str | None) -> None:
+    headers = build_content_headers(header)
     assert headers["Content-Type"] == sent
     assert headers.get("Content-Disposition") == (None if name is None else f"attachment; filename*=UTF-8''{name}")
 

@@ -9,7 +9,7 @@ from tq.client.operations.steps import StepInfo
 from tq.web.api.steps import build_rows
 from tq.web.svg.charts import WIDTH
 
-KNOWN = {
+SAMPLES = {
     "t1": TaskInfo("t1", "delivered", "q", "completed", 150, ended_at=140.0),
     "t2": TaskInfo("t2", "allowed", "q", "waiting", 150),
 }
@@ -33,7 +33,7 @@ KNOWN = {
 )
 def test_row_has_duration_and_state(step: StepInfo, state: str, length: float) -> None:
     """In the last case, a clock that is behind must not produce a negative duration."""
-    (row,) = build_rows([step], KNOWN, now=200.0)
+    (row,) = build_rows([step], SAMPLES, now=200.0)
     assert (row.state, row.duration_s) == (state, length)
 
 

@@ -81,7 +81,7 @@ def test_metrics_and_backlog_trend() -> None:
         10.0,
         50.0,
     )
-    assert metrics.trend == "clears in about 33\xa0s"  # 63 fewer in 300 s, and 7 are left
+    assert metrics.trend == "clears in about 33\xa0s"  # The backlog shrank by 63 in 300 s, and 7 remain.
     metrics = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
     assert metrics.trend == "growing"
     stuck = (*(70,) * (HOUR - 20), *(7,) * 20)

@@ -190,7 +190,7 @@ def test_delay_too_large_for_a_float_is_rejected(make: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "said",
+    "outcome",
     [
         caught(Raises()),
         caught(Timeless()),
@@ -214,8 +214,8 @@ def test_delay_too_large_for_a_float_is_rejected(make: Any) -> None:
         caught(OSError(5, "x")),
     ],
 )
-def test_every_outcome_can_be_encoded(said: AttemptOutcome) -> None:
-    message = m.TaskResult(1, bytes(16), [[bytes(16), 5, said[0], said[1]]])
+def test_every_outcome_can_be_encoded(outcome: AttemptOutcome) -> None:
+    message = m.TaskResult(1, bytes(16), [[bytes(16), 5, outcome[0], outcome[1]]])
     frame = encode(message)
     assert decode(frame[4], frame[5:]) == message
 

@@ -286,11 +286,11 @@ class Simulation:
         heapq.heappush(self._events, (self.rig.clock.monotonic_ms() + ms, next(self._count), event))
 
 
-@pytest.mark.parametrize(("answer_ms", "least"), [(1, 3_900), (3, 3_900), (10, 3_600), (20, 1_600), (50, 500)])
-def test_short_tasks_rarely_wait_for_the_broker(answer_ms: int, least: int) -> None:
+@pytest.mark.parametrize(("answer_ms", "minimum"), [(1, 3_900), (3, 3_900), (10, 3_600), (20, 1_600), (50, 500)])
+def test_short_tasks_rarely_wait_for_the_broker(answer_ms: int, minimum: int) -> None:
     """Four slots could finish 4,000 tasks of 1 ms per second. Without prefetching, they would finish 80 to 2,000."""
     simulation = Simulation(answer_ms, lambda _number: 1).run(1_000)
-    assert simulation.ended > least
+    assert simulation.ended > minimum
     assert simulation.most_at_hand <= 4 * RATE_WINDOW_MS
     assert simulation.given_back == 0
 

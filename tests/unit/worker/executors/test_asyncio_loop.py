@@ -257,13 +257,13 @@ def test_unretrieved_exception_is_logged(rig: Rig) -> None:
     assert str(entry["exc_info"]) == "left behind"
 
 
-@pytest.mark.parametrize("way", [b"exits", b"interrupts", b"stops", b"cancels"])
-def test_handler_that_stops_the_loop_affects_no_other(rig: Rig, way: bytes) -> None:
+@pytest.mark.parametrize("mode", [b"exits", b"interrupts", b"stops", b"cancels"])
+def test_handler_that_stops_the_loop_affects_no_other(rig: Rig, mode: bytes) -> None:
     async def poison(payload: bytes, ctx: Context) -> bytes:
         async def ends() -> None:
-            raise SystemExit(3) if way == b"exits" else KeyboardInterrupt
+            raise SystemExit(3) if mode == b"exits" else KeyboardInterrupt
 
-        match way:
+        match mode:
             case b"stops":
                 asyncio.get_running_loop().stop()
             case b"cancels":

@@ -74,7 +74,7 @@ class Wire:
             self._frames = self._unpacker.feed(data)
         return self._frames.pop(0)
 
-    def receive_but_words(self) -> list[Any]:
+    def receive_frame(self) -> list[Any]:
         """Return the next frame that is not a progress report. Another thread sends those, so their order varies."""
         while True:
             frame = self.receive()
@@ -139,13 +139,13 @@ def test_immediate_stop_stops_or_finds_the_attempt_finished(wire: Wire) -> None:
 def test_child_sends_progress_and_checkpoints(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new", b"old")
-    kind, fence, number, data = wire.receive_but_words()
+    kind, fence, number, data = wire.receive_frame()
     assert (kind, fence, data) == (pipe_protocol.CHECKPOINT, 5, b"new")
     while not wire.words:
         wire.words.append(wire.receive())
     assert wire.words == [[pipe_protocol.PROGRESS, 5, 1, 2, "begins"]]
     wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)
-    assert wire.receive_but_words() == [
+    assert wire.receive_frame() == [
         pipe_protocol.OUTCOME,
         5,
         COMPLETE,
@@ -157,9 +157,9 @@ def test_child_sends_progress_and_checkpoints(wire: Wire) -> None:
 def test_rejected_checkpoint_raises_in_the_handler(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
-    number = wire.receive_but_words()[2]
+    number = wire.receive_frame()[2]
     wire.send(pipe_protocol.CHECKPOINT_REPLY, number, to_wire(StaleFence("gone")))
-    frame = wire.receive_but_words()
+    frame = wire.receive_frame()
     assert frame[:3] == [pipe_protocol.OUTCOME, 5, FAIL]
     assert frame[3][0][:2] == ["tq.errors.StaleFence", "gone"]
 
@@ -167,12 +167,12 @@ def test_rejected_checkpoint_raises_in_the_handler(wire: Wire) -> None:
 def test_handler_waiting_for_a_checkpoint_can_be_stopped(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new")
-    number = wire.receive_but_words()[2]
+    number = wire.receive_frame()[2]
     wire.send(pipe_protocol.STOP, False)
-    assert wire.receive_but_words()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
+    assert wire.receive_frame()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
     wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)  # Nothing is waiting for this reply any more.
     wire.job("pid")
-    assert wire.receive_but_words()[2] == COMPLETE
+    assert wire.receive_frame()[2] == COMPLETE
 
 
 def test_step_reply_for_an_earlier_attempt_is_ignored(wire: Wire) -> None:

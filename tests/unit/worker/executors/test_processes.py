@@ -343,10 +343,10 @@ async def test_handler_that_closes_all_descriptors_still_reports() -> None:
         assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
 
 
-@pytest.mark.parametrize("way", [b"returns", b"raises", b"exits", b"keeps", b"in a pool"])
-async def test_forked_process_reports_nothing(way: bytes) -> None:
+@pytest.mark.parametrize("mode", [b"returns", b"raises", b"exits", b"keeps", b"in a pool"])
+async def test_forked_process_reports_nothing(mode: bytes) -> None:
     async with a_rig() as rig:
-        assert await rig.result("fork", way) == way
+        assert await rig.result("fork", mode) == mode
         assert [await rig.result("fork", b"%d" % number, number) for number in (2, 3)] == [b"2", b"3"]
         assert len(rig.processes.pids) == 1
 
@@ -358,13 +358,13 @@ async def test_forked_process_does_not_write_to_spare_memory() -> None:
         assert rig.ends.outcome_of(1)[0] == CRASHED
 
 
-@pytest.mark.parametrize("what", [b"threads", b"descriptors"])
-async def test_child_with_too_many_leaks_is_replaced(what: bytes) -> None:
-    if what == b"descriptors" and os.sysconf("SC_OPEN_MAX") > 1 << 16:
+@pytest.mark.parametrize("payload", [b"threads", b"descriptors"])
+async def test_child_with_too_many_leaks_is_replaced(payload: bytes) -> None:
+    if payload == b"descriptors" and os.sysconf("SC_OPEN_MAX") > 1 << 16:
         pytest.skip("too many to open them all")
     async with a_rig() as rig:
         first = await rig.result("leave", b"little", 1)
-        assert await rig.result("leave", what, 2) == first
+        assert await rig.result("leave", payload, 2) == first
         assert await rig.result("pid", b"", 3) != first
 
 
@@ -409,13 +409,14 @@ async def test_close_stops_idle_and_busy_children() -> None:
 
 
 @pytest.mark.parametrize(
-    ("recycling", "lives"), [(RecyclingLimits(tasks_max=2), [2, 2, 1]), (RecyclingLimits(memory_bytes_max=1), [1] * 5)]
+    ("recycling", "tasks_per_child"),
+    [(RecyclingLimits(tasks_max=2), [2, 2, 1]), (RecyclingLimits(memory_bytes_max=1), [1] * 5)],
 )
-async def test_child_is_recycled_between_attempts(recycling: RecyclingLimits, lives: list[int]) -> None:
+async def test_child_is_recycled_between_attempts(recycling: RecyclingLimits, tasks_per_child: list[int]) -> None:
     async with a_rig(recycling=recycling) as rig:
         pids = [await rig.result("pid", number=number) for number in range(1, 6)]
-        assert [len(list(group)) for _pid, group in groupby(pids)] == lives
-        assert len(set(pids)) == len(lives)
+        assert [len(list(group)) for _pid, group in groupby(pids)] == tasks_per_child
+        assert len(set(pids)) == len(tasks_per_child)
         ended = {int(pid) for pid in pids[:-1]} - {int(pids[-1])}
         await until(lambda: not ended & set(rig.processes.pids))
         assert not any(Path(f"/proc/{pid}").exists() for pid in ended), "nobody waited for it"

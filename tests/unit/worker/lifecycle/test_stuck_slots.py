@@ -44,18 +44,18 @@ def test_all_slots_waiting_is_logged_once() -> None:
     clock = VirtualClock()
     slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
 
-    def looked() -> list[str]:
+    def poll_events() -> list[str]:
         with structlog.testing.capture_logs() as logs:
             for _ in range(3):
                 slots.poll(running)
                 clock.advance_ms(BLOCKED_WARNING_MS)
         return [entry["event"] for entry in logs]
 
-    assert looked() == [], "they do something"
+    assert poll_events() == [], "they do something"
     running[0].context.task_waits = 1
-    assert looked() == [], "one of them does"
+    assert poll_events() == [], "one of them does"
     running[1].context.task_waits = 2
-    assert looked() == ["all slots are blocked waiting for other tasks"]
+    assert poll_events() == ["all slots are blocked waiting for other tasks"]
 
 
 @pytest.mark.parametrize("runtime", [None, "trio", "asyncio"])

@@ -30,12 +30,12 @@ class Rig:
     """A heartbeat thread and the queue of replies that it passes to the loop."""
 
     heartbeats: HeartbeatThread
-    said: queue.SimpleQueue[tuple[bytes, Any]]
+    received: queue.SimpleQueue[tuple[bytes, Any]]
     clock: VirtualClock
     beats: list[SessionSnapshot | None]
 
-    def next_said(self) -> tuple[bytes, Any]:
-        return self.said.get(timeout=20)
+    def next_received(self) -> tuple[bytes, Any]:
+        return self.received.get(timeout=20)
 
 
 Start = Callable[..., Rig]
@@ -75,7 +75,7 @@ def fine(request: m.Heartbeat) -> m.HeartbeatReply:
 def test_heartbeat_lists_leases_and_passes_on_the_reply(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(broker.address)
-        session, answer = rig.next_said()
+        session, answer = rig.next_received()
         assert (session, answer.cancel) == (SESSION, [[b"T" * 16, 5, 100]])
         (request,) = broker.requests
         assert (request.session, request.tasks, request.stats) == (SESSION, [[b"T" * 16, 5]], {"slots": 4})
@@ -85,7 +85,7 @@ def test_heartbeats_reuse_one_connection(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(broker.address, SessionSnapshot(SESSION, 30_000, 1, [], []))
         for _ in range(5):
-            rig.next_said()
+            rig.next_received()
         assert broker.connections == 1
 
 
@@ -94,9 +94,9 @@ def test_first_heartbeat_follows_the_session_immediately(start: Start) -> None:
         rig = start(broker.address, None)
         rig.beats.append(GOOD)
         rig.heartbeats.wake()
-        assert rig.next_said()[0] == SESSION
+        assert rig.next_received()[0] == SESSION
         rig.heartbeats.wake()
-        rig.next_said()
+        rig.next_received()
         assert broker.connections == 1
 
 
@@ -112,9 +112,9 @@ def test_releases_are_sent_before_the_next_heartbeat(start: Start) -> None:
 
     with FakeBroker(answer) as broker:
         rig = start(broker.address)
-        rig.next_said()
+        rig.next_received()
         rig.heartbeats.release([item])
-        rig.next_said()
+        rig.next_received()
         _beat, lost, again, beat = broker.requests
         assert lost.items == again.items == [item]
         assert isinstance(beat, m.Heartbeat)
@@ -122,7 +122,7 @@ def test_releases_are_sent_before_the_next_heartbeat(start: Start) -> None:
 
 def test_lost_session_is_passed_on(start: Start) -> None:
     with FakeBroker(lambda request: m.ErrorReply(request.rid, to_wire(SessionLost("ended")))) as broker:
-        session, answer = start(broker.address).next_said()
+        session, answer = start(broker.address).next_received()
         assert session == SESSION
         assert isinstance(answer, SessionLost)
 
@@ -131,7 +131,7 @@ def test_not_leader_redirects_to_the_leader(start: Start) -> None:
     with FakeBroker(fine) as leader:
         no = NotLeader("no", leader=leader.address)
         with FakeBroker(lambda request: m.ErrorReply(request.rid, to_wire(no))) as follower:
-            start(follower.address).next_said()
+            start(follower.address).next_received()
             assert leader.requests
 
 
@@ -140,10 +140,10 @@ def test_heartbeats_never_go_to_another_cluster(start: Start) -> None:
     with FakeBroker(fine) as ours, FakeBroker(fine) as other:
         other.cluster_id = b"X" * 16
         rig = start(f"{ours.address},{other.address}")
-        rig.next_said()
+        rig.next_received()
         ours.drop()
         rig.heartbeats.wake()
-        rig.next_said()
+        rig.next_received()
         assert (other.connections, other.requests) == (1, [])
 
 
@@ -157,7 +157,7 @@ def test_heartbeat_is_repeated_on_a_new_connection(start: Start) -> None:
         return fine(request) if replies is None else replies
 
     with structlog.testing.capture_logs() as logs, FakeBroker(answer) as broker:
-        start(broker.address).next_said()
+        start(broker.address).next_received()
         assert broker.connections == 4
         assert len(broker.requests) == 4
     events = [log["event"] for log in logs]
@@ -170,16 +170,16 @@ def test_goaway_causes_a_reconnect(start: Start) -> None:
 
     with FakeBroker(answer) as broker:
         rig = start(broker.address)
-        rig.next_said()
+        rig.next_received()
         rig.heartbeats.wake()
-        rig.next_said()
+        rig.next_received()
         assert broker.connections == 2
 
 
 def test_unreachable_broker_is_skipped(start: Start) -> None:
     with FakeBroker(fine) as broker:
         rig = start(f"127.0.0.1:1,{broker.address}")
-        assert rig.next_said()[0] == SESSION
+        assert rig.next_received()[0] == SESSION
 
 
 def test_late_heartbeat_logs_the_running_types() -> None:
@@ -217,7 +217,7 @@ def test_unresponsive_brokers_use_only_part_of_the_lease(start: Start) -> None:
     ):
         brokers = f"{first.address},{second.address},{third.address}"
         started_ms = RealClock().monotonic_ms()
-        start(brokers, SessionSnapshot(SESSION, 3_000, 1_000, [], [])).next_said()
+        start(brokers, SessionSnapshot(SESSION, 3_000, 1_000, [], [])).next_received()
         assert RealClock().monotonic_ms() - started_ms < 2_000
         assert first.requests
         assert second.requests

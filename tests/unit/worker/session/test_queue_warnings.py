@@ -14,17 +14,17 @@ from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameCheck
 NEAR = "Did you mean 'mail'?"
 
 
-def warnings_for(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[str, bool]]:
+def warnings_for(typed: list[str], app_queues: list[str], broker_queues: list[str]) -> list[tuple[str, bool]]:
     """Return each queue that gets a warning, and whether the warning suggests "mail"."""
-    checker = QueueNameChecker(typed, known)
+    checker = QueueNameChecker(typed, app_queues)
     if not checker:
         return []
-    reply = m.QueuesReply(checker.create_request(7).rid, 1, [{"name": name} for name in theirs])
+    reply = m.QueuesReply(checker.create_request(7).rid, 1, [{"name": name} for name in broker_queues])
     return [(values["queue"], NEAR in values["hint"]) for values in checker.on_reply(reply)]
 
 
 @pytest.mark.parametrize(
-    ("typed", "known", "theirs", "wanted"),
+    ("typed", "app_queues", "broker_queues", "expected"),
     [
         (["mial"], ["mail"], [], [("mial", True)]),  # Similar to one of the app's queues.
         (["mial"], ["default"], ["mail", "other"], [("mial", True)]),  # Similar to one of the cluster's queues.
@@ -38,9 +38,9 @@ def warnings_for(typed: list[str], known: list[str], theirs: list[str]) -> list[
     ],
 )
 def test_queue_unknown_to_app_and_cluster_is_reported(
-    typed: list[str], known: list[str], theirs: list[str], wanted: list[tuple[str, bool]]
+    typed: list[str], app_queues: list[str], broker_queues: list[str], expected: list[tuple[str, bool]]
 ) -> None:
-    assert warnings_for(typed, known, theirs) == wanted
+    assert warnings_for(typed, app_queues, broker_queues) == expected
 
 
 def opened(**settings: Any) -> tuple[CoreRig, list[m.Message]]:

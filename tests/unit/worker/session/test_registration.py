@@ -26,7 +26,7 @@ def test_valid_settings_can_be_encoded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "types", "words"),
+    ("change", "types", "fragment"),
     [
         ({"name": ""}, ["t"], "worker name has 0 characters"),
         ({"name": "n" * 129}, ["t"], "has 129 characters: it must have 1 to 128"),
@@ -43,8 +43,8 @@ def test_valid_settings_can_be_encoded() -> None:
         ({}, ["\ud800"], "task type '.ud800' .*UTF-8"),
     ],
 )
-def test_invalid_settings_are_rejected_with_advice(change: dict[str, Any], types: list[str], words: str) -> None:
-    with pytest.raises(ConfigError, match=words):
+def test_invalid_settings_are_rejected_with_advice(change: dict[str, Any], types: list[str], fragment: str) -> None:
+    with pytest.raises(ConfigError, match=fragment):
         validate_settings(attrs.evolve(GOOD, **change), types)
 
 
