@@ -347,7 +347,7 @@ def test_node_unreachable_from_a_member_is_not_added() -> None:
     cluster.add_host("n4")
     cluster.start("n4")
     cluster.run(8_000)
-    with pytest.raises(InvalidRequest, match=rf"{other} cannot reach it at \S+: no connection in time"):
+    with pytest.raises(InvalidRequest, match=rf"{other} cannot reach it at \S+: .* timed out"):
         change(cluster, "add", "n4")
     (new,) = next(node for node in shown(cluster, leader)["nodes"] if node["id"] == leader)["newcomers"]
     assert (new["reachable"], new["reason"]) == (False, f"no connection in time (from {other})")

@@ -1058,7 +1058,7 @@ def test_shutdown_transfers_leadership_first():
 def test_unanswered_request_is_detected(monkeypatch):
     cluster = started()
     talk = Talk(cluster, "n1")
-    monkeypatch.setattr(type(talk.client.broker), "request", lambda self, connection, message: None)
+    monkeypatch.setattr(type(talk.client.broker), "handle_request", lambda self, connection, message: None)
     talk.ask(m.Ping)
     with pytest.raises(InvariantViolation, match="has not responded"):
         cluster.run(30_000)
@@ -1077,5 +1077,5 @@ def test_diverging_apply_results_are_detected():
 
     machine.apply = other  # type: ignore[method-assign]
     Talk(cluster, leader).ask(m.SubmitTask, [task(1)])
-    with pytest.raises(InvariantViolation, match="something else of entry"):
+    with pytest.raises(InvariantViolation, match="different result"):
         cluster.run(500)
