@@ -24,7 +24,7 @@ from tq.store import keys
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
-START_MS = 1_700_000_000_000  # log time at which every test begins
+START_MS = 1_700_000_000_000  # The log time at the start of every test
 
 
 class Harness:
@@ -38,7 +38,7 @@ class Harness:
         self.last_fence = -1
 
     def apply(self, commands: Sequence[c.Command]) -> ApplyResult:
-        """One entry at ``time_ms``, on both; their answers must be alike."""
+        """Apply one entry at ``time_ms`` to the state machine and the model, and compare the responses."""
         self._fire_key_timers()
         applied = self._apply(commands)
         answers = [job_status(answer) for answer in applied.responses]
@@ -68,18 +68,18 @@ class Harness:
         return self.machine.apply(self.index, raw)
 
     def _fire_key_timers(self) -> None:
-        """Gates of keys open by timers of the machine's own; the model looks at the time."""
+        """Fire the state machine's key limit timers. The model has none, because it checks the time directly."""
         now_ms = max(self.time_ms, self.machine.time_ms)
         for kind in indexes.KEY_LIMIT_TIMERS:
             while (due := queries.next_due_ms(self.store.txn, kind, self.machine.settings)) and due <= now_ms:
                 self._apply([c.Advance(int(kind), 500, 0)])
 
     def restart(self) -> None:
-        """The machine is made anew from the store, as after a crash."""
+        """Recreate the state machine from its store, as after a crash."""
         self.machine = StateMachine(self.store.txn)
 
     def check(self) -> None:
-        """Everything visible is as the model has it, and the tables agree with each other."""
+        """Check that all visible state matches the model, and that the tables are consistent."""
         for id in self.model.tasks:
             got, want = indexes.read_task(self.store.txn, id), self.expected_view(id)
             assert got == want, f"{id!r}\n  shows  {got}\n  wanted {want}"
@@ -118,7 +118,7 @@ class Harness:
         return state_digest(self.store.txn)
 
     def _adopt_jitter(self) -> None:
-        """Take over waits drawn with jitter, inside their bounds."""
+        """Check that each jittered backoff is within its bounds, and copy it to the model."""
         for id, task in self.model.tasks.items():
             if task.due_bounds is not None:
                 least, most = task.due_bounds
@@ -136,11 +136,11 @@ class Harness:
                 self.model.check_job_finished(command.operation)
 
     def _queue_id(self, queue: str) -> bytes:
-        """As timers of a queue have it. Numbers are the machine's own affair."""
+        """Return the ID that a queue's timers use. The state machine assigns it, so the model cannot know it."""
         return keys.U32.pack(self.machine.queue_number(queue) or 0).ljust(16, b"\0")
 
     def _unique_key_holders(self, command: c.Command) -> set[bytes]:
-        """All that hold a unique key before the command."""
+        """Return the tasks that hold a unique key before the command."""
         if not isinstance(command, c.Submit | c.SubmitGroups):
             return set()
         return {id for id, task in self.model.tasks.items() if task.spec.unique is not None}
@@ -154,7 +154,7 @@ def job_filter(fields: dict[str, Any]) -> list[object]:
 
 
 def job_status(answer: Any) -> Any:
-    """Of a job, what those of the first format tell too."""
+    """Return the fields of a bulk operation's status that also exist in the first log format."""
     if not isinstance(answer, dict) or "stopped_by" not in answer:
         return answer
     return [
@@ -167,7 +167,7 @@ def job_status(answer: Any) -> Any:
 
 
 def normalize(answer: Any) -> Any:
-    """An answer with its errors as codes, enums as numbers."""
+    """Return a response with its errors replaced by codes and its enums by numbers."""
     if isinstance(answer, TqError):
         return f"<{answer.code}>"
     if isinstance(answer, list | tuple):
@@ -189,9 +189,9 @@ def responses_match(command: c.Command, got: Any, want: Any, held: set[bytes]) -
             _submit_items_match(raw, g, w, held) for raw, g, w in items
         )
     if isinstance(command, c.NamesForget):
-        return bool(isinstance(got, bool) and want is None)  # how far it comes with one command is left open
+        return bool(isinstance(got, bool) and want is None)  # The progress per command is unspecified.
     if isinstance(command, c.JobStep) and isinstance(got, list) and isinstance(want, list):
-        return bool(normalize(got[:4]) == normalize(want[:4]))  # the rest is judged by Model.finish
+        return bool(normalize(got[:4]) == normalize(want[:4]))  # Model.check_job_finished checks the rest.
     if isinstance(command, c.Report) and isinstance(got, list):
         return len(got) == len(want) and all(
             normalize(g) == normalize(w) or (isinstance(w, StaleOrAlready) and g == ReportOutcome.ALREADY)

@@ -51,8 +51,8 @@ from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import decode
 
-RETRY, PURGE, CANCEL = range(3)  # verbs of jobs
-CANCEL_SCAN_FACTOR = 8  # at tasks that a cancel passes over, for one that it cancels
+RETRY, PURGE, CANCEL = range(3)  # Bulk operation kinds
+CANCEL_SCAN_FACTOR = 8  # Tasks scanned for each task cancelled
 QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)  # accepted, not running, not ended
 REJECTIONS = (SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID)
 QUEUE_DEFAULT_OPTIONS = {
@@ -66,11 +66,11 @@ FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait
 
 
 class ParentRejected(InvalidRequest):
-    """It depends on what was refused, which says why."""
+    """The rejection of a task because one of its dependencies was rejected."""
 
 
 class StaleOrAlready(list[Any]):
-    """An answer to a report that may as well be ALREADY."""
+    """A stale response to a report, for which ALREADY is also acceptable."""
 
 
 @dataclass
@@ -78,7 +78,7 @@ class Task:
     spec: Spec
     raw: bytes
     created: int
-    options: Spec  # what holds for it: its own options, and its queue's where it says none
+    options: Spec  # The effective options, including queue defaults
     state: State = State.PENDING
     attempt: int = 0
     crashes: int = 0
@@ -98,35 +98,35 @@ class Task:
     result: tuple[str, bytes] | None = None
     result_until: int | None = None
     ended: int | None = None
-    kept_until: int | None = None  # by a rule of its queue
-    is_retention_skipped: bool = False  # the common retention leaves it alone
-    unresolved_edges: set[tuple[bytes, int]] = field(default_factory=set)  # edges that it waits for
-    wait_order: int = 0  # counts up: who came first to wait, or to be skipped
-    order_position: tuple[int, int] | None = None  # since when it is in line with its order key
-    released: bool = False  # its edges are met for good
-    skip_cause: bytes | None = None  # skipped because of this one
+    kept_until: int | None = None  # Set by the queue's retention settings
+    is_retention_skipped: bool = False  # Exempt from the global retention
+    unresolved_edges: set[tuple[bytes, int]] = field(default_factory=set)  # Dependencies that are still undecided
+    wait_order: int = 0  # The order in which tasks began waiting or were skipped
+    order_position: tuple[int, int] | None = None  # The position among tasks with its order key
+    released: bool = False  # Its dependencies are permanently satisfied.
+    skip_cause: bytes | None = None  # The dependency that caused the skip
     has_children: bool = False
-    is_held: bool = False  # ended, and somebody needed its result then, or does now
-    history: list[tuple[int, int, str]] = field(default_factory=list)  # (fence, attempt, what became of it)
+    is_held: bool = False  # Finished, and retained because its result is or was needed
+    history: list[tuple[int, int, str]] = field(default_factory=list)  # (fence, attempt, outcome)
     reports: dict[int, tuple[Outcome, Any]] = field(default_factory=dict)  # fence -> what its worker reported
     checkpoint: tuple[int, int, bytes | None] | None = None  # fence, number and data of its last checkpoint
     awaited: tuple[int, Any] | None = None  # fence and body of its last wait
-    wake_ids: set[bytes] = field(default_factory=set)  # whose end it waits for
-    retained_ids: set[bytes] = field(default_factory=set)  # what is kept because of its last wait
-    ended_wait_fences: set[int] = field(default_factory=set)  # fences that have ended it by a wait
-    promise_outcome: Any = None  # to a promise
+    wake_ids: set[bytes] = field(default_factory=set)  # The tasks whose completion wakes it
+    retained_ids: set[bytes] = field(default_factory=set)  # The tasks retained by its last suspension
+    ended_wait_fences: set[int] = field(default_factory=set)  # Attempts that ended by suspending
+    promise_outcome: Any = None  # Set for promises only
     step_log: list[list[Any]] = field(default_factory=list)  # log time and row of each
     undos: dict[int, Spec] = field(default_factory=dict)  # by the number of their row
-    undos_left: list[int] = field(default_factory=list)  # that are not submitted yet, though they were begun
-    rejected_undos: set[int] = field(default_factory=set)  # had an undo that could not be submitted
+    undos_left: list[int] = field(default_factory=list)  # Compensations still to be submitted
+    rejected_undos: set[int] = field(default_factory=set)  # Steps whose compensation was rejected
     undo_at: int | None = None
     is_undone: bool = False
-    successor: bytes | None = None  # has taken over what it did
-    timed_out: int | None = None  # when an attempt was, last
+    successor: bytes | None = None  # The rerun that took over its steps
+    timed_out: int | None = None  # The time of the last attempt timeout
 
 
 def has_prefetchable_options(task: Task) -> bool:
-    """Whether it may be granted for no free slot."""
+    """Return whether the task may be granted to a worker that has no free slot."""
     return (
         not task.crashes
         and (task.spec.unique is None or task.spec.unique_ms is not None)
@@ -141,7 +141,7 @@ def has_prefetchable_options(task: Task) -> bool:
 
 @dataclass
 class Tombstone:
-    spec: Spec | None  # None: of a group
+    spec: Spec | None  # None for a group
     state: State
     until: int
     reason: str | None
@@ -165,22 +165,22 @@ class Job:
     matches: Callable[[Task], bool]
     limit: int | None
     delay: int
-    until: int = 0  # of a cancel: what was submitted later is left alone
-    last: bytes | None = None  # of a cancel: the id that it looked at last
+    until: int = 0  # A cancellation ignores tasks submitted after this.
+    last: bytes | None = None  # The last ID that a cancellation scanned
     done: int = 0
     matched: int = 0
 
 
 class Model:
     def __init__(self, queue_id: Callable[[str], bytes]) -> None:
-        """queue_id: of the timers of a queue."""
+        """Create an empty model. ``queue_id`` returns the ID that a queue's timers use."""
         self.queue_id = queue_id
         self.index = 0
         self.time = 0
         self.tasks: dict[bytes, Task] = {}
         self.tombstones: dict[bytes, Tombstone] = {}
         self.idempotency: dict[str, bytes] = {}
-        self.replaced: list[tuple[bytes, bytes]] = []  # by which debounced task of the submission that is judged
+        self.replaced: list[tuple[bytes, bytes]] = []  # Debounce replacements in the current submission
         self.sessions: dict[bytes, Session] = {}
         self.operations: dict[bytes, tuple[int, str, Any]] = {}  # -> (forgotten at, kind, answer)
         self.jobs: dict[bytes, Job] = {}
@@ -204,7 +204,7 @@ class Model:
     # ---- entries -----------------------------------------------------------------------------------
 
     def apply(self, index: int, time_ms: int, commands: Iterable[c.Command]) -> list[Any]:
-        """The answers of one entry."""
+        """Apply one entry and return its responses."""
         assert index > self.index
         self.index = index
         self.time = max(self.time, time_ms)  # log time never runs backwards
@@ -216,7 +216,7 @@ class Model:
         return answers
 
     def adopt_due_time(self, id: bytes, due: int) -> None:
-        """The real machine drew this wait."""
+        """Adopt the jittered due time that the real state machine chose."""
         task = self.tasks[id]
         assert task.due_bounds is not None
         task.due, task.due_bounds = due, None
@@ -280,7 +280,7 @@ class Model:
             case c.QueueSet():
                 return self.queue_set(command)
             case c.NamesForget():
-                return None  # names are as if each had always been there
+                return None  # The model does not intern names.
             case c.KeyCreate():
                 return self.keys.create(self.time, command)
             case c.KeyRevoke():
@@ -343,7 +343,7 @@ class Model:
         return self.finish_submit(items, before[0])
 
     def snapshot(self) -> tuple[dict[bytes, Task], dict[str, bytes], int, list[dict[str, Any]]]:
-        """All that a submission may change."""
+        """Copy all state that a submission may change."""
         parts = [
             {name: copy.copy(part) for name, part in vars(one).items()} for one in (self.key_limits, self.fairness)
         ]
@@ -372,7 +372,7 @@ class Model:
         ]
 
     def finish_submit(self, items: list[Any], before: dict[bytes, Task]) -> list[Any]:
-        """Who depends on others begins to wait, when all are there."""
+        """Make tasks with dependencies start waiting, after the whole batch has been created."""
         for former, heir in self.replaced:
             self.groups.replace_member(former, heir)
             self.inputs.inherit(heir, former)
@@ -419,7 +419,7 @@ class Model:
         return self._create(spec, raw)
 
     def length(self, queue: str) -> int:
-        """Tasks that were accepted and do not run yet, or again."""
+        """Count the unfinished tasks that count towards the queue's length limit."""
         return sum(
             1
             for task in self.tasks.values()
@@ -442,7 +442,7 @@ class Model:
         self.fairness.submit(spec)
         self.key_limits.configure(spec)
         self.key_limits.hold(spec)
-        if spec.depends_on:  # workers need not know of it
+        if spec.depends_on:  # Dependencies need no worker support.
             task.raw = encode(parse(raw)._replace(depends_on=(), inputs=()))
         if spec.idempotency_key is not None:
             self.idempotency[spec.idempotency_key] = spec.id
@@ -476,7 +476,7 @@ class Model:
         return spec._replace(**given)
 
     def _begin(self, task: Task, due: int) -> None:
-        """A task, new or retried, starts its life: relative times are resolved in log time."""
+        """Start a new or retried task's lifecycle, converting its relative times to log time."""
         spec = task.options
         task.expires = None if spec.expires_in_ms is None else self.time + spec.expires_in_ms
         task.deadline = None if spec.deadline_ms is None else self.time + spec.deadline_ms
@@ -525,7 +525,7 @@ class Model:
         return settings.get("dead_keep_ms" if state is State.DEAD else "finished_keep_ms")
 
     def end_lease(self, task: Task, what: str) -> None:
-        """The grant is over, whatever the task becomes; its line stands in the history."""
+        """End the task's lease and add the attempt to its history."""
         task.history.append((task.fence, task.attempt, what))
         self.key_limits.stop(task)
         task.session = task.timeout = task.grace = None
@@ -575,12 +575,12 @@ class Model:
                 break
             self._start(task, command.session)
             granted.append((task.spec.id, task.fence))
-        if granted:  # else the number may be asked again
+        if granted:  # An empty claim's sequence number can be reused.
             session.seq, session.granted = command.seq, granted
         return [self.grant(self.tasks[id]) for id, _ in granted]
 
     def _next_task(self, session: Session, queues: list[str]) -> Task | None:
-        """Who is granted next, of all that can start now."""
+        """Return the task to grant next, among those that can start now."""
         free = {queue for queue in queues if "paused" not in self.settings(queue) and self.queue_limits.capacity(queue)}
         ready = [
             task
@@ -663,7 +663,7 @@ class Model:
             return ReportOutcome.ALREADY
         if said is Outcome.COMPLETE or (said is Outcome.FAIL and before[1][0] != body[0]):
             return stale
-        return StaleOrAlready(stale)  # as long as it can be seen by what became of the task
+        return StaleOrAlready(stale)  # A repeat may be recognizable from the task's state.
 
     def checkpoint(self, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
         task = self.tasks.get(id)
@@ -697,7 +697,7 @@ class Model:
         return ReportOutcome.APPLIED
 
     def _apply_outcome(self, task: Task, outcome: Outcome, body: Any) -> None:
-        if outcome is Outcome.COMPLETE:  # beats a cancel, too
+        if outcome is Outcome.COMPLETE:  # Completion takes precedence over a cancellation.
             self.end_lease(task, "completed")
             self.complete(task, body)
         elif outcome is Outcome.FAIL:
@@ -718,7 +718,7 @@ class Model:
         self.to_final(task, State.COMPLETED)
         task.result = (result[0], result[1])
         keep = self.keep_ms(task, State.COMPLETED)
-        if not task.is_held and task.options.result_ttl_ms < keep:  # else the task goes no later itself
+        if not task.is_held and task.options.result_ttl_ms < keep:  # Otherwise, the task itself is removed first.
             task.result_until = self.time + task.options.result_ttl_ms
 
     def fail(self, task: Task, what: str, *, permanent: str | None = None, retry_after: int | None = None) -> None:
@@ -737,7 +737,7 @@ class Model:
             self.to_scheduled(task, known, None if known is not None else (self.time + least, self.time + most))
 
     def release(self, task: Task, what: str = "released", *, keeps_position: bool = False) -> None:
-        """Given back: the attempt is not counted."""
+        """Release a task without counting the attempt."""
         self.end_lease(task, what)
         task.attempt -= 1
         if not task.cancelling:
@@ -767,7 +767,7 @@ class Model:
             self.to_scheduled(task, self.time + delay)
 
     def crash(self, task: Task) -> None:
-        """The lease ran out: the attempt is not counted, the crash is."""
+        """Expire a lease, which counts as a crash but not as an attempt."""
         self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1
@@ -905,7 +905,7 @@ class Model:
     # ---- after the end -----------------------------------------------------------------------------
 
     def run_once(self, operation: bytes, kind: str, do: Callable[[], Any]) -> Any:
-        """The same operation again answers the same; its id in a request of another kind is a conflict."""
+        """Run an operation idempotently. Reusing its ID for another kind of request is a conflict."""
         known = self._saved_response(operation, kind)
         if known is None:
             known = do()
@@ -975,7 +975,7 @@ class Model:
         return self.queues.get(queue, {})
 
     def queue_set(self, command: c.QueueSet) -> Any:
-        """Settings are what was said last of each; null takes one away. What is refused is not remembered."""
+        """Update queue settings. A null value removes a setting, and a rejected operation is not recorded."""
         known = self._saved_response(command.operation, "queue")
         if known is not None:
             return known
@@ -1016,7 +1016,7 @@ class Model:
     # ---- bulk jobs ---------------------------------------------------------------------------------
 
     def job_start(self, command: c.JobStart) -> list[Any]:
-        """What has ended by now is the job's to look at; what ends later is not."""
+        """Start a bulk operation. Tasks that finish later are outside its scope."""
         state, queue, type_, tag, before = command.filter
         possible = [end for end in sorted(FINAL_STATES) if command.verb == PURGE or end is not State.COMPLETED]
         if command.verb == CANCEL:
@@ -1048,7 +1048,7 @@ class Model:
         return self._status(command.operation)
 
     def job_step(self, operation: bytes, limit: int) -> Any:
-        """Look at a bounded number of tasks. Whether the job is told finished now or at its next step is left open."""
+        """Process a limited number of tasks. Completion may be reported by this step or the next."""
         job = self.jobs.get(operation)
         if job is None:
             return self._saved_response(operation, "job") or NotFound("")
@@ -1071,7 +1071,7 @@ class Model:
         return self._status(operation)
 
     def _cancel_some(self, job: Job, room: int) -> None:
-        """The newest ids first."""
+        """Cancel a batch of tasks, highest IDs first."""
         left = sorted([id for id in self.tasks if job.last is None or id < job.last], reverse=True)
         for id in left[: room * CANCEL_SCAN_FACTOR]:
             if not room or job.done == job.limit:
@@ -1088,7 +1088,7 @@ class Model:
         return task.state not in FINAL_STATES and task.created <= job.until and job.matches(task)
 
     def _remaining(self, job: Job) -> list[tuple[State, int | None, bytes]]:
-        """What of its walk is still as it was when the job started."""
+        """Return the bulk operation's remaining tasks that have not changed since it started."""
         return [
             (state, ended, id)
             for state, ended, id in job.walk
@@ -1100,7 +1100,7 @@ class Model:
         return [operation, job.verb, job.done, job.matched, False]
 
     def check_job_finished(self, operation: bytes) -> None:
-        """The real machine says that this job is finished: nothing may be left of it."""
+        """Check that no work remains for a bulk operation that the real state machine reports as finished."""
         job = self.jobs[operation]
         left = [id for _, _, id in self._remaining(job) if job.matches(self.tasks[id])]
         if job.verb == CANCEL:
@@ -1125,7 +1125,7 @@ class Model:
 
 
 def backoff_bounds(spec: Spec, attempt: int) -> tuple[int, int]:
-    """The least and the longest wait after the given counted attempt failed."""
+    """Return the minimum and maximum backoff after the given attempt has failed."""
     retry = spec.retry
     wait = int(min(retry.base_ms * Fraction(retry.factor_milli, 1000) ** (attempt - 1), retry.cap_ms))
     spread = wait * retry.jitter_milli // 1000
@@ -1137,7 +1137,7 @@ def keep_ms(state: State) -> int:
 
 
 def _parse_or_reject(raw: bytes) -> Any:
-    """A Spec, or the answer."""
+    """Return the parsed spec, or the rejection response."""
     try:
         return parse(raw)
     except PayloadTooLarge as error:

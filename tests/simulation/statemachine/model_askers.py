@@ -18,7 +18,7 @@ class Retention:
         self.model = model
 
     def has_referrer(self, id: bytes, is_over_capacity: bool = False) -> bool:
-        """Somebody has not ended, or not long ago."""
+        """Return whether a task that refers to this one is unfinished or finished recently."""
         seen, new = {id}, self._direct_referrers(id)
         while new - seen:
             seen |= new
@@ -38,7 +38,7 @@ class Retention:
         return {asker for asker in found if model.edges.item(asker) is not None}
 
     def kept_for(self, id: bytes) -> bytes | None:
-        """As a task says; of a group as the first one in it does."""
+        """Return the task that an item is retained for. A group uses its first member's value."""
         while id in self.model.groups.groups:
             calls = self.model.groups.groups[id].calls
             if not calls:
@@ -53,7 +53,7 @@ class Retention:
         return bool(item.ended + self.keep_ms(item) > self.model.time)
 
     def keep_ms(self, item: Any) -> int:
-        """Of a group the longest of any of its members."""
+        """Return the retention period. A group uses the longest period among its members."""
         from tests.simulation.statemachine.model import keep_ms
 
         if item not in self.model.groups.groups.values():
@@ -66,7 +66,7 @@ class Retention:
         return max(self.keep_ms(item), limits.NEEDED_KEEP_MS_MIN, min(self.model.time - item.ended, DAY))
 
     def is_retained_by_group(self, id: bytes) -> bool:
-        """It leaves with its group."""
+        """Return whether the item is only removed together with its group."""
         home = self.model.groups.group_of(id)
         return home is not None and not home.is_purging
 

@@ -93,13 +93,13 @@ class Edges:
         return any(parent not in known for parent, _ in spec.depends_on)
 
     def item(self, id: bytes | None) -> Any:
-        """A task or group that is there."""
+        """Return an existing task or group."""
         return self.model.tasks.get(id) or self.model.groups.groups.get(id)  # type: ignore[arg-type]
 
     # ---- life --------------------------------------------------------------------------------------
 
     def evaluate(self, task: Task) -> Any:
-        """The edges that are undecided; or (parent, reason), if one can never be met."""
+        """Return the undecided dependencies, or (parent, reason) if one can never be satisfied."""
         left = []
         heir = self.model.key_limits.find_replacement
         for parent, on in sorted({(heir(parent), on) for parent, on in task.spec.depends_on}):
@@ -156,7 +156,7 @@ class Edges:
     # ---- news --------------------------------------------------------------------------------------
 
     def deliver_notification(self) -> None:
-        """What became of one task or group."""
+        """Apply the outcome of one task or group to its dependents."""
         what, parent, state, reason, until = self.notifications.pop(0)
         tasks = sorted(self.model.tasks.values(), key=lambda task: task.wait_order)
         if what == "retried":
@@ -182,7 +182,7 @@ class Edges:
             self.model.inputs.release(self.model.inputs.replacements.pop(parent))
 
     def follow_replacement(self, task: Task, edge: tuple[bytes, int], heir: bytes) -> None:
-        """Another one took the place of its parent."""
+        """Point a dependency at the task that replaced its parent."""
         edges = set(task.spec.depends_on) - {edge}
         is_double = (heir, edge[1]) in edges
         taken = tuple((heir if id == edge[0] else id, to) for id, to in task.spec.inputs)

@@ -27,7 +27,7 @@ class Member:
 
 @dataclass
 class Call:
-    """Its place in a group."""
+    """A member's position in a group."""
 
     id: bytes  # of the task or group that it means
     is_step: bool
@@ -116,7 +116,7 @@ class Groups:
         return State.DEAD if group.abandoned or self.has_failed(group) else State.COMPLETED
 
     def finish(self) -> None:
-        """At the end of an entry."""
+        """Update the groups at the end of an entry."""
         while True:
             self.settle()
             if self.model.edges.notifications:
@@ -168,7 +168,7 @@ class Groups:
         self.model.tombstones[group.id] = Tombstone(None, group.state, until, group.reason, group.name)
 
     def on_member_purged(self, id: bytes, state: State, reason: str | None) -> None:
-        """It is purged."""
+        """Record that a member was purged."""
         home = self.group_of(id)
         if home is not None:
             next(member for member in home.rows if member.id == id).purged_as = (state, reason)
@@ -244,7 +244,7 @@ class Groups:
 
 
 class GroupSubmission:
-    """Of the groups of one submission."""
+    """The groups in one submission."""
 
     def __init__(self, groups: Groups, command: c.SubmitGroups) -> None:
         self.groups = groups
@@ -415,7 +415,7 @@ class GroupSubmission:
                 raise InvalidRequest("")
 
     def _waits_for(self, group: Group, id: bytes) -> bool:
-        """A member does, or would if it had not been skipped because of it."""
+        """Return whether a member waits for the item, or was skipped because of it."""
         return any(
             self._is_within(task, group)
             and (

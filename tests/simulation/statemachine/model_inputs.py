@@ -17,7 +17,7 @@ class Inputs:
         self.replacements: dict[bytes, bytes] = {}  # by whom they replaced, until all that depend on that one know
 
     def blocks_purge(self, id: bytes) -> bool:
-        """It cannot be purged by hand. Who was skipped because of it does not need it."""
+        """Return whether a manual purge is blocked. Tasks that were skipped because of it do not block it."""
         is_completed = self.model.tasks[id].state is State.COMPLETED
         return id in self.replacements.values() or any(
             task.state is not State.COMPLETED and (is_completed or task.state is not State.SKIPPED)
@@ -26,7 +26,7 @@ class Inputs:
         )
 
     def has_durable_owner(self, id: bytes) -> bool:
-        """By a function that has not ended: a task or group, or one that it is in."""
+        """Return whether an unfinished durable task retains the item or a group that contains it."""
         home = self.model.groups.group_of(id)
         kept_for = self.model.retention.kept_for(id)
         return (home is not None and self.has_durable_owner(home.id)) or any(
@@ -35,19 +35,19 @@ class Inputs:
         )
 
     def has_consumer(self, id: bytes) -> bool:
-        """Somebody may still need the result of this task."""
+        """Return whether another task may still need this task's result."""
         return id in self.replacements.values() or any(
             task.state is not State.COMPLETED and any(id == parent for parent, _ in task.spec.inputs)
             for task in self.model.tasks.values()
         )
 
     def has_missing_input(self, spec: Spec) -> bool:
-        """What it wants to take is gone."""
+        """Return whether one of the task's inputs no longer exists."""
         known = [self.model.tasks.get(parent) for parent, _ in spec.inputs]
         return any(task is None or (task.state is State.COMPLETED and task.result is None) for task in known)
 
     def register(self, task: Task) -> None:
-        """It was submitted."""
+        """Record the inputs of a submitted task."""
         for parent, _ in task.spec.inputs:
             taken = self.model.tasks[parent]
             taken.has_children = True
@@ -55,12 +55,12 @@ class Inputs:
                 taken.is_held, taken.kept_until, taken.result_until = True, None, None
 
     def release_all(self, task: Task, is_leaving: bool = False) -> None:
-        """It completed, or was purged."""
+        """Release the inputs of a task that completed or was purged."""
         for parent in dict.fromkeys(parent for parent, _ in task.spec.inputs):
             self.release(parent, is_leaving)
 
     def release(self, id: bytes, is_leaving: bool = False) -> None:
-        """Its times begin, if nobody needs it any more; they began long ago, if nobody did."""
+        """Start a result's retention period once no task needs it."""
         taken = self.model.tasks.get(id)
         if taken is not None and taken.is_held and taken.kept_until is None and not self.has_consumer(id):
             keep = self.model.keep_ms(taken, taken.state)

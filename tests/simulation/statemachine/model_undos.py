@@ -19,7 +19,7 @@ class Undos:
         self.model = model
 
     def spec(self, undo: Spec, id: bytes, before: bytes | None) -> Spec:
-        """The task as it is submitted."""
+        """Return the compensation task as it is submitted."""
         model = self.model
         known = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys()
         after = {id, *[other for other, _on in undo.depends_on if other in known]} | ({before} if before else set())
@@ -70,7 +70,7 @@ class Undos:
             task.undos_left.remove(number)
 
     def last(self, task: Task) -> bytes | None:
-        """Of those that were submitted."""
+        """Return the last compensation that was submitted."""
         done = [undo.id for number, undo in sorted(task.undos.items()) if number not in task.undos_left]
         return done[0] if done and done[0] in self.model.tasks else None
 

@@ -21,7 +21,7 @@ EARLY_COMPLETION_KEEP_MS = 30 * 86_400_000
 
 
 def is_same_promise(known: Spec | None, spec: Spec) -> bool:
-    """Another payload or other options make no other one."""
+    """Return whether two specs are the same promise. The payload and options are ignored."""
     named = None if known is None else (known.promise, known.type, known.queue)
     return spec.promise and named == (True, spec.type, spec.queue)
 
@@ -60,13 +60,13 @@ class Waits:
             self.wake(task)
 
     def wake(self, task: Task) -> None:
-        """Where it would be if it had become pending with its last grant."""
+        """Make a suspended task pending, at the queue position of its last grant."""
         task.reason, task.wake_ids = None, set()
         index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
         self.model.to_pending(task, (index, (1 << 31) + ordinal))
 
     def queue_child_cancellations(self, task: Task, body: Any, grace: int) -> None:
-        """It ends, and what is its own with it."""
+        """Schedule the cancellation of a finishing task's children."""
         own = [id for id, is_own in body[0] if is_own]
         for more in body[3:]:
             own += more
@@ -74,7 +74,7 @@ class Waits:
             self.model.groups.work_queue.append(("abandon", b"", own, (task.created, grace)))
 
     def cancel_children(self, task: Task, grace: int) -> None:
-        """Also if it was woken, and has not run since."""
+        """Cancel a task's children, even if the task was woken and has not run since."""
         if task.awaited is not None and task.awaited[0] == task.fence:
             self.queue_child_cancellations(task, task.awaited[1], grace)
 
