@@ -350,7 +350,7 @@ def test_node_unreachable_from_a_member_is_not_added() -> None:
     with pytest.raises(InvalidRequest, match=rf"{other} cannot reach it at \S+: .* timed out"):
         change(cluster, "add", "n4")
     (new,) = next(node for node in shown(cluster, leader)["nodes"] if node["id"] == leader)["newcomers"]
-    assert (new["reachable"], new["reason"]) == (False, f"no connection in time (from {other})")
+    assert (new["reachable"], new["reason"]) == (False, f"the connection attempt timed out (from {other})")
     cluster.kill(other)
     cluster.run(1_000)
     change(cluster, "add", "n4")
