@@ -249,7 +249,8 @@ def test_promises(kind: ClientKind, broker: Broker, queue: str) -> None:
             good = await client.submit("allowed", queue=queue, promise=True)
             bad = await client.submit("allowed", queue=queue, promise=True)
             assert await client.complete(good.id, b"true")
-            assert not await client.complete(good.id, b"true"), "it had this answer"
+            assert not await client.complete(good.id, b"true"), "the promise already had this value"
+            assert not (await client.settle(good.id, b"true")).is_new
             with pytest.raises(Conflict):
                 await client.complete(good.id, b"false")
             assert await client.fail(bad.id, ValueError("nobody is here"))

@@ -201,7 +201,7 @@ MUTANTS = (
         (
             "broker/leader/leadership.py",
             '        context.log.info("became leader", term=context.node.term)\n',
-            '        context.log.info("became leader", term=context.node.term)\n        context.routing.is_serving = True\n',
+            '        context.log.info("became leader", term=context.node.term)\n        context.router.is_serving = True\n',
         ),
     ),
     _broker(
@@ -287,7 +287,7 @@ MUTANTS = (
             "        for at, (command, done) in enumerate(merged):\n"
             '            if type(command).__name__ == "Submit":\n'
             "                done([0] * len(command.specs), index)\n"
-            "                self._flight[2][at] = lambda _answer, _index: None\n",
+            "                self._in_flight[2][at] = lambda _answer, _index: None\n",
         ),
     ),
     # ---- time -------------------------------------------------------------------------------------------

@@ -100,8 +100,8 @@ MUTANTS = (
     # ---- a follower ---------------------------------------------------------------------------------------
     mutant("entries are acknowledged before they are synced", ("follower.py", 'return min(self.match_index, journal.durable_index) if journal', 'return self.match_index if journal')),
     mutant("entries are acknowledged before the term is synced", ("follower.py", " if journal.durable_term >= self.term else 0", "")),
-    mutant("every append truncates the log", ("follower.py", 'if index >= journal.base_index and journal.term_at(index) != term:', 'if index > max(journal.base_index, self.matched_index) or journal.term_at(index) != term:')),
-    mutant("a heartbeat truncates the log", ("follower.py", 'first_new_index <= journal.last_index and first_new_index <= message.prev_index + len(message.entries):', 'first_new_index <= journal.last_index and first_new_index > self.matched_index:')),
+    mutant("every append truncates the log", ("follower.py", 'if index >= journal.base_index and journal.term_at(index) != term:', 'if index > max(journal.base_index, self.match_index) or journal.term_at(index) != term:')),
+    mutant("a heartbeat truncates the log", ("follower.py", 'first_new_index <= journal.last_index and first_new_index <= message.prev_index + len(message.entries):', 'first_new_index <= journal.last_index and first_new_index > self.match_index:')),
     mutant("the previous entry's term is not checked", ("follower.py", "or journal.term_at(prev_index) == message.prev_term:", "or prev_index <= journal.last_index:")),
     mutant("a follower adopts the leader's commit index unchecked", ("node.py", 'min(message.commit_index, self._follower.match_index)', 'min(message.commit_index, self.journal.last_index)')),
     mutant("the match index starts at the end of the log", ("follower.py", 'self.match_index = commit_index\n', 'self.match_index = self._journal.last_index\n')),
@@ -145,7 +145,7 @@ MUTANTS = (
     mutant("the installation marker is removed before the store has the snapshot", ("commit_queue.py", '        if self.pending_snapshot is not None or FIRST_BASE_INDEX', '        if self.pending_snapshot is not None:\n'
 '            self.on_installed()\n'
 '        if self.pending_snapshot is not None or FIRST_BASE_INDEX')),
-    mutant("a snapshot replaces entries that the node already has", ("snapshot_receiver.py", 'if follower.has_entry(part.index, part.snapshot_term):', 'if part.index <= follower.matched_index:')),
+    mutant("a snapshot replaces entries that the node already has", ("snapshot_receiver.py", 'if follower.has_entry(part.index, part.snapshot_term):', 'if part.index <= follower.match_index:')),
     mutant("a snapshot is matched by index only", ("follower.py", "if index > journal.last_index or journal.term_at(index) != term:", "if index > journal.last_index:")),
     mutant("an unsynced snapshot is acknowledged", ("snapshot_receiver.py", "is_durable = journal.durable_index >= part.index and journal.durable_term >= part.term", "is_durable = True")),
     mutant("every reply triggers another snapshot part", ("snapshot_sender.py", 'elif self._is_probing:', 'elif offset == self._acked_bytes:')),
@@ -154,8 +154,8 @@ MUTANTS = (
     mutant("leadership transfer never times out", ("leadership_transfer.py", '        if now_s >= self._deadline_s:\n', '        if now_s >= self._deadline_s + 1e9:\n')),
     # ---- voter changes ----------------------------------------------------------------------------------------
     mutant("a voter change takes effect only on commit", ("node.py", '        if not self._reload_membership():\n'
-'            return\n', '        listed = self.journal.members.current\n'
-'        if (listed is not None and listed.commit_index > self.commit_queue.commit_index) or not self._reload_membership():\n'
+'            return\n', '        listed = self.journal.membership.current\n'
+'        if (listed is not None and listed.index > self.commit_queue.commit_index) or not self._reload_membership():\n'
 '            return\n'), ("node.py", '            self._proposals.on_committed(commit_index)\n', '            self._proposals.on_committed(commit_index)\n'
 '            self._apply_membership()\n')),
     mutant("two voter changes overlap", ("membership/changes.py", 'if has_queued_change or self.list_index > committed_index or self.rejoining:', 'if has_queued_change and committed_index == 0:')),
@@ -177,7 +177,7 @@ MUTANTS = (
     mutant("a new data directory is never promoted", ("membership/reconciler.py", '    if rejoining:', '    if rejoining == [leader_id]:')),
     mutant("only the admitting leader promotes a data directory", ("node.py", '        if not self.membership.is_stable:\n'
 '            self._reconcile_membership', '        if not self.membership.is_stable and self.journal.term_at(self.membership.list_index) == self.term:\n'
-'            self._propose_change')),
+'            self._reconcile_membership')),
     mutant("replies count from any data directory", ("membership/changes.py", 'return is_eligible and (record is None or record.incarnation == incarnation)', 'return is_eligible')),
     mutant("messages from a replaced data directory are accepted", ("membership/changes.py", 'if committed_record is None or committed_record.incarnation == incarnation or index > committed_index:', 'if committed_record is not None:')),
     mutant("a lagging node rejects an unknown data directory", ("membership/changes.py", 'or committed_record.incarnation == incarnation or index > committed_index:', 'or committed_record.incarnation == incarnation:')),

@@ -69,7 +69,7 @@ MUTANTS = (
             (
                 "tq/broker/replica/applier.py",
                 "        if not entry.data:\n            return None\n        try:",
-                "        if self._entries == 0:\n"
+                "        if self._entry_count == 0:\n"
                 "            self.old_term = entry.term if self.store.checkpointed_index else 0\n"
                 "        if not entry.data or entry.term == self.old_term:\n            return None\n        try:",
             ),
@@ -120,7 +120,7 @@ MUTANTS = (
             (
                 "tq/statemachine/attempts/claim.py",
                 "first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count",
-                "prefix = (ctx.index % 256) * limits.FENCE_ORDINALS + ctx.grant_count",
+                "first_fence = (ctx.index % 256) * limits.FENCE_ORDINALS + ctx.grant_count",
             ),
         ),
     ),
@@ -310,9 +310,9 @@ MUTANTS = (
                 "        if len(old) > 300:\n"
                 "            old.clear()\n"
                 "        if message.id in old:\n"
-                "            requester.send(m.GetReply(message.rid, self._applier.applied_index, old[message.id]))\n"
+                "            requester.send(m.GetReply(message.rid, self._replica.applied_index, old[message.id]))\n"
                 "            return\n"
-                "        old[message.id] = queries.get_task(self._applier.txn, message.id, message.parts)\n",
+                "        old[message.id] = self._read_task(requester, message.id, message.parts)\n",
             ),
         ),
     ),
