@@ -54,6 +54,7 @@ if TYPE_CHECKING:
         WorkerInfo,
     )
     from tq.client.operations.api_keys import Change, KeyInfo, Visitor
+    from tq.client.operations.durable_tasks import DurablePage, Resolved
     from tq.client.operations.groups import GroupInfo, GroupSpec
     from tq.client.operations.promises import Settled
     from tq.client.operations.schedules import CronInfo, CronSpec
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from tq.client.operations.streams import Part, StreamPage
     from tq.client.specs import After, Debounce, Priority, Retry, TaskSpec, Unique
     from tq.client.sync_client import Client, Events, Session
+    from tq.client.task_records import DivergenceInfo, RunningStep
     from tq.errors import (
         Backpressure,
         BatchRefused,
@@ -126,7 +128,9 @@ __all__ = [
     "CronSpec",
     "Debounce",
     "DiskFull",
+    "DivergenceInfo",
     "DryRun",
+    "DurablePage",
     "EventFilters",
     "Events",
     "Explanation",
@@ -170,10 +174,12 @@ __all__ = [
     "QueueSettings",
     "RateLimited",
     "RemoteError",
+    "Resolved",
     "ResourceFailed",
     "Retry",
     "RetryAfter",
     "RunTimes",
+    "RunningStep",
     "Session",
     "SessionLost",
     "Settled",
@@ -255,6 +261,8 @@ _NAMES_BY_MODULE = {
     "tq.client.operations.groups": ("GroupInfo", "GroupSpec"),
     "tq.client.operations.promises": ("Settled",),
     "tq.client.operations.schedules": ("CronInfo", "CronSpec"),
+    "tq.client.operations.durable_tasks": ("DurablePage", "Resolved"),
+    "tq.client.task_records": ("DivergenceInfo", "RunningStep"),
     "tq.client.operations.steps": ("StepInfo", "StepPage"),
     "tq.client.operations.streams": ("Part", "StreamPage"),
     "tq.client.specs": ("After", "Debounce", "Priority", "Retry", "TaskSpec", "Unique"),

@@ -89,6 +89,14 @@ groups:
           summary: "Tasks in {{ $labels.queue }} have been waiting for {{ $value | humanizeDuration }}"
           description: There are too few workers, or none for a task type. Run `tq explain ID` on a pending task to find the cause.
 
+      - alert: TqTasksPaused # a rolling deploy can pause tasks briefly
+        expr: max by (job, queue) (tq_tasks_paused) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Durable tasks in {{ $labels.queue }} are paused"
+          description: Their code no longer matches their step history. Run `tq resolve` to list them.
+
       - alert: TqDeadTasks # the second condition covers new counters, which have no increase yet
         expr: >
           sum by (job, queue) (increase(tq_tasks_total{event="dead"}[15m])) > 0

@@ -21,6 +21,7 @@ COMMANDS = {
     "cancel": ("cancel",),
     "retry_purge": ("retry", "purge"),
     "run_again": ("run-again",),
+    "resolve": ("resolve",),
     "jobs": ("jobs",),
     "explain": ("explain",),
     "failures": ("failures",),

@@ -29,6 +29,7 @@ from tq.client.models import (
     to_seconds,
 )
 from tq.client.specs import Retry
+from tq.client.task_records import DivergenceInfo, RunningStep
 from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.task_spec import parse
 
@@ -80,6 +81,7 @@ def task_info(row: dict[str, Any], index: int) -> TaskInfo:
     replacement = values.get("replaced_by")
     values["replaced_by"] = None if replacement is None else to_text(replacement)
     values["progress"] = progress(values.get("progress"))
+    _decode_durable_fields(values)
     values["index"] = index
     payload = values.get("payload")
     payload_prefix = values["more"].pop("payload_start", payload)
@@ -88,6 +90,17 @@ def task_info(row: dict[str, Any], index: int) -> TaskInfo:
     if payload is not None:
         values["celery"] = celery_tasks.parse_task(payload, values["id"])
     return TaskInfo(**values)
+
+
+def _decode_durable_fields(values: dict[str, Any]) -> None:
+    """Replace the ``divergence`` and ``running_steps`` maps of a task view with records."""
+    if (row := values.get("divergence")) is not None:
+        fields = row | {"held": tuple(row["held"]), "since_at": to_seconds(row["since_ms"])}
+        values["divergence"] = DivergenceInfo(**{name: fields[name] for name in attrs.fields_dict(DivergenceInfo)})
+    if "running_steps" in values:
+        values["running_steps"] = tuple(
+            [RunningStep(step["name"], step["started_ms"] / 1000) for step in values["running_steps"]]
+        )
 
 
 def progress(row: dict[str, Any] | None) -> Progress | None:
@@ -103,6 +116,7 @@ def attempt(row: dict[str, Any]) -> Attempt:
 def explanation(why: str, row: dict[str, Any]) -> Explanation:
     """Decode an EXPLAIN reply, converting its IDs to strings and its times to seconds."""
     facts = _convert_times(row)
+    _decode_durable_fields(facts)
     if "id" in facts:
         facts["id"] = to_text(facts["id"])
     if facts.get("group") is not None:

@@ -598,7 +598,8 @@ class QueueInfo:
         ready_types: Up to ten task types that have tasks ready to run.
         settings: The queue's settings.
         more: Fields from a newer broker that this client version does not recognize.
-        asleep: How many of the ``waiting`` tasks are durable tasks that have started and are now suspended.
+        asleep: How many of the ``waiting`` tasks are durable tasks that have started and are now suspended or paused.
+        diverged: The number of durable tasks that are paused because their code no longer matches their step history.
     """
 
     name: str
@@ -617,6 +618,7 @@ class QueueInfo:
     settings: QueueSettings = QueueSettings()
     more: dict[str, Any] = attrs.field(factory=dict)
     asleep: int = 0
+    diverged: int = 0
 
     @property
     def pending_total(self) -> int:

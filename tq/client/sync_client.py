@@ -153,6 +153,8 @@ class Client(ClientBase, OperationHost[Operations]):
     purge_many = client_method(Operations.purge_many)
     explain = client_method(Operations.explain)
     steps = client_method(Operations.steps)
+    durable_tasks = client_method(Operations.durable_tasks)
+    resolve = client_method(Operations.resolve)
     run_again = client_method(Operations.run_again)
     streamed = client_method(Operations.streamed)
     group = client_method(Operations.group)

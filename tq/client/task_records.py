@@ -322,6 +322,47 @@ class Progress:
 
 
 @attrs.frozen
+class RunningStep:
+    """A step that was running at the worker's latest heartbeat.
+
+    Attributes:
+        name: The step's name.
+        started_at: When the step started, as a Unix timestamp.
+    """
+
+    name: str
+    started_at: float
+
+
+@attrs.frozen
+class DivergenceInfo:
+    """Why a durable task is paused: the point at which its code stopped matching its step history.
+
+    Attributes:
+        position: The position of the first unmatched record in the step history, counted from 0 over all records.
+        recorded: The name of that record.
+        held: The names of the calls that had no record, and were therefore not started.
+        cause: ``blocked`` if no call matched in time, ``returned`` or ``raised`` if the function finished early, or
+            ``resembles`` if a retry made a call that resembles a record of the failed attempt.
+        unmatched: The number of unmatched records.
+        detail: Further information, such as the type of the exception that the function raised.
+        message: A human-readable description.
+        tries: The number of consecutive runs that have diverged.
+        since_at: When the task was first paused, as a Unix timestamp.
+    """
+
+    position: int
+    recorded: str
+    held: tuple[str, ...]
+    cause: str
+    unmatched: int = 1
+    detail: str = ""
+    message: str = ""
+    tries: int = 1
+    since_at: float | None = None
+
+
+@attrs.frozen
 class TaskInfo:
     """A snapshot of a task's state, as returned by ``Client.get``, ``Client.wait`` and ``Client.list``.
 
@@ -373,6 +414,11 @@ class TaskInfo:
             Celery result as JSON.
         index: The log index at which the data was read.
         more: Fields from a newer broker that this client version does not recognize.
+        durable_status: For an unfinished task that has a step history: ``running``, ``queued``, ``sleeping``,
+            ``approval`` (waiting for a promise), ``waiting`` (for other tasks or a signal) or ``paused``.
+        divergence: Why the task is paused, or None if it is not. See ``Client.resolve``.
+        running_steps: The steps that were running at the worker's latest heartbeat. Like ``progress``, they are known
+            only to the leader.
     """
 
     id: str
@@ -417,6 +463,9 @@ class TaskInfo:
     celery: CeleryTask | None = None
     index: int = 0
     more: dict[str, Any] = attrs.field(factory=dict)
+    durable_status: str | None = None
+    divergence: DivergenceInfo | None = None
+    running_steps: tuple[RunningStep, ...] = ()
 
     @property
     def ended(self) -> bool:

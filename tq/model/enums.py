@@ -95,7 +95,6 @@ class ReportOutcome(enum.IntEnum):
     ALREADY = 1
     STALE = 2
     FULL = 3  # The task's step log has reached a limit.
-    UNSUPPORTED = 4  # Some nodes are too old to store this step record.
 
 
 class SettleOutcome(enum.IntEnum):
@@ -257,6 +256,20 @@ class MembershipStatus(enum.StrEnum):
     SPARE = "spare"  # It replicates the log, and becomes a voter when a voter is removed.
     LEAVES = "leaves"
     REMOVED = "removed"
+
+
+class DurableStatus(enum.StrEnum):
+    """What an unfinished task with a step history is doing."""
+
+    RUNNING = "running"
+    QUEUED = "queued"  # It is pending, or scheduled for a retry.
+    SLEEPING = "sleeping"
+    APPROVAL = "approval"  # It is waiting for a promise.
+    WAITING = "waiting"  # It is waiting for other tasks or for a signal.
+    PAUSED = "paused"  # It has diverged from its step history. This includes the automatic tries.
+
+
+DURABLE_STATUSES: Final = tuple([status.value for status in DurableStatus])
 
 
 class RejectionKind(enum.StrEnum):

@@ -79,6 +79,11 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     queue_length: int
     queue_max_length: int
 
+    # An unfinished durable task.
+    durable_status: str
+    divergence: Any  # A map, which the client decodes as ``DivergenceInfo``.
+    running_steps: list[Any]  # Maps, which the client decodes as ``RunningStep``.
+
     # A finished durable task.
     is_undone: bool  # Its steps were compensated or taken over, so it cannot be retried.
     run_again_by: IdT  # The task that took over its steps.

@@ -20,7 +20,7 @@ from tq.util.time_format import format_rough_duration
 
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
-    "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting",
+    "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting", "diverged",
 )  # fmt: skip
 """The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
@@ -61,6 +61,8 @@ class Queue(Protocol):
     def name(self) -> str: ...
     @property
     def dead(self) -> int: ...
+    @property
+    def diverged(self) -> int: ...
     @property
     def pending_total(self) -> int: ...
     @property
@@ -241,6 +243,10 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         affected = 0 if code == "paused" else queue.length
         problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
+    if queue.diverged:
+        text = f"{pluralize(queue.diverged, 'durable task')} paused in queue {name}: the code does not match the step history"
+        action = "deploy matching code, or resolve the tasks"
+        problems.append(Problem("diverged", "now", text, name, None, action, "tq resolve", count=queue.diverged))
     if settings.max_length is not None and queue.length >= settings.max_length:
         text = f"Queue {name} is full and rejects new tasks (maximum length {settings.max_length:,})"
         report(

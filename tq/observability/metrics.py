@@ -114,6 +114,7 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Gauge]:
     pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
     scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
+    diverged = Gauge("tq_tasks_paused", "Durable tasks whose code does not match their step history", labels=["queue"])
     oldest = Gauge("tq_queue_oldest_ready_seconds", "Age of the task that has been ready longest", labels=["queue"])
     paused = Gauge("tq_queue_paused", "1 if the queue is paused", labels=["queue"])
     bound = Gauge("tq_queue_max_length", "Maximum queue length, if one is set", labels=["queue"])
@@ -123,12 +124,13 @@ def _queue_metrics(queues: Sequence[Any]) -> Iterable[Gauge]:
             pending.add([name, band], count)
         running.add([name], queue["running"])
         scheduled.add([name], queue["scheduled"])
+        diverged.add([name], queue["diverged"])
         oldest.add([name], queue["oldest_ready_age_ms"] / 1000)
         settings = queue["settings"]
         paused.add([name], int(settings["paused"] is not None))
         if settings["max_length"] is not None:
             bound.add([name], settings["max_length"])
-    yield from (pending, running, scheduled, oldest, paused, bound)
+    yield from (pending, running, scheduled, diverged, oldest, paused, bound)
 
 
 def _lease_metrics(stats: NodeStats) -> Iterable[Gauge]:

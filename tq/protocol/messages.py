@@ -56,6 +56,8 @@ _PROGRESS = f.row(
 )  # fmt: skip
 LAST_LINES_ITEMS_MAX = 100
 _LAST_LINES = f.row(f.id16, f.integer(), f.text(LOG_BYTES_MAX))
+RUNNING_STEPS_MAX = 2_000  # Per heartbeat.
+_RUNNING_STEP = f.row(f.integer(), f.text(limits.NAME_CHARS_MAX), f.integer(0, limits.DURATION_MS_MAX))
 _CHECKPOINT = f.row(f.id16, f.integer(), f.integer(), f.nullable(f.byte_string(limits.CHECKPOINT_BYTES_MAX)))
 _STEP_ROW = f.row(
     f.id16, f.integer(), f.integer(), f.byte_string(limits.STEP_LOG_ROW_BYTES_MAX), f.nullable(f.byte_string(limits.SPEC_BYTES_MAX)), f.flag
@@ -383,6 +385,58 @@ class PeekSignalReply(Message):
     index: Index
     time_ms: Ms
     signal: Annotated[list[Any] | None, f.nullable(_SIGNAL)]
+
+
+@attrs.frozen
+class Resolve(Message):
+    """A request to continue paused tasks.
+
+    tasks: [id, position of the unmatched record] each. recorded: the name of that record. action: a value of
+    ``divergence.Action``. call: the name of the held call to which the action applies, or empty.
+    """
+
+    TYPE = 0x27
+    rid: Rid
+    operation: Id
+    tasks: Annotated[list[list[Any]], f.array(f.row(f.id16, f.integer()), limits.BATCH_TASKS_MAX)]
+    recorded: Annotated[str, f.text(limits.NAME_CHARS_MAX)]
+    action: Annotated[str, f.text(64)]
+    call: Annotated[str, f.text(limits.NAME_CHARS_MAX)] = ""
+
+
+@attrs.frozen
+class ResolveReply(Message):
+    TYPE = 0xA7
+    rid: Rid
+    index: Index
+    items: StateItems
+
+
+@attrs.frozen
+class ListDurable(Message):
+    """A request for a page of the unfinished tasks that have a step log, and optionally their counts by status."""
+
+    TYPE = 0x29
+    rid: Rid
+    status: Annotated[str | None, f.nullable(f.text(64))] = None
+    queue: Annotated[str | None, _MAYBE_NAME] = None
+    type: Annotated[str | None, _MAYBE_NAME] = None
+    limit: Annotated[int, f.integer(1, limits.LIST_TASKS_MAX)] = 100
+    cursor: Annotated[bytes | None, f.nullable(f.id16)] = None
+    counts: Flag = False
+    min_index: Index = 0
+
+
+@attrs.frozen
+class ListDurableReply(Message):
+    """A page of tasks, newest first. ``cursor`` is None on the last page."""
+
+    TYPE = 0xA9
+    rid: Rid
+    index: Index
+    tasks: Annotated[list[dict[str, Any]], f.array(f.plain_map, limits.LIST_TASKS_MAX)]
+    cursor: Annotated[bytes | None, f.nullable(f.id16)]
+    counts: Annotated[dict[str, int] | None, f.nullable(f.plain_map)]
 
 
 @attrs.frozen
@@ -717,14 +771,17 @@ class Heartbeat(Message):
     """A worker's heartbeat.
 
     tasks: [id, fence] for each lease to renew. stats: numeric statistics such as cpu_percent, rss_bytes, running and
-    slots.
+    slots. steps: [fence, step name, running time in ms] for each running step. Only for brokers with the feature
+    ``running_steps``.
     """
 
     TYPE = 0x05
+    LATER = 1
     rid: Rid
     session: Id
     tasks: Leases
     stats: Filter = attrs.field(factory=dict)
+    steps: Annotated[list[list[Any]] | None, f.nullable(f.array(_RUNNING_STEP, RUNNING_STEPS_MAX))] = None
 
 
 @attrs.frozen

@@ -168,3 +168,14 @@ tests:
         expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
         exp_samples:
           - {labels: '{alertname="TqDeadTasks", queue="old"}', value: 1}
+
+  - name: durable tasks stay paused after a deploy
+    interval: 15s
+    input_series:
+      - {series: 'tq_tasks_paused{job="tq", instance="a", queue="billing"}', values: "3x40"}
+      - {series: 'tq_tasks_paused{job="tq", instance="a", queue="mail"}', values: "2x8 0x32"}
+    promql_expr_test:
+      - eval_time: 6m
+        expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="TqTasksPaused", queue="billing"}', value: 1}

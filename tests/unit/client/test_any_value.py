@@ -69,6 +69,8 @@ class Broker(MachineBroker):
                 return m.LogInReply(request.rid, "tql_")
             case m.GroupMembers():
                 return m.GroupMembersReply(request.rid, 1, [], None)
+            case m.ListDurable():
+                return m.ListDurableReply(request.rid, 1, [], None, None)
             case m.GetSteps():
                 return m.StepsReply(request.rid, 1, [], None)
             case m.GetInputs():

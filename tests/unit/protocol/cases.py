@@ -186,6 +186,22 @@ CASES: list[tuple[Message, str]] = [
         "00000028 ab 8409182a1b0000018bcfe5680084041b0000018bcfe568006a746578742f706c61696e43796573",
     ),
     (
+        m.Resolve(9, SESSION, [[ID, 3]], "charge", "use-recorded", "pay"),
+        "00000040 27 860950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa818250000102030405060708090a0b0c0d0e0f03666368617267656c7573652d7265636f7264656463706179",
+    ),
+    (
+        m.ResolveReply(9, 42, [[2, None]]),
+        "00000009 a7 8309182a818202f6",
+    ),
+    (
+        m.ListDurable(9, "paused", None, "bill", 10, ID, True, 42),
+        "00000025 29 880966706175736564f66462696c6c0a50000102030405060708090a0b0c0d0e0ff5182a",
+    ),
+    (
+        m.ListDurableReply(9, 42, [], None, {"paused": 0}),
+        "00000010 a9 8509182a80f6a16670617573656400",
+    ),
+    (
         m.GetInputs(9, SESSION, ID, 4096, b"\0\0\0\1"),
         "0000002d 2c 850950aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa50000102030405060708090a0b0c0d0e0f1910004400000001",
     ),

@@ -17,7 +17,7 @@ from tq.broker.core.periodic import Propose
 from tq.broker.core.requester import Requester
 from tq.errors import Backpressure, NotLeader, TqError, from_wire
 from tq.statemachine.access import audit
-from tq.statemachine.commands import Audited, AuditNote, Command, Purge, Retry, RetryAlone
+from tq.statemachine.commands import Audited, AuditNote, Command, Purge, Resolve, Retry, RetryAlone
 from tq.statemachine.decode import to_array
 
 AUDIT_RECORD_BYTES: Final = 256
@@ -44,7 +44,7 @@ class Auditor:
     ) -> None:
         """Propose a command as ``Proposer.propose`` does, and record it in the audit log."""
         if command.format >= Audited.SINCE or self._is_enabled():
-            if isinstance(command, Retry | RetryAlone | Purge):
+            if isinstance(command, Retry | RetryAlone | Purge | Resolve):
                 done = partial(self._record_rejected_items, requester, command, done)
             command, size = (
                 Audited(_actor_name(requester), requester.peer, to_array(command)),
@@ -83,7 +83,7 @@ class Auditor:
     def _record_rejected_items(
         self, requester: Requester, command: Command, done: Callable[[object, int], None], result: object, index: int
     ) -> None:
-        """Record the tasks that a retry or purge rejected. The outcome is an error only if it rejected all of them."""
+        """Record the tasks that a command rejected. The outcome is an error only if it rejected all of them."""
         items = result if isinstance(result, list) else []
         errors = [from_wire(error) for _state, error in items if error is not None]
         # The client resends items with retryable errors.

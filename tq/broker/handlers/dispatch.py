@@ -32,6 +32,7 @@ from tq.broker.core.routing import Route, choose_route
 from tq.broker.handlers.admin import AdminHandlers
 from tq.broker.handlers.api_keys import ApiKeyHandlers
 from tq.broker.handlers.bulk_jobs import JobHandlers
+from tq.broker.handlers.durable_tasks import DurableTaskHandlers
 from tq.broker.handlers.failures import FailureHandlers
 from tq.broker.handlers.history import HistoryHandlers
 from tq.broker.handlers.key_values import KeyValueHandlers
@@ -86,6 +87,7 @@ class Dispatcher:
         reads = ReadHandlers(replica, router, confirm, leases, statistics.queue_summary)
         jobs = JobHandlers(replica, auditor, clock)
         writes = WriteHandlers(replica, leadership, auditor, jobs, clock, statistics.counters.submit_latency)
+        durable_tasks = DurableTaskHandlers(replica, auditor, reads.prepare_task)
         promises = PromiseHandlers(replica, leadership)
         signals = SignalHandlers(replica, leadership, writes.check_disk)
         workers = WorkerHandlers(replica, leadership, config.leases, context.random, auditor, statistics.add_marker)
@@ -100,6 +102,7 @@ class Dispatcher:
         self._submit_restricted: Callable[[Requester, Any], None] = writes.submit_restricted
         leader_handlers: HandlerTable = {
             m.SubmitTask: writes.submit,
+            m.Resolve: durable_tasks.resolve,
             m.RunAgain: writes.run_again,
             m.CancelTask: writes.cancel,
             m.Settle: promises.settle,
@@ -138,6 +141,7 @@ class Dispatcher:
             m.GetTask: reads.get_task,
             m.GetStates: reads.get_states,
             m.GetSteps: reads.get_steps,
+            m.ListDurable: durable_tasks.list_tasks,
             m.ListTasks: reads.list_tasks,
             m.WaitTask: reads.wait_task,
             m.Jobs: jobs.list_jobs,

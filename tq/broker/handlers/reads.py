@@ -80,7 +80,7 @@ class ReadHandlers:
         view_options: dict[str, Any] = {"oldest_first": message.oldest_first, "payload_bytes": message.payload_bytes}
 
         def reply(tasks: Iterable[dict[str, Any]], cursor: bytes | None) -> None:
-            views = [self._prepare_task(requester, task) for task in tasks]
+            views = [self.prepare_task(requester, task) for task in tasks]
             requester.send(m.ListReply(rid, self._replica.applied_index, views, cursor))
 
         def list_in_chunks() -> Iterator[None]:
@@ -153,7 +153,7 @@ class ReadHandlers:
             )
             requester.send(
                 m.ExplainReply(
-                    message.rid, self._replica.applied_index, explanation, self._prepare_task(requester, dict(facts))
+                    message.rid, self._replica.applied_index, explanation, self.prepare_task(requester, dict(facts))
                 )
             )
 
@@ -165,7 +165,7 @@ class ReadHandlers:
             check_task(txn, requester, message.id)
             queries.get_task(txn, message.id, 0)  # Raises NotFound with the same message as other reads.
             rows, cursor = queries.group_members(txn, message.id, message.parts, message.limit, message.cursor)
-            members = [self._prepare_task(requester, member) for member in rows]
+            members = [self.prepare_task(requester, member) for member in rows]
             requester.send(m.GroupMembersReply(message.rid, self._replica.applied_index, members, cursor))
 
         self._replica.when_applied(requester, message.rid, message.min_index, respond)
@@ -242,16 +242,18 @@ class ReadHandlers:
 
     def _read_task(self, requester: Requester, id: bytes, parts: int) -> dict[str, Any]:
         check_task(self._replica.txn, requester, id)
-        return self._prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
+        return self.prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
 
-    def _prepare_task(self, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
-        """Add a running task's progress to its view, and remove references to hidden tasks.
+    def prepare_task(self, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
+        """Add a running task's progress and steps to its view, and remove references to hidden tasks.
 
         Progress exists only in the leader's memory, so other nodes set ``progress_known`` to false.
         """
         if task["state"] == "running" and "members" not in task:
             task["progress_known"] = self._router.is_serving
             task["progress"] = self._leases.progress_of(task["fence"])
+            if running_steps := self._leases.running_steps_of(task["fence"]):
+                task["running_steps"] = running_steps
         return redact_task(self._replica.txn, requester, task)
 
     # ---- read consistency --------------------------------------------------------------------------

@@ -95,6 +95,7 @@ class WorkerHandlers:
         worker = self._touch_session(message.session)
         worker.stats = secret_scan.mask_values(message.stats)
         cancel, lost = self._leadership.leases.heartbeat(message.session, message.tasks)
+        self._leadership.leases.record_running_steps(message.session, message.tasks, message.steps or [])
         requester.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.should_drain(message.session)))
 
     def drain(self, requester: Requester, message: m.DrainWorker) -> None:

@@ -95,7 +95,8 @@ class LeaseTable:
         self._leases: dict[int, Lease] = {}  # By fencing token, in order of expiry.
         self._ending_until_ms: dict[int, int] = {}  # The expiry is proposed. Retry after this time.
         self._progress: dict[int, dict[str, Any]] = {}  # The latest progress report of each lease.
-        self._optional_tables: tuple[dict[int, Any], ...] = (self._ending_until_ms, self._progress)
+        self._running_steps: dict[int, list[dict[str, Any]]] = {}  # Those in the latest heartbeat, for each lease.
+        self._optional_tables: tuple[dict[int, Any], ...] = (self._ending_until_ms, self._progress, self._running_steps)
         self._cancel_grace_ms: dict[bytes, dict[int, int]] = {}  # By session, then by fencing token.
         self._lease_counts: dict[bytes, int] = {}
         self.sessions: OrderedDict[bytes, WorkerSession] = OrderedDict()
@@ -223,6 +224,26 @@ class LeaseTable:
             lease = self._leases.get(fence)
             if lease is not None and lease.session == session and lease.id == id:
                 self._progress[fence] = {"done": done, "total": total, "note": note, "at_ms": at_ms}
+
+    def record_running_steps(self, session: bytes, tasks: list[list[Any]], steps: list[list[Any]]) -> None:
+        """Replace the running steps of a heartbeat's ``[id, fence]`` leases with its ``[fence, name, ms]`` items."""
+        if not steps and not self._running_steps:
+            return
+        now_ms = self._clock.wall_ms()
+        by_fence: dict[int, list[dict[str, Any]]] = {}
+        for fence, name, running_ms in steps:
+            by_fence.setdefault(fence, []).append({"name": name, "started_ms": max(0, now_ms - running_ms)})
+        for _id, fence in tasks:
+            lease = self._leases.get(fence)
+            if lease is None or lease.session != session:
+                continue
+            if fence in by_fence:
+                self._running_steps[fence] = by_fence[fence]
+            else:
+                self._running_steps.pop(fence, None)
+
+    def running_steps_of(self, fence: int) -> list[dict[str, Any]]:
+        return self._running_steps.get(fence, [])
 
     def progress_of(self, fence: int) -> dict[str, Any] | None:
         """Return a lease's latest progress report, or None if this leader has not received one."""

@@ -34,7 +34,7 @@ from tq.model.status import (
 )
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
-from tq.statemachine.commands import Remember
+from tq.statemachine.commands import DURABLE_FORMAT, Remember
 from tq.version import VERSION
 
 NO_RESPONSE: Final = "it did not respond in time"
@@ -74,7 +74,17 @@ class StatusReporter:
         return m.HelloReply(
             rid,
             m.PROTOCOL_VERSION,
-            ["events", "bulk", "explain", "queues", "slots", "last_lines", *self._version_gated_features(), *alone],
+            [
+                "events",
+                "bulk",
+                "explain",
+                "queues",
+                "slots",
+                "last_lines",
+                "running_steps",
+                *self._version_gated_features(),
+                *alone,
+            ],
             HELLO_LIMITS,
             context.config.retention.tombstone_keep_ms,
             context.cluster_id,
@@ -89,7 +99,9 @@ class StatusReporter:
 
         A node that has not reported yet is assumed to support them.
         """
-        return [] if isinstance(self._remote_nodes.format_gate.format_error(Remember.SINCE), Unsupported) else ["steps"]
+        format_error = self._remote_nodes.format_gate.format_error
+        formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT}
+        return [feature for feature, format_ in formats.items() if not isinstance(format_error(format_), Unsupported)]
 
     def node_stats(self) -> NodeStats:
         """Return the statistics for STATS and ``/metrics``, except for those of individual queues.

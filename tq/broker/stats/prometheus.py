@@ -105,6 +105,7 @@ class _Queue:
     oldest_ready_age: float
     ready_types: Sequence[str]
     settings: _Settings
+    diverged: int
 
 
 def _queue_from_row(row: Row) -> _Queue:
@@ -114,5 +115,5 @@ def _queue_from_row(row: Row) -> _Queue:
     pause = None if paused is None else _Pause(paused["by"], paused["since_ms"] / 1000, paused["reason"])
     return _Queue(
         row["name"], row["dead"], ready, ready + row["waiting"] + row["scheduled"], None if since_ms is None else since_ms / 1000,
-        row["oldest_ready_age_ms"] / 1000, row["ready_types"], _Settings(pause, settings["max_length"]),
+        row["oldest_ready_age_ms"] / 1000, row["ready_types"], _Settings(pause, settings["max_length"]), row["diverged"],
     )  # fmt: skip

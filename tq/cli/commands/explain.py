@@ -103,6 +103,8 @@ def _describe_attempt(row: AttemptFacts) -> str:
         "" if started_at is None or ended_at is None else f" after {times.format_duration(ended_at - started_at)}"
     )
     error = f": {row['error'][ERROR_TYPE]}: {row['error'][ERROR_MESSAGE]}" if row["error"] else ""
+    if row["outcome"] == "paused":
+        return f"paused{on_worker}, because the code does not match the step history"
     if row["outcome"] == "stale":
         count = f" ({row['times']} times)" if row["times"] > 1 else ""
         return f"rejected a late result from an earlier attempt{on_worker}{count}"
@@ -117,6 +119,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
     failed = any(row["error"] for row in facts.get("history", []))
     trace = [f"run `tq status {id} -v` to see the traceback"] if failed else []
     fixes = [f"{fix.text}: `{fix.command}`" if fix.command else fix.text for fix in suggest_fixes(facts, workers)]
+    if divergence := facts.get("divergence"):
+        return _suggest_resolutions(id, divergence)
     match facts["state"]:
         case "scheduled":
             return [*trace, f"the task starts automatically when it is due. To cancel it, run `tq cancel {id}`"]
@@ -170,6 +174,26 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
         case "cancelled" | "expired":
             return [f"to run the task anyway, use `tq retry {id}`"]
     return []
+
+
+def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
+    """Return the ways to continue a paused task."""
+    recorded, held = divergence["recorded"], divergence["held"]
+    advice = [
+        f"deploy code that matches the history. The task then continues automatically, or now with "
+        f"`tq resolve {id} retry`"
+    ]
+    if held:
+        call = " --call STEP" if len(held) > 1 else ""
+        advice += [
+            f"if the arguments or the name of {recorded} changed, reuse its result with `tq resolve {id} use-recorded{call}`",
+            f"if {' or '.join(held)} is a new step, run it with `tq resolve {id} run-new{call}`",
+        ]
+    return [
+        *advice,
+        f"if {recorded} was removed, ignore its record with `tq resolve {id} skip`",
+        "add `--all` to resolve every task that has the same divergence",
+    ]
 
 
 def _suggest_checks(facts: ExplainFacts, *, has_fixes: bool) -> list[str]:

@@ -57,7 +57,7 @@ LIST_TERMINAL_COLUMNS = (
 )
 STATUS_FIELDS = (
     "id", "type", "queue", "priority", "state", "cancelling", "reason", "attempt", "attempts_max", "crashes", "fence",
-    "worker", "progress", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "tags", "headers", *DISPLAYED_FIELDS,
+    "worker", "progress", "running_steps", "divergence", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "tags", "headers", *DISPLAYED_FIELDS,
     "payload", "result", "error",
 )  # fmt: skip
 CELERY_FIELDS = ("arguments", "celery_state", "retries", "eta", "sent_by", "celery_group", "chord", "chain")
@@ -157,6 +157,13 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
         groups.print_group(env, info, row)
         return
     row["error"] = None if not info.error else ": ".join(part for part in info.error[:2] if part)
+    row["divergence"] = info.divergence and info.divergence.message
+    row["running_steps"] = ", ".join(
+        [
+            f"{step.name} (for {times.format_duration(max(0.0, env.now() - step.started_at))})"
+            for step in info.running_steps
+        ]
+    )
     if info.celery is not None:
         row |= _build_celery_fields(info)
     if env.is_terminal():

@@ -33,6 +33,7 @@ from tq.client.models import (
 from tq.client.operations import streams
 from tq.client.operations.api_keys import ApiKeyOperations
 from tq.client.operations.bulk_jobs import BulkOperations
+from tq.client.operations.durable_tasks import DurableTaskOperations
 from tq.client.operations.groups import GroupOperations
 from tq.client.operations.key_values import KeyValueOperations
 from tq.client.operations.promises import PromiseOperations
@@ -65,6 +66,7 @@ ListOf = list
 
 class Operations(
     StepOperations,
+    DurableTaskOperations,
     GroupOperations,
     PromiseOperations,
     QueueOperations,

@@ -85,6 +85,8 @@ def explain(
         sentence = _explain_finished(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)
         )
+    if state is not State.WAITING and "divergence" in facts:
+        sentence += f"; it is being tried again after a pause: {facts['divergence']['message']}"
     if state in queue_settings.LENGTH_STATES:
         sentence = _add_queue_conditions(txn, task, now_ms, sentence, facts)
     if unread := mailbox.read_summary(txn, id).unread:
@@ -113,6 +115,9 @@ def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
 
 
 def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    if task.reason == Reason.DIVERGED:
+        next_try = format_duration(max(0, task.due_ms - now_ms))
+        return f"paused: {facts['divergence']['message']}; it is tried again in {next_try}"
     if task.reason == Reason.UNANSWERED:
         return f"waiting: this promise was created {format_duration(max(0, now_ms - task.created_ms))} ago and is not completed yet"
     until_ms = suspension_record.wake_time_ms(txn, task)

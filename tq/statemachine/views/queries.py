@@ -302,6 +302,7 @@ def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
             row[STATE_NAMES[state]] += keys.unpack_u64(value)
         if band == keys.SUSPENDED_BAND:
             row["asleep"] = keys.unpack_u64(value)
+    row["diverged"] = keys.unpack_u64(txn.get(Table.COUNTS, keys.count_paused(number)))
     return row
 
 

@@ -21,6 +21,7 @@ from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
 from tq.statemachine.views import last_log_lines
+from tq.statemachine.views.durable_status import durable_fields
 from tq.statemachine.workflows import dependency_edges
 from tq.store import keys
 from tq.store.tables import Table
@@ -110,6 +111,8 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
         "group": None if task.member is None else task.member.group,
         **opaque_options(spec),
     }
+    if task.flags & t.HAS_CHECKPOINT:
+        view |= durable_fields(txn, task)
     if payload_bytes:
         view["payload_start"] = spec.payload[:payload_bytes]
     if parts & PART_PAYLOAD:

@@ -9,7 +9,19 @@ from typing import Final
 
 from tq.auth.permissions import Permission
 from tq.client.models import Job
-from tq.web.api import cluster, crons, groups, jobs, promises, queues, sessions, steps, task_stream, tasks
+from tq.web.api import (
+    cluster,
+    crons,
+    durable_tasks,
+    groups,
+    jobs,
+    promises,
+    queues,
+    sessions,
+    steps,
+    task_stream,
+    tasks,
+)
 from tq.web.api.operations import Operation
 
 SUBMIT, READ, WORK, OPERATE, ADMIN = Permission
@@ -49,6 +61,8 @@ OPERATIONS: Final = (
     Operation(
         "POST", "/tasks/{id}/run-again", steps.run_task_again, SUBMIT, "tq run-again {id} --from {step}", _get_created_status, (200, 201)
     ),
+    Operation("POST", "/tasks/{id}/resolve", durable_tasks.resolve_task, OPERATE, "tq resolve {id} {action}"),
+    Operation("GET", "/durable-tasks", durable_tasks.list_durable_tasks, READ),
     Operation("POST", "/tasks/{id}/complete", promises.complete_task, SUBMIT, "tq complete {id} {result}"),
     Operation("POST", "/promises/{name}/{key}", promises.complete_promise, SUBMIT),
     Operation("DELETE", "/tasks/{id}", tasks.purge_task, OPERATE, "tq purge {id}"),

@@ -67,6 +67,8 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Progress: [(SESSION, [[HIDDEN, 1, 0.5, None, None]])],
     m.Checkpoint: [(SESSION, [[HIDDEN, 1, 1, b"data"]])],
     m.Remember: [(SESSION, [[HIDDEN, 1, 0, b"row", None, False]])],
+    m.ListDurable: [(), (None, "salaries", None, 1, None, True), ("paused",)],
+    m.Resolve: [(AN_ID, [[HIDDEN, 0], [THEIR_DEAD, 0], [NOWHERE, 0]], "charge", "skip")],
     m.GetSteps: [(HIDDEN,), (THEIR_DEAD,)],
     m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (HIDDEN, THEIR_DEAD, task(9, queue="salaries", promise=True))],
     m.Signal: [(AN_ID, to, "pay", "", b"") for to in (HIDDEN, THEIR_DEAD, "only one", task(9, queue="salaries", unique=("key", 1)))],

@@ -24,6 +24,8 @@ REQUESTS = {
     m.WaitTask: (task_id(1), 0),
     m.CancelTask: ([task_id(1)], 0),
     m.RunAgain: (b"n" * 16, task_id(1), []),  # The task was cancelled.
+    m.ListDurable: (),
+    m.Resolve: (b"v" * 16, [[task_id(1), 0]], "charge", "skip"),
     m.RetryTasks: (b"o" * 16, [task_id(1)]),
     m.PurgeTasks: (b"p" * 16, [task_id(1)]),
     m.BeginJob: (b"j" * 16, "cancel", {"queue": "default"}),
@@ -72,7 +74,7 @@ REQUESTS = {
 }
 LEADERS = {
     m.SubmitTask, m.CancelTask, m.RetryTasks, m.PurgeTasks, m.RegisterWorker, m.ClaimTask, m.TaskResult, m.Heartbeat,
-    m.Progress, m.Checkpoint, m.Remember, m.Settle, m.RunAgain, m.DeregisterWorker, m.SetQueue, m.Workers, m.ChangeCluster, m.Keys, m.SetCron, m.DeclareCrons,
+    m.Progress, m.Checkpoint, m.Remember, m.Settle, m.RunAgain, m.Resolve, m.DeregisterWorker, m.SetQueue, m.Workers, m.ChangeCluster, m.Keys, m.SetCron, m.DeclareCrons,
     m.GetInputs, m.Tell, m.Hear, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun, m.Signal, m.PeekSignal,
 }  # fmt: skip
 WRITES = LEADERS - {

@@ -1,0 +1,48 @@
+"""Derives what a durable task is doing, and why it is paused, for task views and explanations."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.model.enums import FINAL_STATES, DurableStatus, Reason, State
+from tq.statemachine.durable import pause_record, step_log, suspension_record
+from tq.statemachine.tasks import task as t
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+_AWAITED_CHECKED_MAX: Final = 20  # How many of the awaited tasks are checked for an open promise.
+
+
+def durable_status(txn: ReadTxn, task: t.Task) -> DurableStatus | None:
+    """Return the status of an unfinished task that has a step history, and None for any other task."""
+    if task.state in FINAL_STATES or not step_log.count_records(txn, task):
+        return None
+    if pause_record.read(txn, task.id) is not None:
+        return DurableStatus.PAUSED
+    if task.state is State.RUNNING:
+        return DurableStatus.RUNNING
+    if task.state is not State.WAITING:
+        return DurableStatus.QUEUED
+    suspension = suspension_record.read(txn, task.id) if suspension_record.is_suspended(task) else None
+    if suspension is None:
+        return DurableStatus.WAITING  # The task has delegated its result.
+    headers = txn.get_many(Table.TASKS, suspension.ids[:_AWAITED_CHECKED_MAX])
+    if any(t.reason_of(raw) == Reason.UNANSWERED for raw in headers.values()):
+        return DurableStatus.APPROVAL
+    return DurableStatus.WAITING if suspension.ids or suspension.signals else DurableStatus.SLEEPING
+
+
+def durable_fields(txn: ReadTxn, task: t.Task) -> dict[str, Any]:
+    """Return the ``durable_status`` and ``divergence`` fields of a task view, omitting those that do not apply."""
+    status = durable_status(txn, task)
+    if status is None:
+        return {}
+    pause = pause_record.read(txn, task.id) if status is DurableStatus.PAUSED else None
+    if pause is None:
+        return {"durable_status": status.value}
+    divergence = pause.divergence
+    return {
+        "durable_status": status.value,
+        "divergence": divergence._asdict()
+        | {"message": divergence.describe(), "tries": pause.tries, "since_ms": pause.since_ms},
+    }

@@ -1,0 +1,101 @@
+"""Lists and counts durable tasks by what they are doing.
+
+Here a durable task is any unfinished task that has a step history. Paused tasks are read from their pause records. The
+other statuses have no index, because it would cost every durable task two more writes, so listing or counting them
+scans the task headers. That takes about a second per million retained tasks, and yields regularly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any, Final
+
+import attrs
+
+from tq import limits
+from tq.auth.permissions import QueueScope
+from tq.model.enums import DURABLE_STATUSES, FINAL_STATES, DurableStatus
+from tq.statemachine.tasks import task as t
+from tq.statemachine.views.durable_status import durable_status
+from tq.statemachine.views.task_view import queue_and_type, task_view
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+_CHUNK_ROWS: Final = 500
+_YIELD_AFTER_TASKS: Final = 20  # Examining a durable task costs far more than skipping a header.
+
+
+@attrs.frozen
+class DurableQuery:
+    """A request for one page of durable tasks, newest first.
+
+    Attributes:
+        status: The status to list, or None for all.
+        before: List only tasks with a lower ID. None starts at the newest.
+        with_counts: Also count all matching tasks by status, regardless of ``status``, ``before`` and ``limit``.
+    """
+
+    scope: QueueScope
+    status: str | None
+    queue: str | None
+    type: str | None
+    limit: int
+    before: bytes | None
+    with_counts: bool
+
+
+DurableListing = tuple[list[dict[str, Any]], bytes | None, dict[str, int] | None]
+"""The task views, the ``before`` of the next page or None, and the counts if they were requested."""
+
+
+def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> Generator[None, None, DurableListing]:
+    """Return a page of durable tasks. Entries may be applied whenever this generator yields."""
+    counts = dict.fromkeys(DURABLE_STATUSES, 0)
+    views: list[dict[str, Any]] = []
+    cursor, read_bytes = None, 0
+    is_paused_only = query.status == DurableStatus.PAUSED and not query.with_counts
+    before = None if query.with_counts else query.before
+    while True:
+        ids, before = _read_paused_ids(get_txn(), before) if is_paused_only else _read_candidates(get_txn(), before)
+        for number, id in enumerate(ids, 1):
+            if number % _YIELD_AFTER_TASKS == 0:
+                yield
+            txn = get_txn()
+            raw = txn.get(Table.TASKS, id)
+            task = None if raw is None else t.unpack(id, raw)
+            status = None if task is None or not _matches(txn, task, query) else durable_status(txn, task)
+            if task is None or status is None:
+                continue
+            counts[status] += 1
+            if query.status not in (None, status) or (query.before is not None and id >= query.before):
+                continue
+            if len(views) < query.limit and read_bytes < limits.LIST_READ_BYTES_MAX:
+                views.append(task_view(txn, task, 0, limits.LIST_PAYLOAD_BYTES_MAX))
+                read_bytes += task.spec_bytes
+            elif views:
+                cursor = views[-1]["id"]
+                if not query.with_counts:
+                    return views, cursor, None
+        if before is None:
+            return views, cursor, counts if query.with_counts else None
+        yield
+
+
+def _read_candidates(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], bytes | None]:
+    """Scan one chunk of headers. Return the unfinished tasks that may have steps, and where the next chunk starts."""
+    rows = txn.scan_back(Table.TASKS, b"\x00", before, _CHUNK_ROWS)
+    ids = [id for id, raw in rows if raw[t.FLAGS_OFFSET] & t.CHECKPOINT_BIT and t.state_of(raw) not in FINAL_STATES]
+    return ids, rows[-1][0] if len(rows) == _CHUNK_ROWS else None
+
+
+def _read_paused_ids(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], bytes | None]:
+    """Like ``_read_candidates``, for the tasks that have a pause record."""
+    stop = keys.prefix_end(keys.pause()) if before is None else keys.pause(before)
+    ids = [key[-limits.ID_BYTES :] for key, _raw in txn.scan_back(Table.KEYS, keys.pause(), stop, _CHUNK_ROWS)]
+    return ids, ids[-1] if len(ids) == _CHUNK_ROWS else None
+
+
+def _matches(txn: ReadTxn, task: t.Task, query: DurableQuery) -> bool:
+    queue, type_ = queue_and_type(txn, task)
+    return queue in query.scope and query.queue in (None, queue) and query.type in (None, type_)
