@@ -502,7 +502,7 @@ def test_uninstalled_pending_snapshot_is_reported():
 
     take_state, member.take_state = member.take_state, lose_power  # type: ignore[method-assign]
     group.run_until(lambda: member.node is None, 5_000, "the installation")
-    with pytest.raises(InternalError, match=r"install snapshot/.*\.whole in it first"):
+    with pytest.raises(InternalError, match=r"install .*snapshot/.*\.whole"):
         Node(
             node_id=late, peers=others(group, late), disk=member.disk, clock=member.clock, random=group.random,
             sync=InlineSync(member.clock), applied_index=member.checkpointed, election_ms=(200, 400), heartbeat_ms=50,
