@@ -77,9 +77,10 @@ class Worker:
         notes: The last 1,000 events that a real worker would have logged, as ``(event, fields)`` pairs, oldest first.
     """
 
+    # The parameter names are part of the released interface.
     def __init__(
         self,
-        runtime: SimRuntime,
+        world: SimRuntime,
         history: HistoryRecorder,
         app: Any,
         *,
@@ -90,7 +91,7 @@ class Worker:
         self.name = name
         self.is_up = True
         self.notes: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
-        self._runtime = runtime
+        self._runtime = world
         self._history = history
         self._is_frozen = False
         self._kill_when: str | None = None
@@ -101,22 +102,22 @@ class Worker:
         handlers = self._prepare_handlers(registered, layers, factories)
         self._types = handlers.types
         self._queues = list(queues)
-        brokers = parse(runtime.addresses)
+        brokers = parse(world.addresses)
         settings = WorkerSettings(
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
             crons=app.cron_plans() if hasattr(app, "cron_plans") else (),
             prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
-        random = runtime.random.fork()
-        self.core = WorkerCore(settings, handlers, runtime.clock, random)
+        random = world.random.fork()
+        self.core = WorkerCore(settings, handlers, world.clock, random)
         self.core.attempts.on_failure = create_failure_notifier(layers)
         self._connection = ReconnectingConnection(
-            runtime, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
+            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             self.core.on_connected, self.core.on_message, self.core.on_disconnected,
         )  # fmt: skip
         self._heartbeat_connection = ReconnectingConnection(
-            runtime, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
+            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
         )  # fmt: skip
         self._heartbeat_due_ms: int | None = None  # None without a session.
@@ -125,7 +126,7 @@ class Worker:
         self._stack.enter_context(
             running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test_thread_id)
         )
-        runtime.actors.append(self)
+        world.actors.append(self)
 
     def __repr__(self) -> str:
         state = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "stopped"
