@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.as_completed import as_completed
     from tq.app.crons import CronOptions
+    from tq.app.durable.patches import patched
     from tq.app.durable.sleep import sleep
     from tq.app.durable.step import step
     from tq.app.handle import TaskHandle
@@ -212,6 +213,7 @@ __all__ = [
     "as_completed",
     "current",
     "group",
+    "patched",
     "resource",
     "sleep",
     "step",
@@ -221,6 +223,7 @@ _NAMES_BY_MODULE = {
     "tq.app.app": ("App",),
     "tq.app.as_completed": ("as_completed",),
     "tq.app.crons": ("CronOptions",),
+    "tq.app.durable.patches": ("patched",),
     "tq.app.durable.sleep": ("sleep",),
     "tq.app.durable.step": ("step",),
     "tq.app.handle": ("TaskHandle",),

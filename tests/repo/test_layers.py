@@ -230,7 +230,9 @@ MAY_CATCH_EVERYTHING = [
 MAY_USE_PRIVATE_NAMES = [
     "tq/raft/pysyncobj_adapter.py",  # PySyncObj's internals, which the adapter checks at import
     "tq/sim/disk.py",  # another disk of the same class
-    "tq/testing/trio_order.py",  # trio's switch for deterministic scheduling
+    "tq/worker/durable/loops.py",  # asyncio's queue of ready callbacks
+    "tq/worker/durable/expiry.py",  # the timeouts around a trio or asyncio task
+    "tq/worker/executors/trio_order.py",  # trio's switch for deterministic scheduling
     "tq/contrib/django/async_transactions.py",  # asgiref has no public way to find the thread in async_to_sync
     "tq/contrib/celery_transport/parent_checks.py",  # Celery has no public hook for its check of a result's parents
 ]

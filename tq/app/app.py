@@ -249,8 +249,60 @@ class App(CopiedByReference):
             return self._declare(function, options)
         return lambda function: self._declare(function, options)
 
+    @overload
+    def durable_task(self, function: Callable[P, Coroutine[Any, Any, Workflow[R]]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def durable_task(self, function: Callable[P, Coroutine[Any, Any, R | Workflow[R]]], /) -> AsyncTask[P, R]: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def durable_task(self, function: Callable[P, Workflow[R]], /) -> Task[P, R]: ...
+
+    @overload
+    def durable_task(self, function: Callable[P, R | Workflow[R]], /) -> Task[P, R]: ...
+
+    @overload
+    def durable_task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+
+    def durable_task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Register a function that uses steps, sleeps or waits as a task whose replay is checked.
+
+        No step, submission, sleep or wait starts until the function has replayed its whole step history. If the code or
+        its inputs no longer match that history, the task pauses instead of repeating a step. It continues when you
+        deploy matching code or resolve the divergence. Use ``patched`` for planned changes.
+
+        A task keeps the rules under which its history began, so you can switch between this decorator and ``task``
+        while tasks are unfinished.
+
+        Args:
+            function: A ``def`` or ``async def`` function.
+            **options: The options of ``App.task``.
+
+        Returns:
+            A ``Task``, or an ``AsyncTask`` for an ``async def`` function. Without ``function``, a decorator that
+            returns one.
+
+        Raises:
+            ConfigError: The name is already in use, the function cannot be a task, or its types cannot be serialized.
+            InvalidRequest: An option has an invalid value.
+            TypeError: An option name is unknown.
+
+        Example:
+            ```python
+            @app.durable_task
+            def sell(order: str) -> None:
+                receipt = charge(order)
+                sleep(timedelta(days=3))
+                ask_for_review(order, receipt)
+            ```
+        """
+        check_names("@app.durable_task()", options, DECLARATION_OPTIONS)
+        if function is not None:
+            return self._declare(function, options, is_durable=True)
+        return lambda function: self._declare(function, options, is_durable=True)
+
     def _declare(
-        self, function: Callable[..., Any], options: Mapping[str, Any]
+        self, function: Callable[..., Any], options: Mapping[str, Any], *, is_durable: bool = False
     ) -> Task[..., Any] | AsyncTask[..., Any]:
         """Validate a function and its options, and register it as a task."""
         if isinstance(function, staticmethod):
@@ -269,7 +321,7 @@ class App(CopiedByReference):
         definition.check_declared()
         self._handlers.register(
             name,
-            make_handler(definition, self),
+            make_handler(definition, self, is_durable=is_durable),
             executor=_choose_executor(definition, options),
             content_type="",
             gives_up=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from tq.app.definition import BadArguments, BadResult, Definition
@@ -38,6 +38,7 @@ from tq.worker.attempts.inputs import (
 )
 from tq.worker.attempts.outcomes import Delegation, Result
 from tq.worker.context import Context
+from tq.worker.durable.retry_check import acheck_failed_attempts, check_failed_attempts
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -61,16 +62,17 @@ class WorkflowFailed(Fatal):
     __module__ = "tq.app.running"  # Task errors and step records store this path.
 
 
-def make_handler(definition: Definition, app: App | None = None) -> Callable[..., Any]:
+def make_handler(definition: Definition, app: App | None = None, *, is_durable: bool = False) -> Callable[..., Any]:
     """Return the worker handler for a task: a coroutine function if the task is ``async def``, otherwise a function."""
-    invoker = _TaskInvoker(definition, app)
+    invoker = _TaskInvoker(definition, app, is_durable=is_durable)
     return invoker.arun if definition.is_async else invoker.run
 
 
 class _TaskInvoker:
     """Calls one task's function on behalf of the worker."""
 
-    def __init__(self, definition: Definition, app: App | None) -> None:
+    def __init__(self, definition: Definition, app: App | None, *, is_durable: bool) -> None:
+        self._is_durable = is_durable
         self._definition = definition
         self._app = app
         self._publisher = None if app is None else app.teller
@@ -83,6 +85,15 @@ class _TaskInvoker:
         if _is_delegation_finished(context.inputs):
             fetch_all_inputs(context)
             return self._delegated_result(context.inputs)
+        if context.step_log is None and not self._is_durable:
+            return self._call(payload, context, resources)
+        step_log, call = context.ensure_step_log(), partial(self._call, payload, context, resources)
+        step_log.enter_function(is_durable=self._is_durable)
+        check_failed_attempts(step_log, call)
+        with step_log.checking_end():
+            return call()
+
+    def _call(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
         try:
             parent_results = {} if context.inputs is None else self._parent_results.bind(context)
         except InvalidRequest as error:
@@ -114,6 +125,15 @@ class _TaskInvoker:
         if _is_delegation_finished(context.inputs):
             await afetch_all_inputs(context)
             return self._delegated_result(context.inputs)
+        if context.step_log is None and not self._is_durable:
+            return await self._acall(payload, context, resources)
+        step_log, call = context.ensure_step_log(), partial(self._acall, payload, context, resources)
+        step_log.enter_function(is_durable=self._is_durable)
+        await acheck_failed_attempts(step_log, call)
+        with step_log.checking_end():
+            return await call()
+
+    async def _acall(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
         try:
             parent_results = {} if context.inputs is None else await self._parent_results.abind(context)
         except InvalidRequest as error:

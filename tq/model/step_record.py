@@ -9,6 +9,10 @@ the kind, and are listed in ``_FIELDS``.
 
 Rows live as long as their task, and workers of different versions write them. A kind may therefore gain fields only at
 the end, and existing fields never change their meaning. ``decode`` ignores fields that it does not know.
+
+A row may end with a map of *extras*, which can accompany any kind and are listed in ``_EXTRAS``. The history of a plain
+task uses only the kinds up to ``PASSED``, so that 0.3.0 can read it. Such a task stores its other notes as extras of
+``PASSED`` rows.
 """
 
 from __future__ import annotations
@@ -20,8 +24,12 @@ from typing import Any
 import attrs
 
 from tq.model import cbor
+from tq.model.divergence import FIRST_DURABLE_KIND, RESOLUTION_KIND
 
 KEY_BYTES = 16
+REPLAYED_ERROR = "This error is recorded as the outcome of "
+"""Starts a note in the traceback of a failure that retries will replay. ``tq explain`` looks for it."""
+NOT_A_TIMEOUT = -1  # The ``timeout_depth`` of a call that was cancelled for another reason.
 
 
 class Kind(enum.IntEnum):
@@ -34,6 +42,10 @@ class Kind(enum.IntEnum):
     TASKS = 4  # The task submitted or waited for tasks, groups or promises.
     CUT = 5  # An event loop timeout cancelled a step or a wait.
     PASSED = 6  # Lists the records of an earlier attempt that this replay did not use.
+    START = FIRST_DURABLE_KIND  # The first row of a history that follows the rules of ``@app.durable_task``.
+    PATCH = 8  # The task adopted a patch.
+    RESOLUTION = RESOLUTION_KIND  # An operator resolved a divergence.
+    RETRY = 10  # An attempt failed. The next one retries the listed errors and cancellations.
 
 
 @attrs.frozen
@@ -52,9 +64,23 @@ class StepRecord:
         until_ms: The end of a sleep or of a wait's timeout, in Unix time. Used instead of ``for_ms``.
         ids: The IDs of the tasks, groups and promises. For ``BEGUN``, the ID that the compensation task will have.
         part_of: For ``BEGUN``, the key of the record that names the task to compensate. Empty if a step is compensated.
-        keys: For ``PASSED``, the keys of the unused records.
+        keys: For ``PASSED``, the keys of the unused records. For ``RETRY``, the keys of the failures to retry.
         has_failed: The task failed because the tasks in ``ids`` did not complete.
         is_open: The task is still waiting for ``ids``. A later record has the outcome.
+        action: For ``RESOLUTION``, the operator's choice (see ``tq.model.divergence.Action``).
+        position: For ``RESOLUTION``, the number of the row that the choice refers to.
+        by: For ``RESOLUTION``, the operator.
+        ended: The outcomes without a row that were delivered since the previous row, in order, as ``[key, has
+            failed]``. These are the ends of sleeps, reused outcomes, and errors that a plain task may record later.
+        second_key: Identifies the call if ``key`` has no match.
+        after: The key of the previous step in the call's branch.
+        ordinal: The number of operations that the run had called before this one.
+        is_bare: The step was called without arguments or ``key``.
+        resolution: The number of the resolution row that let this call run as new.
+        timeout_depth: For ``CUT`` on trio, which enclosing timeout expired, counted from the innermost.
+        is_late: For ``CUT``, the call had finished, and was cancelled before its outcome was delivered.
+        patch: For ``PASSED``, the name of a patch that a plain task adopted.
+        repeated: For ``PASSED``, the names of steps that ran although a record of the same name was not used.
     """
 
     kind: Kind
@@ -72,6 +98,24 @@ class StepRecord:
     keys: Sequence[bytes] = ()
     has_failed: bool = False
     is_open: bool = False
+    action: str = ""
+    position: int = 0
+    by: str = ""
+    ended: Sequence[Sequence[Any]] = ()
+    second_key: bytes = b""
+    after: bytes = b""
+    ordinal: int = 0
+    is_bare: bool = False
+    resolution: int | None = None
+    timeout_depth: int | None = None
+    is_late: bool = False
+    patch: str = ""
+    repeated: Sequence[str] = ()
+
+    @property
+    def is_end(self) -> bool:
+        """Whether this record ends its operation."""
+        return self.kind in (Kind.RESULT, Kind.ERROR, Kind.CUT) or (self.kind is Kind.TASKS and not self.is_open)
 
     def ends_ms(self, time_ms: int) -> int | None:
         """Return the Unix time at which the sleep or timeout ends, or None. ``time_ms`` is the record's log time."""
@@ -121,6 +165,50 @@ def encode_passed(keys: Sequence[bytes]) -> bytes:
     return cbor.dumps([int(Kind.PASSED), b"", "", 0, list(keys)])
 
 
+def encode_failure_note(failure: StepRecord) -> bytes:
+    """Encode a row to display the step that failed a plain task, whose error is an extra. A retry ignores the row."""
+    return cbor.dumps([int(Kind.PASSED), failure.key, failure.name, failure.ms, []])
+
+
+def encode_patch(key: bytes, name: str) -> bytes:
+    return cbor.dumps([int(Kind.PATCH), key, name, 0])
+
+
+def encode_retry(keys: Sequence[bytes]) -> bytes:
+    return cbor.dumps([int(Kind.RETRY), b"", "", 0, list(keys)])
+
+
+START_ROW = cbor.dumps([int(Kind.START), b"", "", 0])
+
+
+def with_extras(row: bytes, **extras: Any) -> bytes:
+    """Append extras to an encoded row that has none, without decoding it. The names are those in ``StepRecord``."""
+    count = row[0] - _ARRAY_HEADER
+    # Optional fields are filled in first, because older versions would take the map for one of them.
+    padding = _OPTIONAL_FIELDS.get((row[1], count), ())
+    fields = cbor.dumps({_EXTRAS[name]: value for name, value in extras.items()})
+    return b"".join((cbor.array_header(count + len(padding) + 1), row[1:], *map(cbor.dumps, padding), fields))
+
+
+_ARRAY_HEADER = 0x80
+_OPTIONAL_FIELDS: dict[tuple[int, int], tuple[Any, ...]] = {(Kind.BEGUN, 5): (b"",), (Kind.TASKS, 7): (False, False)}
+"""The defaults of the fields that a row omits, by its kind and length."""
+_EXTRAS = {
+    "ended": "e",
+    "second_key": "k",
+    "after": "a",
+    "ordinal": "n",
+    "is_bare": "b",
+    "resolution": "r",
+    "timeout_depth": "t",
+    "is_late": "l",
+    "error": "error",
+    "patch": "patch",
+    "repeated": "repeated",
+}
+"""The stored name of each extra."""
+_EXTRA_NAMES = {stored: name for name, stored in _EXTRAS.items()}
+
 _FIELDS = {
     Kind.RESULT: ("content_type", "result"),
     Kind.ERROR: ("error", "raises"),
@@ -129,6 +217,10 @@ _FIELDS = {
     Kind.TASKS: ("ids", "for_ms", "until_ms", "has_failed", "is_open"),
     Kind.CUT: (),
     Kind.PASSED: ("keys",),
+    Kind.START: (),
+    Kind.PATCH: (),
+    Kind.RESOLUTION: ("action", "position", "by"),
+    Kind.RETRY: ("keys",),
 }
 """The attributes of ``StepRecord`` that follow ``ms`` in a row of each kind."""
 
@@ -139,7 +231,10 @@ def decode(row: bytes) -> StepRecord:
     try:
         kind, key, name, ms, *rest = fields
         kind = Kind(kind)
-        return StepRecord(kind, key, name, ms, **dict(zip(_FIELDS[kind], rest, strict=False)))
+        extras = rest.pop() if len(rest) > len(_FIELDS[kind]) and isinstance(rest[-1], dict) else {}
+        values = {_EXTRA_NAMES[stored]: value for stored, value in extras.items() if stored in _EXTRA_NAMES}
+        values.update(zip(_FIELDS[kind], rest, strict=False))
+        return StepRecord(kind, key, name, ms, **values)
     except (TypeError, ValueError) as error:
         raise ValueError(f"not a valid step record: {error}") from error
 
@@ -158,6 +253,8 @@ def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] |
         return None
     while position and steps[position].kind in _WRITTEN_TOGETHER and steps[position - 1].kind in _WRITTEN_TOGETHER:
         position -= 1  # Otherwise the cancelled step would wait forever for the error that cancelled it.
-    latest_by_key = {step.key: step for step in steps[:position]}
+    # Resolutions refer to row numbers, which change in the copy.
+    rows = [(number, step) for number, step in enumerate(steps[:position]) if step.kind is not Kind.RESOLUTION]
+    latest_by_key = {step.key: step for _number, step in rows if not (step.key and step.kind is Kind.PASSED)}
     finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind is Kind.BEGUN)}
-    return [number for number, step in enumerate(steps[:position]) if (step.part_of or step.key) in finished_keys]
+    return [number for number, step in rows if (step.part_of or step.key) in finished_keys]

@@ -10,9 +10,9 @@ from trio.abc import Instrument
 
 from tq.testing.loop_handoff import HandoffLoop
 from tq.testing.runtime import SimRuntime
-from tq.testing.trio_order import deterministic_scheduling
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.executors.coroutines import TrioExecutor
+from tq.worker.executors.trio_order import fifo_scheduling
 
 
 class TrioLoop(HandoffLoop):
@@ -23,7 +23,7 @@ class TrioLoop(HandoffLoop):
         super().__init__(runtime, "tq-testing-trio")
 
     def run(self) -> None:
-        with deterministic_scheduling(self.runtime.seed):
+        with fifo_scheduling():
             trio.run(self._serve, clock=TrioClock(self), instruments=[ActivityTracker(self)])
 
     async def _serve(self) -> None:

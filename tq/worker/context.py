@@ -176,7 +176,7 @@ class Context(AttemptState):
             error: The exception that the task raised.
         """
         outcome, body = outcome_of_error(error, self.gives_up)
-        if self.step_log is not None and self.step_log.waits.suspension is not None:
+        if self.step_log is not None and self.step_log.is_stopping:
             return True
         is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
         return outcome != FAIL or not (body[FAIL_IS_PERMANENT] or is_inherited or is_last_attempt(self))

@@ -135,9 +135,7 @@ class Observer(Middleware):
 def is_suspended(ctx: Context) -> bool:
     """Return whether a durable task is unwinding in order to run again later, so that its exception is no failure."""
     step_log = ctx.step_log
-    return step_log is not None and (
-        step_log.waits.suspension is not None or isinstance(step_log.writer.failure, Stopped)
-    )
+    return step_log is not None and (step_log.is_stopping or isinstance(step_log.writer.failure, Stopped))
 
 
 def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | None:

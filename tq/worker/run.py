@@ -22,6 +22,7 @@ from tq.observability import log_setup
 from tq.system import RealClock, RealRandom
 from tq.worker.core import WorkerSettings
 from tq.worker.executors.recycling import RecyclingLimits
+from tq.worker.executors.trio_order import fifo_scheduling
 from tq.worker.handlers import LoadedApp, load
 from tq.worker.lifecycle import reload
 from tq.worker.lifecycle.import_errors import load_or_explain
@@ -158,7 +159,8 @@ def run_once(options: WorkerOptions, directory: str, since_ms: int | None = None
     )
     keep_app_open(loaded.app)
     _freeze_garbage()
-    return trio.run(worker.serve)
+    with fifo_scheduling():
+        return trio.run(worker.serve)
 
 
 def _exit_or_restart(directory: str, code: int) -> NoReturn:

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import sys
 from operator import attrgetter
-from typing import Any, Final
+from types import MemberDescriptorType
+from typing import Any, Final, NoReturn
 
 from tq._compat import current_path, stored_path
 from tq.app.serialization.codecs import Codec
@@ -20,6 +21,7 @@ from tq.model.step_record import StepRecord
 from tq.worker.attempts.outcomes import error_message
 
 _TYPE_MARKER: Final = "; type="
+_NOT_STORED: Final = "_tq_not_stored"  # A stored attribute that lists the attributes which were stored only as text.
 _VALUE, _ERROR, _ERRORS = range(3)
 PackedValue = list[Any]
 """A tag (``_VALUE``, ``_ERROR`` or ``_ERRORS``) followed by the serialized data."""
@@ -73,14 +75,48 @@ def _class_path(cls: type) -> str:
 # ---- Errors ------------------------------------------------------------------------------------------
 
 
+class NotStored:
+    """Replaces an attribute of a replayed error whose value could not be serialized. It can only be printed."""
+
+    def __init__(self, label: str, text: str) -> None:
+        self._label = label
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
+
+    __repr__ = __str__
+
+    def _reject(self, *_args: object) -> NoReturn:
+        raise NotStoredError(
+            f"`{self._label}` was not stored with the step's error, because its value cannot be serialized. Read it "
+            "inside the step, and return the data or raise an error with serializable attributes."
+        )
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):  # Libraries probe for such attributes.
+            raise AttributeError(name)
+        self._reject()
+
+    __bool__ = __call__ = __contains__ = __getitem__ = __iter__ = __len__ = _reject
+
+
+class NotStoredError(AttributeError):
+    """The function used an attribute of a step's error that could not be stored."""
+
+
 def pack_error(codec: Codec, error: BaseException) -> list[Any]:
     """Serialize an exception as ``[class path, arguments, attributes]``."""
     args, attributes = _args_and_attributes(error)
-    return [
-        _class_path(type(error)),
-        [_pack_value(codec, value) for value in args],
-        {error_message(name): _pack_value(codec, value) for name, value in attributes.items()},
-    ]
+    packed, missing = {}, []
+    for name, value in attributes.items():
+        packed_value = _pack_value(codec, value)
+        packed[error_message(name)] = packed_value or _pack_text(codec, value)
+        if packed_value is None:
+            missing.append(error_message(name))
+    if missing:
+        packed[_NOT_STORED] = _pack_text(codec, " ".join(missing))
+    return [_class_path(type(error)), [_pack_value(codec, value) or _pack_text(codec, value) for value in args], packed]
 
 
 def restore_error(codec: Codec, record: StepRecord) -> BaseException:
@@ -105,22 +141,40 @@ def _unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
     The class's own ``__init__`` is bypassed, because its parameters may differ from the stored ``args``.
     """
     class_path, values, attributes = packed
-    cls = find_class(class_path)
+    cls = _find_local_error_class(class_path) if "<locals>" in class_path else find_class(class_path)
     if cls is None or not issubclass(cls, BaseException):
         return None
     args = [_unpack_value(codec, value) for value in values]
     error: BaseException = cls.__new__(cls, *args)
     _builtin_base(cls).__init__(error, *args)
-    for attribute, value in attributes.items():
-        setattr(error, attribute, _unpack_value(codec, value))
+    restored = {name: _unpack_value(codec, value) for name, value in attributes.items()}
+    for name in restored.pop(_NOT_STORED, "").split():
+        restored[name] = NotStored(f"{cls.__name__}.{name}", restored.get(name, ""))
+    for name, value in restored.items():
+        object.__setattr__(error, name, value)  # The class may be frozen.
     return error
 
 
+def _find_local_error_class(class_path: str) -> Any:
+    """Return the newest exception class with this path that was defined inside a function, or None."""
+    found, classes = None, [BaseException]
+    for cls in classes:
+        classes += type.__subclasses__(cls)
+        if _class_path(cls) == class_path:
+            found = cls
+    return found
+
+
 def _args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return an exception's arguments and attributes, as its built-in base class would pickle them."""
+    """Return an exception's arguments and attributes, as its built-in base class would pickle them, and its slots."""
     reduced: Any = _builtin_base(type(error)).__reduce__(error)
     _cls, args, *state = reduced
-    return args, dict(state[0]) if state and isinstance(state[0], dict) else {}
+    attributes = dict(state[0]) if state and isinstance(state[0], dict) else {}
+    for cls in type(error).__mro__:
+        for name, member in vars(cls).items() if "__slots__" in vars(cls) else ():
+            if isinstance(member, MemberDescriptorType) and hasattr(error, name):
+                attributes[name] = getattr(error, name)
+    return args, attributes
 
 
 def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
@@ -128,8 +182,8 @@ def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
     return next(base for base in cls.__mro__ if base.__module__ == "builtins")
 
 
-def _pack_value(codec: Codec, value: Any) -> PackedValue:
-    """Serialize one argument or attribute of an exception. A value that cannot be serialized is stored as a string."""
+def _pack_value(codec: Codec, value: Any) -> PackedValue | None:
+    """Serialize one argument or attribute of an exception, or return None if that is not possible."""
     if isinstance(value, BaseException):
         return [_ERROR, pack_error(codec, value)]
     if isinstance(value, (list, tuple)) and value and all(isinstance(item, BaseException) for item in value):
@@ -137,7 +191,11 @@ def _pack_value(codec: Codec, value: Any) -> PackedValue:
     try:
         return [_VALUE, *encode(codec, value)]
     except Exception:  # noqa: BLE001  # Custom codecs and values can raise anything.
-        return [_VALUE, *codec.encode(error_message(value), Any)]
+        return None
+
+
+def _pack_text(codec: Codec, value: Any) -> PackedValue:
+    return [_VALUE, *codec.encode(error_message(value), Any)]
 
 
 def _unpack_value(codec: Codec, packed: PackedValue) -> Any:

@@ -6,6 +6,7 @@ Outside a worker, a step calls its function and stores nothing.
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -13,12 +14,11 @@ from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from tq.app.durable.effects import wait_forever, yield_to_loop
 from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
 from tq.app.durable.undo import find_compensated_step, is_undo
-from tq.app.effects import run_effects
+from tq.app.effects import arun_effects, run_effects
 from tq.app.task import BoundTask
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.system import RealRandom
@@ -40,14 +40,22 @@ class _BaseStep(Generic[P, R]):
     """
 
     def __init__(
-        self, function: Callable[..., Any], key: StepKey | None, undo: BoundTask[..., Any] | None = None
+        self,
+        function: Callable[..., Any],
+        key: StepKey | None,
+        undo: BoundTask[..., Any] | None = None,
+        *,
+        name: str | None = None,
+        second_key: bytes = b"",
     ) -> None:
+        """``second_key`` identifies a call if its name and its arguments or ``key`` match no record."""
         wrapper: Any = self
         functools.update_wrapper(wrapper, function)
         self.function = function
         self.key = key
         self.undo = undo
-        self.identity = StepIdentity(function, _step_name(function, key), key)
+        self.identity = StepIdentity(function, _step_name(function, key, name), key, second_key)
+        self._name = name
         self._creator_branch: Branch | None = None
         self._creator_variables: Variables | None = None
         if CURRENT.get(None) is not None:
@@ -59,7 +67,9 @@ class _BaseStep(Generic[P, R]):
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         """Bind the step to an instance, so that ``@step`` works on methods."""
-        return self if instance is None else type(self)(self.function.__get__(instance, owner), self.key, self.undo)
+        if instance is None or not hasattr(self.function, "__get__"):
+            return self
+        return type(self)(self.function.__get__(instance, owner), self.key, self.undo, name=self._name)
 
     def _recording_context(self) -> Context | None:
         """Return the context of the task that records this call, or None if the call is not recorded.
@@ -81,6 +91,37 @@ class _BaseStep(Generic[P, R]):
                 "the task function."
             )
         return None
+
+    def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
+        if CURRENT.get(None) is not None:
+            # Register the caller's branch now, so that an asyncio or trio task created from this coroutine finds its
+            # parent.
+            current_branch()
+        return self._run(args, kwargs)
+
+    async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        """Replay the recorded outcome if there is one. Otherwise await the function and record its result."""
+        context = self._recording_context()
+        if context is None:
+            with standalone_context(self.identity.name):
+                return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
+        call = StepCall(self.identity, context, args, kwargs)
+        await arun_effects(call.begin())
+        if call.has_outcome:
+            return call.replay()  # type: ignore[no-any-return]
+        try:
+            if self.undo is not None:
+                call.record_undo(self.undo, args, kwargs)
+            await aflush(call.step_log)
+            with call:
+                value: R = call.record_result(await self.function(*args, **kwargs))
+        except BaseException as error:
+            delivered = await arun_effects(call.deliver_error(error))
+            if delivered is error:
+                raise
+            raise delivered from delivered.__cause__
+        await arun_effects(call.deliver())
+        return value
 
     def result(self) -> R | None:
         """Return the result of the step that is being compensated. Call this inside the step's ``undo`` task.
@@ -116,6 +157,9 @@ class Step(_BaseStep[P, R]):
         # The task started this thread without passing on its context.
         if self._creator_variables is not None and CURRENT.get(None) is None:
             return self._creator_variables.copy().run(self._call_from_thread, *args, **kwargs)
+        if current_loop_library() and is_async_callable(inspect.unwrap(self.function)):
+            # A decorator has wrapped an `async def` function in a `def` function that returns its coroutine.
+            return self._call_async(args, kwargs)  # type: ignore[return-value]
         context = self._recording_context()
         if context is None:
             with standalone_context(self.identity.name):
@@ -128,15 +172,22 @@ class Step(_BaseStep[P, R]):
             )
         _check_transaction(self.identity.name)
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
-        if call.has_seen_errors():
-            call.record_seen_errors()
-        if call.find_record():
+        run_effects(call.begin())
+        if call.has_outcome:
             return call.replay()  # type: ignore[no-any-return]
-        if self.undo is not None:
-            call.record_undo(self.undo, args, kwargs)
-        flush(call.step_log)
-        with call:
-            return call.record_result(self.function(*args, **kwargs))  # type: ignore[no-any-return]
+        try:
+            if self.undo is not None:
+                call.record_undo(self.undo, args, kwargs)
+            flush(call.step_log)
+            with call:
+                value: R = call.record_result(self.function(*args, **kwargs))
+        except BaseException as error:
+            delivered = run_effects(call.deliver_error(error))
+            if delivered is error:
+                raise
+            raise delivered from delivered.__cause__
+        run_effects(call.deliver())
+        return value
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the step as a new branch of the task that created it."""
@@ -148,33 +199,7 @@ class AsyncStep(_BaseStep[P, R]):
     """A step that wraps an ``async def`` function. Call it with the function's arguments, and await the result."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
-        if CURRENT.get(None) is not None:
-            # Register the caller's branch now, so that an asyncio or trio task created from this coroutine finds its
-            # parent.
-            current_branch()
-        return self._run(*args, **kwargs)
-
-    async def _run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Replay the recorded outcome if there is one. Otherwise run the function and record its result."""
-        context = self._recording_context()
-        if context is None:
-            with standalone_context(self.identity.name):
-                return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        call = StepCall(self.identity, context, args, kwargs)
-        if call.has_seen_errors():
-            await yield_to_loop()  # A nursery may be about to propagate these errors and cancel this branch.
-            call.record_seen_errors()
-        if call.find_record():
-            if call.was_interrupted:
-                await wait_forever()
-            for _ in call.catch_up_turns():
-                await yield_to_loop()
-            return call.replay()  # type: ignore[no-any-return]
-        if self.undo is not None:
-            call.record_undo(self.undo, args, kwargs)
-        await aflush(call.step_log)
-        with call:
-            return call.record_result(await self.function(*args, **kwargs))  # type: ignore[no-any-return]
+        return self._call_async(args, kwargs)
 
 
 class StepDecorator(Protocol):
@@ -206,11 +231,11 @@ def step(function: Callable[P, R], /) -> Step[P, R]: ...
 
 
 @overload
-def step(*, undo: BoundTask[P, Any], key: StepKey | None = None) -> UndoStepDecorator[P]: ...
+def step(*, undo: BoundTask[P, Any], key: StepKey | None = None, name: str | None = None) -> UndoStepDecorator[P]: ...
 
 
 @overload
-def step(*, key: StepKey | None = None) -> StepDecorator: ...
+def step(*, key: StepKey | None = None, name: str | None = None) -> StepDecorator: ...
 
 
 def step(
@@ -219,6 +244,7 @@ def step(
     *,
     key: StepKey | None = None,
     undo: BoundTask[..., Any] | None = None,
+    name: str | None = None,
 ) -> Any:
     """Make a function a step of a durable task, as ``@step`` or ``step(function)(...)``.
 
@@ -229,8 +255,8 @@ def step(
     A step runs at least once: it runs again if it raises, or if its worker dies before the result is stored. Pass
     ``current().step_id``, which stays the same, as the idempotency key of an external effect.
 
-    A call is identified by the function's name and its arguments (or ``key``). If you change either, unfinished tasks
-    run the step again.
+    A call is identified by the function's name and its arguments (or ``key``). If you change either, an unfinished
+    ``@app.durable_task`` pauses, and a plain ``@app.task`` runs the step again.
 
     Args:
         function: A ``def`` or ``async def`` function whose result can be serialized like a task's result.
@@ -238,13 +264,15 @@ def step(
             arguments. Use it for calls that cost money, and for arguments that are large or not serializable.
         undo: The compensation: a task with the same parameters as the function. If the durable task does not complete,
             tq submits the compensations of its steps in reverse order.
+        name: Identifies the step instead of the function's qualified name. After you rename a function, pass its old
+            name, so that unfinished tasks still find their stored results.
 
     Returns:
         A callable with the function's signature. Without ``function``, a decorator that returns one.
 
     Raises:
-        InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and no
-            ``key`` was given.
+        InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and
+            neither ``name`` nor ``key`` was given.
 
     Example:
         ```python
@@ -252,7 +280,7 @@ def step(
         def charge(order: str, cents: int) -> str:
             return bank.charge(cents, idempotency_key=current().step_id)
 
-        @app.task
+        @app.durable_task
         def sell(order: str, cents: int) -> None:
             receipt = charge(order, cents)
             send_receipt(order, receipt)  # if this raises, the retry reuses the stored receipt
@@ -260,7 +288,7 @@ def step(
     """
 
     def declare(function: Callable[..., Any]) -> _BaseStep[..., Any]:
-        return (AsyncStep if is_async_callable(function) else Step)(function, key, undo)
+        return (AsyncStep if is_async_callable(function) else Step)(function, key, undo, name=name)
 
     return declare if function is None else declare(function)
 
@@ -294,15 +322,19 @@ def _check_transaction(name: str) -> None:
             )
 
 
-def _step_name(function: Any, key: StepKey | None) -> str:
+def _step_name(function: Any, key: StepKey | None, name: str | None) -> str:
     """Return the name that identifies a step. It omits the module, so that the function can move.
 
-    Raises ``InvalidRequest`` if the function has no stable name and there is no ``key``.
+    Raises ``InvalidRequest`` if the function has no stable name and there is no ``key`` or explicit ``name``.
     """
+    if name is not None:
+        if not isinstance(name, str) or not name or not name.isprintable():
+            raise InvalidRequest.of("name", name, "must be a non-empty string of printable characters")
+        return name
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None)
     if key is None and (name is None or "<" in name):
         raise InvalidRequest(
             f"cannot make {function!r} a step: it has no stable name by which a replay could identify it. Define it "
-            "at the top level of a module, or use `step(key=...)(function)`."
+            "at the top level of a module, or use `step(name=...)(function)` or `step(key=...)(function)`."
         )
     return str(name or type(function).__qualname__)

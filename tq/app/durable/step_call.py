@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
 
 from tq.app.durable.early_submits import record_early_submissions
+from tq.app.durable.effects import YIELD_TO_LOOP
 from tq.app.durable.serialization import decode, encode, pack_error, restore_error
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity
 from tq.app.durable.step_keys import digest, occurrence_key
+from tq.app.effects import Effect, Effects
 from tq.app.serialization.codecs import JsonCodec, invalid_result_message
 from tq.app.serialization.typed_json import materialize
 from tq.app.task import BoundTask
@@ -21,7 +24,7 @@ from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.model.enums import STEP_HEADER
-from tq.model.step_record import Kind
+from tq.model.step_record import Kind, StepRecord
 from tq.verdicts import Fatal, Stopped, parts_of
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.context import Context
@@ -30,13 +33,18 @@ from tq.worker.durable.branches import (
     PREVIOUS_STEP_KEY,
     Branch,
     PendingError,
+    create_stop_error,
     current_branch,
     is_cancellation,
     reachable_frames,
 )
-from tq.worker.durable.step_log import StoredStep
+from tq.worker.durable.expiry import expired_timeout_depth
+from tq.worker.durable.matching import Call, RecordTest
+from tq.worker.durable.retry_check import CHECK
+from tq.worker.durable.sequencer import Ticket
+from tq.worker.durable.step_log import ambiguous_owner_error
 
-IDLE_TURNS_MAX: Final = 10
+T = TypeVar("T")
 _NONE_HINTS: Final = (None, type(None), Any)
 
 
@@ -46,15 +54,21 @@ class StepFailed(Fatal):
     __module__ = "tq.app.steps.call"  # Task errors and step records store this path.
 
 
-class DurableOperation:
+class DurableOperation(Call):
     """A step call, sleep, wait or submission whose outcome is kept in the task's step log.
 
-    Call ``find_record`` first. The properties then describe what earlier runs recorded. Perform a new operation inside
-    a ``with`` block, so that its errors are recorded.
-
-    Attributes:
-        key: The operation's identifier within its task. Equal calls get different keys, by order of occurrence.
+    Run ``begin`` first. The properties then describe what earlier runs recorded. If the operation has not ended,
+    run it with ``perform``, which records its errors and delivers its outcome in order.
     """
+
+    is_step = False
+    has_ended = False
+    """Whether the history shows that the operation has ended, and its turn has come."""
+    _started_ms: int | None = None
+    _is_sleeping = False  # The latest record starts a sleep, whose end has no row.
+    _has_row_of_end = False
+    _failure: bytes | None = None  # The record of the error or cancellation that the operation is raising.
+    _timeout_depth: int | None = None
 
     def __init__(
         self,
@@ -64,6 +78,10 @@ class DurableOperation:
         hint: Any = None,
         owner: object = None,
         creator_branch: Branch | None = None,
+        *,
+        second_key: bytes = b"",
+        same_place: RecordTest | None = None,
+        same_call: RecordTest | None = None,
     ) -> None:
         """Create the operation, and start the task's step log if this is its first one.
 
@@ -71,8 +89,12 @@ class DurableOperation:
             hint: The type of the result.
             owner: The function's module or instance, used to detect different functions with the same key.
             creator_branch: The branch that created the step, if it was created inside a task.
+            second_key: See ``Call``, also for the remaining arguments.
         """
-        self.step_log = context.ensure_step_log()
+        self.step_log = step_log = context.ensure_step_log()
+        self._sequencer, self._errors = step_log.sequencer, step_log.errors
+        if (check := CHECK.get()) is not None and check.is_stopped:
+            raise create_stop_error()
         if context.early_submissions is not None:
             record_early_submissions(context)
         self.name = name
@@ -81,8 +103,12 @@ class DurableOperation:
         self._context = context
         self._codec = context.codec or JSON_CODEC
         self._branch = current_branch(creator_branch)
-        self._record: StoredStep | None = None
-        self.key = occurrence_key(key, self.step_log.count_call(key, owner))
+        self.after = PREVIOUS_STEP_KEY.get()
+        self.same_place, self.same_call = same_place, same_call
+        self._first_key = key
+        self.key = occurrence_key(key, step_log.count_call(key, owner))
+        if second_key:
+            self.second_key = occurrence_key(second_key, step_log.count_call(second_key, None))
 
     def step_id(self) -> bytes:
         """Return an ID that is unique to this operation in this task, and the same in every replay."""
@@ -93,93 +119,284 @@ class DurableOperation:
         """Return the key of the previous step in the current branch."""
         return PREVIOUS_STEP_KEY.get()
 
-    def has_seen_errors(self) -> bool:
-        """Return whether this branch has handled errors that are not recorded yet. Raises ``Stopped`` if the run is
-        over.
-        """
-        return self.step_log.has_seen_errors(self._branch)
+    # ---- Replay --------------------------------------------------------------------------------------
 
-    def record_seen_errors(self) -> None:
-        """Record the errors that this branch has handled, so that a replay takes the same path."""
-        self.step_log.record_seen_errors(self._branch)
+    def begin(self, *, is_step: bool = True) -> Effects[bool]:
+        """Match the operation, wait until it may continue, and return whether an earlier run performed it.
 
-    def find_record(self, *, is_step: bool = True) -> bool:
-        """Look up this operation in the step log, and return whether an earlier run performed it.
+        A recorded outcome waits for its turn, and a recorded cancellation is repeated. Under the durable rules, any
+        other operation is held until the replay has ended.
 
         With ``is_step``, this key also becomes the previous key for the next step. A plain submission must not do that,
         because it can happen before the task is known to be durable.
         """
-        self._record = self.step_log.look_up(self.key)
+        self._match(is_step=is_step)
+        try:
+            if self.step_log.has_seen_errors(self._branch):
+                yield YIELD_TO_LOOP  # A nursery may be about to propagate these errors and cancel this branch.
+                self.step_log.record_seen_errors(self._branch)
+            yield from self._await_start(is_step=is_step)
+        except BaseException as error:
+            if is_cancellation(error):
+                yield from self._cancel_start(error)
+            raise
+        return self.entry is not None and self.entry.step.kind is not Kind.BEGUN
+
+    def _match(self, *, is_step: bool) -> None:
+        step_log = self.step_log
+        step_log.check_open()
+        step_log.match(self)
+        while self.entry is None and self._sequencer.matcher.is_taken(self.key):  # A looser rule gave this key away.
+            self.key = occurrence_key(self._first_key, step_log.count_call(self._first_key, None))
+            step_log.match(self)
         if is_step:
             PREVIOUS_STEP_KEY.set(self.key)
-        return self._record is not None and self._record.step.kind is not Kind.BEGUN
+
+    def _await_start(self, *, is_step: bool) -> Effects[None]:
+        """Wait for the turn of the recorded outcome, or else until the operation may start."""
+        while True:
+            entry = self.entry
+            if entry is not None and entry.order is not None:
+                yield from self._wait(self._sequencer.await_recorded(self))
+                self._check_open()
+                if entry.step.kind is not Kind.CUT:
+                    self.has_ended = True
+                    return
+                self.entry = entry.previous  # Nothing cancelled the call this time.
+                self._errors.unhandled_keys.pop(self.key, None)
+                continue
+            ticket = self._sequencer.hold(self)
+            if ticket is None:
+                return
+            yield from self._wait(ticket)
+            self._check_open()
+            if self.entry is entry:
+                return
+            if is_step:  # The call was bound to an entry while it was held.
+                PREVIOUS_STEP_KEY.set(self.key)
+
+    def _cancel_start(self, error: BaseException) -> Effects[None]:
+        """Handle a cancellation that arrived before the operation started."""
+        entry = self.entry
+        if entry is not None and entry.step.kind is Kind.CUT:
+            if self._is_recording:
+                ticket = self._sequencer.await_recorded(self)
+                yield from self._wait_cancelled(ticket)
+            if self.step_log.is_durable and not entry.is_final:
+                self._add_pending(error, b"")
+        elif self._sequencer.is_replaying or (entry is not None and entry.order is not None and entry.attempt is None):
+            if self.step_log.is_durable:  # An earlier run crashed before it recorded this cancellation.
+                self._add_pending(error, b"")
+        else:
+            self._has_row_of_end = entry is not None and entry.order is not None
+            yield from self.deliver_error(error)
+
+    def _wait(self, ticket: Ticket | None) -> Effects[None]:
+        if ticket is not None:
+            sequencer = self._sequencer
+            try:
+                yield Effect(partial(sequencer.wait, ticket), partial(sequencer.await_ticket, ticket))
+            finally:
+                sequencer.withdraw(ticket)
+
+    def _wait_cancelled(self, ticket: Ticket | None) -> Effects[None]:
+        """Wait for the turn of a cancellation. A second cancellation ends the wait."""
+        if ticket is not None:
+            ticket.is_cancelled = True
+            yield from self._wait(ticket)
+
+    def _check_open(self) -> None:
+        if self._sequencer.is_check and self._sequencer.is_stopped and not self.step_log.is_stopping:
+            raise create_stop_error()
+        self.step_log.check_open()
+
+    def until_blocked(self) -> Effects[None]:
+        """Wait until no other branch is ready and no outcome can be delivered. A thread does not wait."""
+        yield from self._wait(self._sequencer.await_blocked(self))
+
+    def has_seen_errors(self) -> bool:
+        self.step_log.check_open()
+        return self.step_log.has_seen_errors(self._branch)
+
+    def record_seen_errors(self) -> None:
+        self.step_log.record_seen_errors(self._branch)
+
+    def find_record(self, *, is_step: bool = True) -> bool:
+        self._match(is_step=is_step)
+        return self.entry is not None and self.entry.step.kind is not Kind.BEGUN
+
+    @property
+    def was_interrupted(self) -> bool:
+        return self.kind is Kind.CUT
+
+    def catch_up_turns(self) -> Iterator[None]:
+        return iter(())
+
+    @property
+    def record(self) -> StepRecord:
+        """The latest record of an operation that has one."""
+        assert self.entry is not None
+        return self.entry.step
 
     @property
     def kind(self) -> Kind | None:
         """The kind of the stored record, or None if there is no record."""
-        return None if self._record is None else self._record.step.kind
+        return None if self.entry is None else self.entry.step.kind
 
     @property
     def has_outcome(self) -> bool:
-        """Whether an earlier run recorded a result, an error or a cancellation for this operation."""
+        """Whether an earlier run recorded a result or an error for this operation."""
         return self.kind in (Kind.RESULT, Kind.ERROR, Kind.CUT)
 
     @property
     def ids(self) -> Sequence[bytes]:
         """The IDs of the tasks and groups in the stored record."""
-        assert self._record is not None
-        return self._record.step.ids
+        return self.record.ids
 
     @property
     def is_open(self) -> bool:
         """Whether the step log does not yet show that this wait has ended."""
-        return self._record is None or self._record.step.is_open
+        return self.entry is None or self.entry.step.is_open
 
     @property
     def has_failed(self) -> bool:
         """Whether the awaited task's failure caused an earlier run to fail."""
-        return self._record is not None and self._record.step.has_failed
+        return self.entry is not None and self.entry.step.has_failed
 
     @property
     def recorded_ms(self) -> int:
         """The log time at which the record was stored."""
-        assert self._record is not None
-        return self._record.time_ms
-
-    @property
-    def was_interrupted(self) -> bool:
-        """Whether the event loop cancelled this operation in an earlier run, for example because of a timeout."""
-        return self.kind is Kind.CUT
+        assert self.entry is not None
+        return self.entry.time_ms
 
     @property
     def ends_ms(self) -> int | None:
         """The log time at which the sleep ends or the wait times out, or None if there is no limit."""
-        assert self._record is not None
-        return self._record.step.ends_ms(self._record.time_ms)
-
-    def catch_up_turns(self) -> Iterator[None]:
-        """Yield once for each turn that the event loop should take before a recorded error is raised again.
-
-        The error may cancel concurrent branches. They had made progress before the original error, so they must be able
-        to replay that progress first. The iteration ends when all steps are replayed, or after ``IDLE_TURNS_MAX`` turns
-        without progress.
-        """
-        if self.kind is not Kind.ERROR:
-            return
-        idle_turns, unreplayed = 0, self.step_log.unreplayed_count
-        while unreplayed and idle_turns < IDLE_TURNS_MAX:
-            yield
-            still_unreplayed = self.step_log.unreplayed_count
-            idle_turns = idle_turns + 1 if still_unreplayed == unreplayed else 0
-            unreplayed = still_unreplayed
+        return self.record.ends_ms(self.recorded_ms)
 
     def replay(self) -> Any:
         """Return the recorded result, or raise the recorded error."""
-        assert self._record is not None
-        record = self._record.step
-        if record.kind is not Kind.RESULT:
-            raise restore_error(self._codec, record)
-        return self._decode_result(record.content_type, record.result)
+        assert self.entry is not None
+        record = self.entry.step
+        if record.kind is Kind.RESULT:
+            return self._decode_result(record.content_type, record.result)
+        error = restore_error(self._codec, record)
+        if self.step_log.is_durable and not self.entry.is_final:
+            self._add_pending(error, b"")
+        else:
+            self._errors.add_final(error, self.name)
+        raise error
+
+    # ---- New outcomes --------------------------------------------------------------------------------
+
+    def perform(self, effects: Effects[T]) -> Effects[T]:
+        """Run the operation, record its error if it raises one, and deliver its outcome in order."""
+        self._started_ms = self.step_log.now_ms
+        try:
+            value = yield from effects
+        except BaseException as error:
+            yield from self.deliver_error(error)
+            raise
+        if not self._has_row_of_end and (self._is_sleeping or self.kind is Kind.SLEEP):
+            self.step_log.list_end(self.key)
+        yield from self.deliver()
+        return value
+
+    def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True) -> None:
+        """Queue one of this operation's records, with the data by which a replay matches it."""
+        self._is_sleeping = record[1] == Kind.SLEEP
+        self.step_log.append(record, undo, continues=continues, **self._extras())
+
+    def _extras(self) -> dict[str, Any]:
+        extras: dict[str, Any] = {}
+        if self.step_log.is_durable:
+            extras = {"after": self.after, "ordinal": self.ordinal}
+            if self.is_bare:
+                extras["is_bare"] = True
+            if self.resolution is not None:
+                extras["resolution"] = self.resolution
+        if self.second_key:
+            extras["second_key"] = self.second_key
+        if self._timeout_depth is not None:
+            extras["timeout_depth"] = self._timeout_depth
+        if self._has_row_of_end and self._failure is not None:
+            extras["is_late"] = True
+        return extras
+
+    def deliver(self) -> Effects[None]:
+        """Wait for the turn of the outcome that was just recorded."""
+        try:
+            yield from self._wait(self._sequencer.await_new(self))
+        except BaseException as error:
+            if is_cancellation(error):  # The function never sees the outcome, so a replay must not deliver it either.
+                self._has_row_of_end |= self._failure is not None and self.step_log.is_durable
+                self._failure = None
+                yield from self.deliver_error(error)
+            raise
+
+    def deliver_error(self, error: BaseException) -> Effects[BaseException]:
+        """Record an error or cancellation, wait for its turn, and return the exception to raise."""
+        record = self._failure or self._record_failure(error)
+        if record is None:
+            self._sequencer.released.discard(self)
+            return error
+        if is_cancellation(error):
+            yield from self._wait_cancelled(self._sequencer.await_new(self))
+        else:
+            yield from self.deliver()
+            if self.is_step and self.step_log.is_durable:  # The function sees the same exception on every run.
+                error = restore_error(self._codec, step_record.decode(record)).with_traceback(error.__traceback__)
+        self._add_pending(error, b"" if self.step_log.is_durable else record)
+        return error
+
+    @property
+    def _is_recording(self) -> bool:
+        """Whether failures are outcomes. They are not while the run unwinds."""
+        return not (self._context.cancelled or self._sequencer.is_stopped or self.step_log.is_stopping)
+
+    def _record_failure(self, error: BaseException) -> bytes | None:
+        """Give a failure its place in the order, and return its record. Return None if it is not an outcome."""
+        step_log = self.step_log
+        if not self._is_recording or error is step_log.writer.failure:
+            return None
+        if any(isinstance(part, (Stopped, GeneratorExit)) for part in parts_of(error)):
+            return None
+        if is_cancellation(error):
+            self._timeout_depth = expired_timeout_depth()
+            record = step_record.encode_cut(self.key, self.name, self._elapsed_ms)
+        elif self._started_ms is None:
+            return None
+        else:
+            _outcome, body = outcome_of_error(error)
+            fields = body[0] if body.__class__ is list else [type(error).__qualname__, str(error), ""]
+            packed = pack_error(self._codec, error)
+            record = step_record.encode_error(self.key, self.name, self._elapsed_ms, fields, packed)
+        self._failure = record
+        if step_log.is_durable:
+            self._errors.unhandled_keys[self.key] = None
+            self.append(record, continues=False)
+        else:
+            step_log.list_end(self.key, has_failed=True)
+        return record
+
+    def _add_pending(self, error: BaseException, record: bytes) -> None:
+        """Track an error until the function handles it, which writes ``record`` unless that is empty."""
+        with self.step_log.writer.lock:
+            errors = self._errors
+            errors.pending.append(
+                PendingError(
+                    self.key,
+                    self.name,
+                    self.is_step,
+                    record,
+                    self._extras(),
+                    error,
+                    self._branch,
+                    is_cancellation(error),
+                    reachable_frames(error),
+                    errors.snapshot_tasks(),
+                )
+            )
 
     def record_result(self, value: Any) -> Any:
         """Record a result, and return it as deserialized, so that the first run sees the same value as a replay.
@@ -200,7 +417,8 @@ class DurableOperation:
         return stored_value
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:
-        self.step_log.append(step_record.encode_result(self.key, self.name, self._elapsed_ms, content_type, data))
+        self.append(step_record.encode_result(self.key, self.name, self._elapsed_ms, content_type, data))
+        self._has_row_of_end = True
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
         return None if data is None else decode(self._codec, content_type, data, self._hint)
@@ -212,26 +430,8 @@ class DurableOperation:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if error is None or self._context.cancelled or any(isinstance(part, Stopped) for part in parts_of(error)):
-            return
-        self.step_log.add_pending_error(self._describe_error(error))
-
-    def _describe_error(self, error: BaseException) -> PendingError:
-        """Build the record for an error or cancellation, which stays pending until the task function handles it."""
-        if is_cancellation(error):
-            return PendingError(
-                step_record.encode_cut(self.key, self.name, self._elapsed_ms),
-                error,
-                self._branch,
-                True,
-                reachable_frames(error),
-            )
-        _outcome, body = outcome_of_error(error)
-        error_fields = body[0] if body.__class__ is list else [type(error).__qualname__, str(error), ""]
-        record = step_record.encode_error(
-            self.key, self.name, self._elapsed_ms, error_fields, pack_error(self._codec, error)
-        )
-        return PendingError(record, error, self._branch, False, reachable_frames(error))
+        if error is not None and (record := self._record_failure(error)) is not None:
+            self._add_pending(error, b"" if self.step_log.is_durable else record)
 
     def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec) -> None:
         """Record that an action with a compensation is starting, together with the ``undo`` task to submit for it.
@@ -241,18 +441,21 @@ class DurableOperation:
         headers = {**(undo.headers or {}), STEP_HEADER: step_id}
         undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_bytes, key, b"undo"))
         parent_key = b"" if key == self.key else self.key
-        self.step_log.append(
+        append = self.append if key == self.key else self.step_log.append
+        append(
             step_record.encode_begun(key, name, undo_id, parent_key),
             specs.encode(attrs.evolve(undo, headers=headers), undo_id),
         )
 
     @property
     def _elapsed_ms(self) -> int:
-        return self.step_log.now_ms - self._started_ms
+        return 0 if self._started_ms is None else self.step_log.now_ms - self._started_ms
 
 
 class StepCall(DurableOperation):
     """One call of a ``@step`` function."""
+
+    is_step = True
 
     def __init__(
         self,
@@ -262,13 +465,27 @@ class StepCall(DurableOperation):
         kwargs: dict[str, Any],
         creator_branch: Branch | None = None,
     ) -> None:
-        key = identity.key_for(args, kwargs, PREVIOUS_STEP_KEY.get())
+        key, second_key, self.is_bare = identity.keys_for(args, kwargs, PREVIOUS_STEP_KEY.get())
         definition = identity.definition
         uses_json = context.codec is None or isinstance(context.codec, JsonCodec)
         hint = identity.result_hint if uses_json else definition.result_hint
-        super().__init__(context, identity.name, key, hint, identity.owner, creator_branch)
+        super().__init__(context, identity.name, key, hint, identity.owner, creator_branch, second_key=second_key)
+        self.arguments = (args, kwargs)
+        if self.is_bare and identity.is_method:
+            self._check_owner(identity)
         self._iterable_type = definition.result_iterable_type
         self._tracked_call = self.step_log.ambiguous_calls.record_call(key, self._branch)
+
+    def _check_owner(self, identity: StepIdentity) -> None:
+        """Reject a method without arguments that is called on a second object. A plain task only logs a warning."""
+        if not self.step_log.has_other_owner(identity.name.encode(), identity.owner):
+            return
+        if self.step_log.is_durable:
+            raise ambiguous_owner_error()
+        if self.step_log.ambiguous_calls.record_shared_method(self.name):
+            from tq.worker.durable.advice import warn_shared_method  # Submit-only installations lack structlog.
+
+            warn_shared_method(self._context, self.name)
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:
         """Append the result, and warn if a replay could confuse it with the result of an equal concurrent call."""
@@ -285,7 +502,7 @@ class StepCall(DurableOperation):
 
     def __enter__(self) -> None:
         """Mark the step as running while its function executes."""
-        self.step_log.begin_step()
+        self.step_log.begin_step(self)
         self._started_ms = self.step_log.now_ms
         self._tracked_call.is_running = True
         self._token = CURRENT_STEP.set(self.step_id)
@@ -294,11 +511,12 @@ class StepCall(DurableOperation):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            super().__exit__(exc_type, error, traceback)
+            if error is not None:  # Record it before the step stops counting as running.
+                self._record_failure(error)
         finally:
             CURRENT_STEP.reset(self._token)
             self._tracked_call.is_running = False
-            self.step_log.end_step()
+            self.step_log.end_step(self)
 
 
 def id_with_same_time(task_id: bytes, key: bytes) -> bytes:

@@ -7,6 +7,9 @@ of it.
 
 A step without arguments, such as ``uuid4``, is also identified by the previous step. Otherwise such calls in concurrent
 branches could swap their results in a replay.
+
+A call also has a *second key* if its arguments contain fields that equal their defaults. That key omits those fields,
+so an argument's class can gain fields too.
 """
 
 from __future__ import annotations
@@ -16,16 +19,26 @@ from collections.abc import Callable, Mapping
 from datetime import tzinfo
 from functools import cached_property
 from types import ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tq.app.definition import Definition
+from tq.app.durable.default_fields import without_default_fields
 from tq.app.durable.serialization import encode
 from tq.app.durable.step_keys import digest, dump_canonical_json
 from tq.app.serialization.codecs import JSON, JsonCodec
 from tq.errors import InvalidRequest
 
 JSON_CODEC: Final = JsonCodec()
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 StepKey = Callable[..., object] | str | int
+
+
+class CallKeys(NamedTuple):
+    """The identity of one call. See ``tq.worker.durable.matching.Call``."""
+
+    key: bytes
+    second_key: bytes = b""
+    is_bare: bool = False
 
 
 class StepIdentity:
@@ -34,19 +47,28 @@ class StepIdentity:
     If ``key`` is set, it replaces the arguments. It is either a value or a function of the arguments.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, key: StepKey | None) -> None:
+    def __init__(self, function: Callable[..., Any], name: str, key: StepKey | None, second_key: bytes = b"") -> None:
         self.name = name
-        self.definition = Definition(name, function, JSON_CODEC)
+        try:
+            self.definition = Definition(name, function, JSON_CODEC)
+        except ValueError:  # Many built-in functions have no signature.
+            self.definition = Definition(name, _any_arguments, JSON_CODEC)
+        self._function = function
+        self._second_key = digest(b"second\0", second_key) if second_key else b""
         self._key = key
         self._prefix = name.encode() + b"\0"
 
     @cached_property
     def owner(self) -> object:
         """The instance if the function is a bound method, otherwise the name of the function's module."""
-        function = self.definition.function
+        function = self._function
         owner = getattr(function, "__self__", None)
         is_unbound = owner is None or isinstance(owner, (ModuleType, type))
         return getattr(function, "__module__", None) if is_unbound else owner
+
+    @property
+    def is_method(self) -> bool:
+        return self.owner is not None and self.owner is getattr(self._function, "__self__", None)
 
     @cached_property
     def result_hint(self) -> Any:
@@ -55,39 +77,61 @@ class StepIdentity:
         JSON_CODEC.check(hint, f"the result of step {self.name}")
         return hint
 
-    def key_for(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], previous_key: bytes) -> bytes:
-        """Return the key of one call. Raises ``InvalidRequest`` if the arguments are invalid or not serializable."""
+    def keys_for(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], previous_key: bytes) -> CallKeys:
+        """Return the keys of one call. Raises ``InvalidRequest`` if the arguments are invalid or not serializable."""
         if self._key is not None:
             key = (
                 self.definition.parameters.call_with_arguments(self._key, args, kwargs)
                 if callable(self._key)
                 else self._key
             )
-            return digest(self._prefix, b"key\0", _to_canonical_json(key, f"the key of step {self.name}"))
-        if not args and not kwargs:
-            return digest(self._prefix, previous_key)
-        arguments = self._encode_arguments(args, dict(kwargs))
-        return digest(self._prefix, arguments if arguments != b"{}" else previous_key)
+            data = _to_canonical_json(key, f"the key of step {self.name}")
+            reduced = data if type(key) in _SCALARS else _reduce(key, data)
+            second_key = b"" if reduced == data else digest(self._prefix, b"key\0", reduced)
+            return CallKeys(digest(self._prefix, b"key\0", data), self._second_key or second_key)
+        arguments, reduced = self._encode_arguments(args, dict(kwargs)) if args or kwargs else (b"{}", b"{}")
+        if arguments == b"{}":
+            return CallKeys(digest(self._prefix, previous_key), self._second_key, is_bare=True)
+        second_key = b"" if reduced == arguments else digest(self._prefix, reduced)
+        return CallKeys(digest(self._prefix, arguments), self._second_key or second_key)
 
-    def _encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        """Serialize the arguments as canonical JSON, leaving out those that equal their defaults."""
+    def _encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, bytes]:
+        """Serialize the arguments as canonical JSON, leaving out those that equal their defaults.
+
+        Returns that JSON, and the same without the fields that equal their defaults.
+        """
         definition = self.definition
         try:
             content_type, payload = definition.encode_call(args, kwargs)
         except InvalidRequest:  # A type hint is missing or unusable, so go by each value's own class.
-            bound = definition.parameters.bind(args, kwargs)
             label = f"step {self.name}: argument"
             arguments = {
-                name: json.loads(_to_canonical_json(value, f"{label} {name!r}")) for name, value in bound.items()
+                name: json.loads(_to_canonical_json(value, f"{label} {name!r}"))
+                for name, value in self._bind(args, kwargs).items()
             }
         else:
             if content_type != JSON:
-                return payload
+                return payload, payload
             arguments = json.loads(payload)
         defaults = self._defaults
-        return dump_canonical_json(
-            {name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value}
-        )
+        arguments = {
+            name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value
+        }
+        data = dump_canonical_json(arguments)
+        if all(type(value) in _SCALARS for value in arguments.values()):
+            return data, data
+        bound = self._bind(args, kwargs)
+        reduced = {name: without_default_fields(bound.get(name), value) for name, value in arguments.items()}
+        return data, dump_canonical_json(reduced)
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments by name. A decorator may accept other arguments than the function that it wraps."""
+        try:
+            return self.definition.parameters.bind(args, kwargs)
+        except InvalidRequest:
+            if not hasattr(self._function, "__wrapped__"):
+                raise
+            return {str(index): value for index, value in enumerate(args)} | kwargs
 
     @cached_property
     def _defaults(self) -> dict[str, Any]:
@@ -99,6 +143,14 @@ class StepIdentity:
             except (InvalidRequest, ValueError):  # The default is not serializable, or it is bytes.
                 continue
         return defaults
+
+
+def _any_arguments(*args, **kwargs):  # type: ignore[no-untyped-def]  # Annotations would become the step's types.
+    """Supply the signature for a function that has none."""
+
+
+def _reduce(value: object, data: bytes) -> bytes:
+    return dump_canonical_json(without_default_fields(value, json.loads(data)))
 
 
 def _to_canonical_json(value: object, label: str) -> bytes:

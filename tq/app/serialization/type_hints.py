@@ -52,7 +52,8 @@ def _make_optional(hint: Any) -> Any:
 
 def _annotation_namespace(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the names that a function's annotations can use: its module's globals and its closure variables."""
-    names = dict(vars(sys.modules[function.__module__])) if function.__module__ in sys.modules else {}
+    module = sys.modules.get(getattr(function, "__module__", None) or "")
+    names = {} if module is None else dict(vars(module))
     names |= getattr(function, "__globals__", {})
     code, cells = getattr(function, "__code__", None), getattr(function, "__closure__", None)
     if code is not None and cells is not None:

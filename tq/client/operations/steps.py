@@ -189,7 +189,13 @@ def decode_step_info(time_ms: int, row: bytes) -> StepInfo | None:
     at, key = time_ms / 1000, step.key.hex()
     ids = tuple(map(to_text, step.ids))
     match step.kind:
-        case Kind.PASSED:
+        case Kind.PASSED if step.error is not None:
+            return StepInfo(key, "step", step.name, at - step.ms / 1000, at, "failed", error=tuple(step.error))
+        case Kind.PATCH:
+            return StepInfo(key, "step", f"patched({step.name})", at, at, "completed")
+        case Kind.PASSED | Kind.START | Kind.RESOLUTION | Kind.RETRY:
+            return None
+        case Kind.CUT if step.is_late:  # An earlier row has the step's outcome.
             return None
         case Kind.SLEEP | Kind.TASKS:
             ends_ms = step.ends_ms(time_ms)

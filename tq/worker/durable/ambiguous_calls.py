@@ -30,6 +30,7 @@ class AmbiguousCallDetector:
 
     def __init__(self) -> None:
         self.step_names: set[str] = set()
+        self._shared_methods: set[str] = set()
         self._last_calls: dict[bytes, TrackedCall] = {}
 
     def record_call(self, key: bytes, branch: Branch) -> TrackedCall:
@@ -40,6 +41,12 @@ class AmbiguousCallDetector:
             branch, previous.result_hashes if previous and is_ambiguous else set()
         )
         return call
+
+    def record_shared_method(self, name: str) -> bool:
+        """Note that a method was called on several objects, and return whether this is the first time."""
+        is_new = name not in self._shared_methods
+        self._shared_methods.add(name)
+        return is_new
 
     def record_result(self, call: TrackedCall, name: str, result: bytes | None) -> bool:
         """Record a call's result, and return whether it shows for the first time that the step is ambiguous."""

@@ -2,9 +2,10 @@
 
 A *branch* is a trio task, an asyncio task or a thread that runs part of the task's function.
 
-A step's error is recorded in the step log as soon as code that saw the error continues to another step. That code may
-have taken a different path because of the error, and replays must take the same path. Recording it earlier would be
-wrong too: an error that fails the attempt must not be raised again in the next attempt.
+A step's error is *handled*, and therefore final, as soon as code that saw the error continues to another step. That
+code may have taken a different path because of the error, and replays must take the same path. Any other error is
+retried by the next attempt. A plain task records only handled errors. A durable task records all errors, and lists the
+unhandled ones when an attempt fails.
 
 An error has been seen by the branch that *holds* it, and by the branches that the holder has started since. The holder
 is the branch in which the error was raised. After that branch finishes and the error propagates, the holder is its
@@ -64,23 +65,30 @@ class Branch:
 
 @attrs.frozen(eq=False)
 class PendingError:
-    """A step's error or cancellation that has not been recorded in the step log yet.
+    """A step's error or cancellation that the task function has not handled yet.
 
     Attributes:
-        record: The step record to write if code that saw the error continues.
+        key: The key of the operation.
+        name: The name of the operation.
+        record: The step record to write if code that saw the error continues. Empty if it needs no record.
+        extras: The extras of that record.
         branch: The branch in which the step ran.
         frames: The stack frames that the error can pass through within that branch.
         existing_tasks: The asyncio tasks that existed when the error was raised. Some of them get their ``Branch`` only
             later, at their first step, so ``sequence`` cannot order them.
     """
 
+    key: bytes
+    name: str
+    is_step: bool
     record: bytes
+    extras: dict[str, Any]
     error: BaseException
     branch: Branch
     is_cancelled: bool
     frames: frozenset[FrameType]
+    existing_tasks: frozenset[Any]
     sequence: int = attrs.field(factory=lambda: next(_sequence))
-    existing_tasks: frozenset[Any] = attrs.field(factory=lambda: _current_asyncio_tasks())
 
 
 _BRANCH: Final[ContextVar[Branch | None]] = ContextVar("tq_branch", default=None)
@@ -212,7 +220,7 @@ def _has_finished(task: Any) -> bool:
     return bool(task.done())
 
 
-def _current_asyncio_tasks() -> frozenset[Any]:
+def current_asyncio_tasks() -> frozenset[Any]:
     return frozenset(sys.modules["asyncio"].all_tasks()) if current_loop_library() == "asyncio" else frozenset()
 
 

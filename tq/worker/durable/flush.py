@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.model.enums import COMPLETE, FAIL, WAIT
+from tq.model.enums import COMPLETE, FAIL, FOLLOW, PAUSE, WAIT
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
+from tq.worker.context import is_last_attempt
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Condition
 
@@ -81,8 +82,7 @@ def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     """
     step_log.close()
     wait_until(step_log, step_log.is_idle)
-    if outcome[0] != COMPLETE or step_log.waits.suspension is not None:
-        step_log.record_skipped_steps()
+    _record_end(step_log, outcome)
     wait_until(step_log, step_log.writer.is_flushed)
     return _final_outcome(step_log, outcome)
 
@@ -90,14 +90,31 @@ def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
 async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
     step_log.close()
     await await_until(step_log, step_log.is_idle)
-    if outcome[0] != COMPLETE or step_log.waits.suspension is not None:
-        step_log.record_skipped_steps()
+    _record_end(step_log, outcome)
     await await_until(step_log, step_log.writer.is_flushed)
     return _final_outcome(step_log, outcome)
 
 
+def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
+    """Return the outcome of a run that has diverged or is suspended."""
+    if step_log.divergence is not None:
+        return (PAUSE, step_log.divergence.to_body())
+    return (WAIT, step_log.waits.suspension)
+
+
+def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
+    """Record what later runs and operators need to know about the end of this run."""
+    kind, body = outcome
+    context = step_log.context
+    if context.codec is None:  # The function was not called.
+        return
+    step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
+    if kind not in (COMPLETE, FOLLOW) and not step_log.is_stopping and not context.cancelled:
+        step_log.record_failed_attempt(is_last=kind == FAIL and (body[1] or is_last_attempt(context)))
+
+
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
-    """Return the outcome to report. A write failure or a suspension overrides the function's own outcome.
+    """Return the outcome to report. A write failure, divergence or suspension overrides the function's own outcome.
 
     A permanent failure that tq detected itself (see ``is_futile``) is marked as not final, because fixed code could
     still continue the task.
@@ -108,8 +125,8 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
             if isinstance(step_log.writer.failure, Stopped)
             else outcome_of_error(step_log.writer.failure)
         )
-    elif step_log.waits.suspension is not None:
-        return (WAIT, step_log.waits.suspension)
+    elif step_log.is_stopping:
+        return stopping_outcome(step_log)
     kind, body = outcome
     if kind in (FAIL, MISMATCHED) and body[1] and len(body) == BASIC_FAILURE_FIELDS and is_futile(body[0][0]):
         return (kind, [*body, False])

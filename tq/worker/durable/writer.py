@@ -91,6 +91,15 @@ class StepWriter:
         self._unsent.append((record, undo, has_progressed))
         self._send()
 
+    def prepend(self, record: bytes) -> None:
+        """Queue a record to be sent in the same batch as the next one. The caller must hold ``lock``."""
+        self._unsent.append((record, None, False))
+
+    @property
+    def next_unsent_number(self) -> int:
+        """The number that the next queued record will have."""
+        return self.next_number + len(self._unsent)
+
     def is_flushed(self) -> bool:
         """Return whether every queued record has been stored or has failed."""
         return not self._is_sending and not self._unsent
@@ -111,8 +120,10 @@ class StepWriter:
         if not self._waiters:
             return
         with self.lock:
-            ready = [waiter for waiter in self._waiters if waiter[0]()]
-            self._waiters = [waiter for waiter in self._waiters if waiter not in ready]
+            waiters, self._waiters = self._waiters, []
+            ready: list[tuple[Condition, Callable[[], None]]] = []
+            for waiter in waiters:
+                (ready if waiter[0]() else self._waiters).append(waiter)
         for _condition, callback in ready:
             callback()
 

@@ -16,6 +16,7 @@ from contextvars import copy_context
 
 from tq.model.enums import COMPLETE, FAIL
 from tq.model.positions import FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_KIND
+from tq.model.step_record import REPLAYED_ERROR
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped, parts_of
 from tq.worker.attempts.inputs import afetch_all_inputs, fetch_all_inputs
@@ -67,12 +68,12 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
             await aload_history(context.step_log)
         result = await handler.function(payload, context)
     except cancelled:
-        report_dropped_lines(context)
+        _abandon(context)
         raise
     except BaseExceptionGroup as group:
         _cancellations, errors = group.split(cancelled)
         if errors is None:
-            report_dropped_lines(context)
+            _abandon(context)
             raise
         # An error that is raised during cancellation is still the attempt's outcome.
         outcome = _failure_outcome(errors, context, handler)
@@ -91,6 +92,13 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
     return with_last_lines(context, outcome)
 
 
+def _abandon(context: Context) -> None:
+    """Clean up after a coroutine that was cancelled."""
+    if context.step_log is not None:
+        context.step_log.sequencer.stop()
+    report_dropped_lines(context)
+
+
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
     """Return the outcome for a handler's exception.
 
@@ -101,6 +109,11 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
         return STOPPED_OUTCOME
     if isinstance(error, NeedsUpgrade):
         warn_needs_upgrade(context, error)
+    if context.step_log is not None and (name := context.step_log.errors.final_step_of(error)) is not None:
+        error.add_note(
+            f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
+            "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
+        )
     kind, body = outcome_of_error(error, handler.gives_up)
     if kind == FAIL and context.step_log is not None:
         failures = context.step_log.waits.failures_causing(error)

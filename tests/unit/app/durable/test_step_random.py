@@ -29,8 +29,8 @@ from tq.app.durable.step import step
 from tq.app.durable.step_keys import digest
 from tq.model.enums import COMPLETE
 from tq.model.step_record import Kind, rows_finished_before
-from tq.testing.trio_order import deterministic_scheduling
 from tq.verdicts import Stopped
+from tq.worker.executors.trio_order import fifo_scheduling
 
 PROGRAMS = 1_000 if os.environ.get("TQ_LONG") else 4
 RUNS_MAX = 300
@@ -183,7 +183,7 @@ def test_random_tasks_finish_as_if_no_worker_had_crashed(loop: Loop, monkeypatch
         for is_again in (False, True):
             if is_again:
                 play.begin_again()
-            with deterministic_scheduling(seed):
+            with fifo_scheduling():
                 for _ in range(RUNS_MAX):
                     if play.runs.run()[0] == COMPLETE:
                         break

@@ -1,0 +1,64 @@
+"""Removes the fields that equal their defaults from a serialized value, for a step's second key."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+import attrs
+
+_NO_DEFAULT: Final = object()
+_PURE_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+"""The default factories that are called. Others may have side effects, or return a new value each time."""
+
+
+def without_default_fields(value: Any, data: Any) -> Any:
+    """Return ``data``, the JSON form of ``value``, without the fields that equal their defaults, at any depth."""
+    if isinstance(data, list):
+        if isinstance(value, (list, tuple)) and len(value) == len(data):
+            return list(map(without_default_fields, value, data))
+        return data
+    if not isinstance(data, dict):
+        return data
+    if isinstance(value, Mapping):
+        values = {str(getattr(key, "value", key)): item for key, item in value.items()}
+        return {key: without_default_fields(values.get(key), item) for key, item in data.items()}
+    fields = _fields_of(type(value))  # type: ignore[arg-type]
+    reduced = {}
+    for key, item in data.items():
+        attribute, default = fields.get(key, ("", _NO_DEFAULT))
+        field_value = getattr(value, attribute, None)
+        if type(field_value) is not type(default) or (field_value == default) is not True:
+            reduced[key] = without_default_fields(field_value, item)
+    return reduced
+
+
+@lru_cache(maxsize=1024)
+def _fields_of(cls: Any) -> dict[str, tuple[str, Any]]:
+    """Return the attribute name and the default of each field, by the names under which it may be serialized."""
+    if dataclasses.is_dataclass(cls):
+        return {
+            field.name: (field.name, _default(field.default, field.default_factory))
+            for field in dataclasses.fields(cls)
+        }
+    if attrs.has(cls):
+        return {
+            key: (field.name, _default(field.default, getattr(field.default, "factory", None)))
+            for field in attrs.fields(cls)
+            for key in (field.alias, field.name)
+        }
+    if isinstance(model_fields := getattr(cls, "model_fields", None), dict):  # A Pydantic model.
+        return {
+            key: (name, _default(field.default, field.default_factory))
+            for name, field in model_fields.items()
+            for key in (field.serialization_alias or name, field.alias or name, name)
+        }
+    defaults = getattr(cls, "_field_defaults", {})  # A named tuple.
+    return {name: (name, defaults.get(name, _NO_DEFAULT)) for name in getattr(cls, "_fields", ())}
+
+
+def _default(default: Any, factory: Any) -> Any:
+    """Return a field's default. For a field without one, this is a marker that equals no value."""
+    return factory() if factory in _PURE_FACTORIES else default

@@ -1,0 +1,67 @@
+"""``patched``, which lets a task's code change while earlier tasks are unfinished."""
+
+from __future__ import annotations
+
+from tq.app.durable.step_keys import digest
+from tq.errors import InvalidRequest, InvalidState
+from tq.model import step_record
+from tq.worker.context import CURRENT
+from tq.worker.durable.branches import CURRENT_STEP
+from tq.worker.durable.step_log import StepLog
+
+
+def patched(name: str) -> bool:
+    """Return whether the current task should take the new path of a planned change.
+
+    The result is False in a task that had passed this point before the change was deployed, and True in all others. It
+    is stored, and the first result applies to every call with this name in the task. Do not ``await`` the call.
+
+    Keep the call until the tasks that reached it have finished. A durable task that has adopted the patch pauses on a
+    worker whose code lacks the call. Outside a worker, the result is True.
+
+    Args:
+        name: Identifies the change within the task.
+
+    Raises:
+        InvalidRequest: ``name`` is not a non-empty string.
+        InvalidState: The function was called inside a step.
+
+    Example:
+        ```python
+        @app.durable_task
+        def sell(order: str) -> None:
+            if patched("add-fraud-check"):
+                check_fraud(order)
+            charge(order)
+        ```
+    """
+    if not isinstance(name, str) or not name or not name.isprintable():
+        raise InvalidRequest.of("name", name, "must be a non-empty string of printable characters")
+    context = CURRENT.get(None)
+    if context is None or context.channel is None:
+        return True
+    if CURRENT_STEP.get() is not None:
+        raise InvalidState(
+            f"cannot call `patched({name!r})` inside a step, because a replay does not run the step's body. Call it "
+            "in the task function. You can change a step's body without a patch."
+        )
+    step_log = context.ensure_step_log()
+    with step_log.writer.lock:
+        step_log.check_open()
+        key = digest(b"patch\0", name.encode())
+        step_log.look_up(key)
+        if name not in step_log.patches:
+            step_log.patches[name] = name in step_log.history.patches or _adopt(step_log, key, name)
+        return step_log.patches[name]
+
+
+def _adopt(step_log: StepLog, key: bytes, name: str) -> bool:
+    """Record the patch unless the task is still replaying, and return whether it was recorded."""
+    spare = step_log.sequencer.matcher.unused_spare.values()
+    if step_log.is_rerun or any(entry.has_effect for entry in spare):
+        return False
+    if step_log.is_durable:
+        step_log.append(step_record.encode_patch(key, name), continues=False)
+    else:
+        step_log.append(step_record.encode_passed([]), continues=False, patch=name)
+    return True

@@ -1,0 +1,144 @@
+"""Expires the event loop timeout that cancelled a call in an earlier run, so that a replay does not wait for it.
+
+Neither trio nor asyncio offers a public way to list the timeouts around a task, so this module reads private state.
+If that state is missing, the timeout is reported as unknown, and the replay waits for it.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from tq.model.step_record import NOT_A_TIMEOUT, StepRecord
+from tq.util.event_loop import current_loop_library, current_loop_task
+from tq.worker.durable.branches import PREVIOUS_STEP_KEY
+from tq.worker.durable.loops import run_of
+
+SLACK_S: Final = 1.0  # How much later than its deadline a timer may have cancelled a call.
+
+
+class Expiry(enum.Enum):
+    """The result of an attempt to expire a timeout."""
+
+    EXPIRED = enum.auto()
+    REMOVED = enum.auto()  # Nothing will cancel the call.
+    UNKNOWN = enum.auto()  # Something else may cancel the call.
+
+
+def expired_timeout_depth() -> int | None:
+    """Return which of the enclosing trio timeouts has expired, counted from the innermost.
+
+    Returns ``NOT_A_TIMEOUT`` if none has, and None if that cannot be determined, as on asyncio.
+    """
+    scopes = _trio_timeouts(current_loop_task()) if current_loop_library() == "trio" else None
+    if scopes is None:
+        return None
+    now = sys.modules["trio"].current_time()
+    return max((depth for depth, scope in enumerate(scopes) if scope.deadline <= now), default=NOT_A_TIMEOUT)
+
+
+def expire_timeout(task: Any, run: object, cut: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
+    """Expire the timeout around a trio or asyncio task that is waiting to be cancelled as ``cut`` records.
+
+    Args:
+        run: The context of the run.
+        ended_s: Returns the log time at which the step with a given key ended, in seconds.
+    """
+    if cut.timeout_depth == NOT_A_TIMEOUT:
+        return Expiry.UNKNOWN
+    if hasattr(task, "parent_nursery"):
+        return _expire_on_trio(task, cut.timeout_depth)
+    return _expire_on_asyncio(task, run, cut, ended_s)
+
+
+def _trio_timeouts(task: Any) -> list[Any] | None:
+    """Return the cancel scopes with a deadline that apply to a task, innermost first."""
+    status = getattr(task, "_cancel_status", None)
+    if status is None:
+        return None
+    scopes = []
+    while status is not None:
+        if status._scope.deadline < math.inf:
+            scopes.append(status._scope)
+        status = None if status._scope.shield else status._parent
+    return scopes
+
+
+def _expire_on_trio(task: Any, depth: int | None) -> Expiry:
+    scopes = _trio_timeouts(task)
+    if not scopes:
+        return Expiry.UNKNOWN if scopes is None or depth is None else Expiry.REMOVED
+    is_known = depth is not None and depth < len(scopes)
+    scope = scopes[depth or 0] if is_known else min(scopes, key=lambda scope: scope.deadline)
+    scope.deadline = sys.modules["trio"].current_time()
+    return Expiry.EXPIRED
+
+
+def _expire_on_asyncio(task: Any, run: object, cut: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
+    loop = task.get_loop()
+    scheduled = getattr(loop, "_scheduled", None)
+    if scheduled is None:
+        return Expiry.UNKNOWN
+    waiters, now = _futures_waiting_for(task), loop.time()
+    timers = [timer for timer in scheduled if not timer.cancelled() and run_of(timer._context) is run]
+    timeouts = [timer for timer in timers if _target_of(timer) in waiters and not _is_sleep(timer)]
+    # The code may cancel the call after an ordinary sleep.
+    may_cancel = any(_is_sleep(timer) and timer.when() - now <= cut.ms / 1000 + SLACK_S for timer in timers)
+    if not timeouts:
+        return Expiry.UNKNOWN if may_cancel else Expiry.REMOVED
+    # A replay takes no time, so a timer's remaining time is its duration. It was set after its branch's previous step.
+    timer = min(timeouts, key=lambda timer: ended_s(timer._context.get(PREVIOUS_STEP_KEY, b"")) + timer.when())
+    if may_cancel and timer.when() - now > cut.ms / 1000 + SLACK_S:
+        return Expiry.UNKNOWN
+    owner = getattr(timer._callback, "__self__", None)
+    if hasattr(owner, "_host_task"):  # An anyio cancel scope.
+        owner.deadline = now  # type: ignore[union-attr]
+    else:
+        callback, args = timer._callback, timer._args
+        timer.cancel()
+        callback(*args)
+    return Expiry.EXPIRED
+
+
+def _is_sleep(timer: Any) -> bool:
+    return getattr(timer._callback, "__name__", "") == "_set_result_unless_cancelled"
+
+
+def _target_of(timer: Any) -> Any:
+    """Return the task or future that a timeout's timer interrupts, or None for other timers."""
+    if getattr(timer._callback, "__name__", "") == "_release_waiter":  # `wait`, and `wait_for` on Python 3.11.
+        return timer._args[0]
+    owner = getattr(timer._callback, "__self__", None)
+    if isinstance(owner, sys.modules["asyncio"].Timeout):
+        return owner._task
+    return getattr(owner, "_host_task", None)
+
+
+def _futures_waiting_for(task: Any) -> set[Any]:
+    """Return the task, and the futures and tasks that wait for it, directly or indirectly."""
+    is_future = sys.modules["asyncio"].isfuture
+    found, to_visit = {task}, [task]
+    while to_visit:
+        for callback, _variables in getattr(to_visit.pop(), "_callbacks", None) or ():
+            for value in _referents(callback):
+                if is_future(value) and value not in found:
+                    found.add(value)
+                    to_visit.append(value)
+    return found
+
+
+def _referents(callback: Any) -> Iterator[Any]:
+    """Yield the objects that a future's callback may wake: its owner, its arguments and its closure variables."""
+    values = [getattr(callback, "__self__", None), *getattr(callback, "args", ())]
+    for cell in getattr(callback, "__closure__", None) or ():
+        with suppress(ValueError):  # The variable is not assigned.
+            values.append(cell.cell_contents)
+    for value in values:
+        yield value
+        if type(value).__name__ == "TaskGroup":  # Of asyncio or anyio.
+            yield getattr(value, "_parent_task", None)
+            yield getattr(getattr(value, "cancel_scope", None), "_host_task", None)

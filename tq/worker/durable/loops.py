@@ -1,0 +1,215 @@
+"""Detects when a task function is blocked on its event loop, which means that none of its branches is ready to run.
+
+A branch belongs to a run if its context variables contain the run's ``Context``. Step bodies do not count, because
+they do not run on replay. Trio reports ready tasks to an instrument. Asyncio has a private ready queue. A loop that
+hides that queue is given a fixed number of turns instead.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextvars import Context as Variables
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from tq.util.event_loop import current_loop_library
+from tq.worker.durable.branches import CURRENT_STEP
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+BUSY_TURNS_MAX: Final = 100  # A branch that never blocks delays each delivery by this many turns.
+OPAQUE_TURNS: Final = 10
+Callback = Callable[[], object]
+
+
+class Event(Protocol):
+    def set(self) -> None: ...
+
+    def wait(self) -> Awaitable[Any]: ...
+
+
+class Loop(Protocol):
+    """One run's view of its event loop. Only ``is_current`` and ``post`` may be called from other threads."""
+
+    def is_current(self) -> bool:
+        """Return whether the caller is running on this loop."""
+
+    def is_alone(self) -> bool:
+        """Return whether no other branch is ready. May return False if that is not known."""
+
+    def create_event(self) -> Event: ...
+
+    def when_blocked(self, callback: Callback) -> None:
+        """Call ``callback`` once the function is blocked."""
+
+    def set_timer(self, seconds: float, callback: Callback) -> None:
+        """Call ``callback`` after a delay. This replaces the previous timer."""
+
+    def post(self, callback: Callback) -> None:
+        """Schedule ``callback`` from any thread. Raises ``RuntimeError`` if the loop has closed."""
+
+    def close(self) -> None: ...
+
+
+def open_loop(context: Context) -> Loop:
+    """Return the running event loop, as seen by the run with this context."""
+    return _TrioLoop(context) if current_loop_library() == "trio" else _AsyncioLoop(context)
+
+
+def run_of(variables: Variables) -> object:
+    """Return the context of the run whose function these context variables belong to. Step bodies have none."""
+    return variables.get(_current_variable()) if variables.get(CURRENT_STEP) is None else None
+
+
+def _current_variable() -> Any:
+    return sys.modules["tq.worker.context"].CURRENT  # That module imports this one.
+
+
+async def shielded(event: Event) -> None:
+    """Wait for an event although the calling branch has been cancelled."""
+    if current_loop_library() == "trio":
+        with sys.modules["trio"].CancelScope(shield=True):
+            await event.wait()
+        return
+    anyio: Any = sys.modules.get("anyio")
+    if anyio is None:
+        await event.wait()
+        return
+    with anyio.CancelScope(shield=True):  # Unlike asyncio, anyio repeats a cancellation at every await.
+        await event.wait()
+
+
+class _AsyncioLoop:
+    def __init__(self, context: Context) -> None:
+        self._asyncio: Any = sys.modules["asyncio"]
+        self._loop = self._asyncio.get_running_loop()
+        self._context = context
+        self._variables = Variables()  # Empty, so that these callbacks do not count as part of the run.
+        self._timer: Any = None
+
+    def is_current(self) -> bool:
+        return self._asyncio._get_running_loop() is self._loop
+
+    def is_alone(self) -> bool:
+        ready = getattr(self._loop, "_ready", None)
+        if ready is None:
+            return False
+        # Other threads append to the queue, so iterate over a copy.
+        return not ready or not any(run_of(handle._context) is self._context for handle in list(ready))
+
+    def create_event(self) -> Event:
+        event: Event = self._asyncio.Event()
+        return event
+
+    def when_blocked(self, callback: Callback) -> None:
+        turns = BUSY_TURNS_MAX if hasattr(self._loop, "_ready") else OPAQUE_TURNS
+        self._loop.call_soon(self._check, callback, turns, context=self._variables)
+
+    def _check(self, callback: Callback, turns_left: int) -> None:
+        if turns_left <= 1 or self.is_alone():
+            callback()
+        else:
+            self._loop.call_soon(self._check, callback, turns_left - 1, context=self._variables)
+
+    def set_timer(self, seconds: float, callback: Callback) -> None:
+        self.close()
+        self._timer = self._loop.call_later(seconds, callback, context=self._variables)
+
+    def post(self, callback: Callback) -> None:
+        self._loop.call_soon_threadsafe(callback, context=self._variables)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+class _ReadyTasks:
+    """A trio instrument that tracks the ready tasks of the runs that have several branches.
+
+    An instrument slows down every task on its loop, so it is installed only while there are such runs.
+    """
+
+    def __init__(self) -> None:
+        self.by_run: dict[object, set[Any]] = {}
+
+    def task_scheduled(self, task: Any) -> None:
+        tasks = self.by_run.get(run_of(task.context))
+        if tasks is not None:
+            tasks.add(task)
+
+    def before_task_step(self, task: Any) -> None:
+        tasks = self.by_run.get(run_of(task.context))
+        if tasks is not None:
+            tasks.discard(task)
+
+
+_trio_threads: Final = threading.local()  # Its `ready` is the instrument of the thread's trio loop.
+
+
+class _TrioLoop:
+    def __init__(self, context: Context) -> None:
+        self._trio: Any = sys.modules["trio"]
+        self._token = self._trio.lowlevel.current_trio_token()
+        self._context = context
+        self._instrument: _ReadyTasks | None = None
+        self._timer: Any = None
+
+    def is_current(self) -> bool:
+        return current_loop_library() == "trio" and self._trio.lowlevel.current_trio_token() is self._token
+
+    def is_alone(self) -> bool:
+        task = self._trio.lowlevel.current_task()
+        parent = task.parent_nursery.parent_task
+        return not task.child_nurseries and parent.context.get(_current_variable()) is not self._context
+
+    def create_event(self) -> Event:
+        event: Event = self._trio.Event()
+        return event
+
+    def when_blocked(self, callback: Callback) -> None:
+        self._trio.lowlevel.spawn_system_task(self._wait_until_blocked, callback, self._watch())
+
+    def _watch(self) -> bool:
+        """Start tracking this run's ready tasks, and return whether they were not tracked before."""
+        if self._instrument is not None:
+            return False
+        if getattr(_trio_threads, "token", None) is not self._token:
+            _trio_threads.token, _trio_threads.ready = self._token, _ReadyTasks()
+        instrument = self._instrument = _trio_threads.ready
+        instrument.by_run[self._context] = set()
+        self._trio.lowlevel.add_instrument(instrument)
+        return True
+
+    async def _wait_until_blocked(self, callback: Callback, is_newly_watched: bool) -> None:
+        if is_newly_watched:  # Tasks that were ready before the instrument was installed run first.
+            await self._trio.lowlevel.checkpoint()
+        for _ in range(BUSY_TURNS_MAX):
+            if self._instrument is None or not self._instrument.by_run[self._context]:
+                break
+            await self._trio.lowlevel.checkpoint()
+        callback()
+
+    def set_timer(self, seconds: float, callback: Callback) -> None:
+        async def wait(scope: Any) -> None:
+            with scope:
+                await self._trio.sleep(seconds)
+                callback()
+
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._trio.CancelScope()
+        self._trio.lowlevel.spawn_system_task(wait, self._timer)
+
+    def post(self, callback: Callback) -> None:
+        self._token.run_sync_soon(callback)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        instrument, self._instrument = self._instrument, None
+        if instrument is not None:
+            del instrument.by_run[self._context]
+            if not instrument.by_run:
+                self._trio.lowlevel.remove_instrument(instrument)

@@ -1,0 +1,203 @@
+"""Matches the calls of a task function to the entries of its history.
+
+Each entry is matched at most once. A call is looked up by its key, and then by its second key. The looser rules apply
+only to calls that are still held when the function is blocked, so that an exact match always takes precedence.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection
+from functools import cached_property
+from typing import Any
+
+from tq.model.step_record import Kind, StepRecord
+from tq.worker.durable.history import Entry, History, Timeline
+
+RecordTest = Callable[[StepRecord], bool]
+
+
+class Call:
+    """The identity of one durable operation in one run.
+
+    Attributes:
+        key: The operation's identifier within its task. A match replaces it with the key of the record.
+        second_key: Another identifier, which is tried if ``key`` has no match. Empty if there is none.
+        after: The key of the previous step in the caller's branch.
+        ordinal: The number of operations that the run called before this one.
+        is_bare: Whether this is a step without arguments, which only the previous step identifies.
+        same_place: Tests whether a record was made at this place in the code, although with other arguments.
+        same_call: Tests whether a record was made by an equal call, although after another step.
+        arguments: The positional and keyword arguments of a step, for local reports. They are never stored.
+        entry: The matched entry.
+        resolution: The row number of the resolution that let this call run as new.
+    """
+
+    name: str
+    key: bytes
+    second_key = b""
+    after = b""
+    ordinal = 0
+    is_bare = False
+    same_place: RecordTest | None = None
+    same_call: RecordTest | None = None
+    arguments: tuple[tuple[Any, ...], dict[str, Any]] = ((), {})
+    entry: Entry | None = None
+    resolution: int | None = None
+
+
+class Matcher:
+    """The matches of one pass of the task function over one timeline.
+
+    Attributes:
+        unmatched: The entries that still need a match, oldest first.
+        unused_spare: The spare entries that have not been matched.
+    """
+
+    def __init__(self, history: History, timeline: Timeline) -> None:
+        self._history = history
+        self._timeline = timeline
+        self._entries = timeline.spare | timeline.required
+        self._matched: set[bytes] = set()
+        self._second_keys = {entry.first.second_key: key for key, entry in self._entries.items()}
+        required = sorted(timeline.required.items(), key=lambda item: item[1].began)
+        self.unmatched = {key: entry for key, entry in required if self._needs_match(entry)}
+        self.unused_spare = {key: entry for key, entry in timeline.spare.items() if self._needs_match(entry)}
+        self._orders = sorted(
+            ((entry.order, key) for key, entry in self.unmatched.items() if entry.order is not None), reverse=True
+        )
+
+    def _needs_match(self, entry: Entry) -> bool:
+        if self._history.is_durable:
+            return entry.number not in self._history.skipped
+        # A plain task does not record every error, so its replay may never reach a cancelled step.
+        return entry.step.kind is not Kind.CUT and entry.step.key not in self._history.passed
+
+    # ---- Exact matches -------------------------------------------------------------------------------
+
+    def take(self, key: bytes) -> Entry | None:
+        """Mark the entry with this key as matched, and return it. Return None if there is none."""
+        entry = self._entries.get(key)
+        if entry is not None:
+            self._matched.add(key)
+            self.unmatched.pop(key, None)
+            self.unused_spare.pop(key, None)
+        return entry
+
+    def is_taken(self, key: bytes) -> bool:
+        return key in self._matched
+
+    def match(self, call: Call) -> None:
+        """Bind the call to the entry that has one of its keys, if there is one."""
+        if not self._entries:
+            return
+        keys = [call.key, self._history.aliases.get(call.key), self._second_keys.get(call.key)]
+        if call.second_key:
+            keys += [self._second_keys.get(call.second_key), call.second_key]
+        for key in keys:
+            if key is not None and key in self._entries and key not in self._matched:
+                self._bind(call, key)
+                return
+
+    def _bind(self, call: Call, key: bytes) -> None:
+        if key != call.key:
+            self._history.aliases[call.key] = key
+        call.key, call.entry = key, self.take(key)
+
+    # ---- Looser matches ------------------------------------------------------------------------------
+
+    def match_same_place(self, call: Call) -> bool:
+        """Bind the call to an entry that was made at the same place, and return whether there was one."""
+        if call.same_place is None or call.entry is not None:
+            return False
+        for entries in (self.unmatched, self.unused_spare):
+            for key, entry in entries.items():
+                if entry.first.name == call.name and call.same_place(entry.first):
+                    self._bind(call, key)
+                    return True
+        return False
+
+    def match_same_call(self, held: Collection[Call]) -> Call | None:
+        """Bind the next entry to a held call that differs only in its predecessor, and return that call."""
+        key, entry = next(iter(self.unmatched.items()))
+        calls = [call for call in held if call.name == entry.first.name and call.entry is None]
+        if len(calls) != 1 or not _is_same_call(calls[0], entry.first):
+            return None
+        self._bind(calls[0], key)
+        return calls[0]
+
+    def apply_resolution(self, held: Collection[Call]) -> Call | None:
+        """Apply an operator's resolution for the next entry, and return the held call that it binds or releases."""
+        history = self._history
+        if not history.bindings and not history.releases:
+            return None
+        entries = [next(iter(self.unmatched.values()))] if self.unmatched else list(self.unused_spare.values())
+        new_calls = [call for call in held if call.entry is None]
+        for entry in entries:
+            for number, release in history.releases.items() if self.unmatched else ():
+                call = next((call for call in new_calls if call.name == release.name), None)
+                if release.position == entry.number and call is not None:
+                    call.resolution = number
+                    history.use_release(number)
+                    return call
+            calls = [call for call in new_calls if call.name == history.bindings.get(entry.number)]
+            if calls:  # Concurrent calls may have finished in another order than they were made.
+                call = min(
+                    calls, key=lambda call: (call.after != entry.first.after, call.ordinal != entry.first.ordinal)
+                )
+                self._bind(call, entry.step.key)
+                return call
+        return None
+
+    # ---- Queries -------------------------------------------------------------------------------------
+
+    def is_spare(self, entry: Entry) -> bool:
+        """Return whether the entry has no fixed place in this timeline's order."""
+        return entry.attempt is not None or entry.number in self._history.skipped
+
+    @property
+    def first_uncalled_order(self) -> float:
+        """The position of the earliest outcome that has not been called, or infinity."""
+        orders = self._orders
+        while orders and orders[-1][1] not in self.unmatched:
+            orders.pop()
+        return orders[-1][0] if orders else math.inf
+
+    def unused_records(self) -> list[StepRecord]:
+        """Return the records of work that this pass has not matched, including those that earlier runs passed."""
+        return [
+            entry.step
+            for key, entry in self._timeline.required.items()
+            if key not in self._matched
+            and entry.step.kind is not Kind.CUT
+            and entry.number not in self._history.skipped
+        ]
+
+    def find_resembled(self, call: Call) -> Entry | None:
+        """Return an unused result of a failed attempt that this new call may be about to repeat."""
+        if call.entry is not None or call.key in self._timeline.retried:
+            return None
+        candidates = [self._only_successors.get(call.after), *(self._bare_results if call.is_bare else ())]
+        for entry in candidates:
+            if entry is not None and entry.first.name == call.name and entry.step.key in self.unused_spare:
+                releases = self._history.releases.values()
+                if not any(step.position == entry.number and step.name == call.name for step in releases):
+                    return entry
+        return None
+
+    @cached_property
+    def _only_successors(self) -> dict[bytes, Entry]:
+        """The spare results that were the only successor of a step, by that step's key."""
+        afters = self._timeline.retried | {key: entry.first.after for key, entry in self._entries.items()}
+        counts = Counter(afters.values())
+        spare = self._timeline.spare.values()
+        return {entry.first.after: entry for entry in spare if entry.has_effect and counts[entry.first.after] == 1}
+
+    @cached_property
+    def _bare_results(self) -> list[Entry]:
+        return [entry for entry in self._timeline.spare.values() if entry.has_effect and entry.first.is_bare]
+
+
+def _is_same_call(call: Call, record: StepRecord) -> bool:
+    return (call.is_bare and record.is_bare) or (call.same_call is not None and call.same_call(record))

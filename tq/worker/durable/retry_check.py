@@ -1,0 +1,73 @@
+"""Checks that a durable task's code still matches a failed attempt, before the retry starts anything new.
+
+A retry cannot hold new calls until all recorded calls have been made, because a retried step may own a semaphore that
+they need. The function is therefore first replayed against the failed attempt, including its errors, until every
+record is matched. That pass is then stopped, and the function is called again for the retry.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar, copy_context
+from typing import Any, Final
+
+from tq.util.event_loop import current_loop_library
+from tq.verdicts import Stopped
+from tq.worker.durable.branches import enter_function
+from tq.worker.durable.flush import await_until, wait_until
+from tq.worker.durable.sequencer import Sequencer
+from tq.worker.durable.step_log import StepLog
+
+CHECK: Final[ContextVar[Sequencer | None]] = ContextVar("tq_check", default=None)
+"""The check that the calling branch belongs to. Branches that outlive their check must not join the next pass."""
+
+
+def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
+    """Replay each failed attempt that has unused results. Raises ``Stopped`` if the code has diverged."""
+
+    def run(sequencer: Sequencer) -> None:
+        CHECK.set(sequencer)
+        try:
+            with step_log.checking_end():
+                function()
+        except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
+            return
+
+    for timeline in step_log.history.attempts_to_check():
+        copy_context().run(run, step_log.begin_pass(timeline))
+        wait_until(step_log, step_log.is_idle)
+        _begin_retry(step_log)
+
+
+async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
+    """The async variant of ``check_failed_attempts``. Each check has its own task, which is cancelled at the end."""
+
+    async def run(sequencer: Sequencer) -> None:
+        enter_function()
+        CHECK.set(sequencer)
+        try:
+            with step_log.checking_end():
+                await function()
+        except BaseException:  # noqa: BLE001  # The function is expected to fail, as it did before.
+            return
+
+    for timeline in step_log.history.attempts_to_check():
+        sequencer = step_log.begin_pass(timeline)
+        library: Any = sys.modules[current_loop_library() or "asyncio"]
+        if current_loop_library() == "trio":
+            async with library.open_nursery() as nursery:
+                sequencer.on_stop = nursery.cancel_scope.cancel
+                nursery.start_soon(run, sequencer)
+        else:
+            task = library.ensure_future(run(sequencer))
+            sequencer.on_stop = task.cancel
+            await task
+        await await_until(step_log, step_log.is_idle)
+        _begin_retry(step_log)
+
+
+def _begin_retry(step_log: StepLog) -> None:
+    if step_log.is_stopping or step_log.context.cancelled:
+        raise Stopped
+    step_log.begin_pass()

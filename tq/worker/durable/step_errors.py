@@ -1,0 +1,53 @@
+"""The errors and cancellations that durable operations have raised in one pass of a task function."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from tq.verdicts import parts_of
+from tq.worker.durable.branches import Branch, PendingError, current_asyncio_tasks, errors_seen_by
+
+EXACT_SNAPSHOTS: Final = 32
+"""How many pending errors get their own list of asyncio tasks. Later ones share lists, which keeps the cost linear."""
+
+
+class StepErrors:
+    """Tracks which errors the function has handled. The step log's lock must be held for changes.
+
+    Attributes:
+        pending: The errors that have not been handled.
+        unhandled_keys: The keys of the failures that the next attempt retries if this one fails.
+    """
+
+    def __init__(self) -> None:
+        self.pending: list[PendingError] = []
+        self.unhandled_keys: dict[bytes, None] = {}
+        self._final: dict[int, tuple[BaseException, str]] = {}
+        self._tasks: frozenset[Any] = frozenset()
+
+    def snapshot_tasks(self) -> frozenset[Any]:
+        """Return the asyncio tasks that exist now, for a new pending error."""
+        count = len(self.pending)
+        if count < EXACT_SNAPSHOTS or count.bit_count() == 1:
+            self._tasks = current_asyncio_tasks()
+        return self._tasks
+
+    def take_seen(self, branch: Branch) -> list[PendingError]:
+        """Mark the errors that a continuing branch has seen as handled, and return them."""
+        seen = errors_seen_by(branch, self.pending)
+        handled = set(seen)
+        self.pending = [pending for pending in self.pending if pending not in handled]
+        for pending in seen:
+            self.unhandled_keys.pop(pending.key, None)
+            if not pending.is_cancelled:
+                self.add_final(pending.error, pending.name)
+        return seen
+
+    def add_final(self, error: BaseException, name: str) -> None:
+        """Note that every later run will raise this error too."""
+        self._final[id(error)] = (error, name)
+
+    def final_step_of(self, error: BaseException) -> str | None:
+        """Return the name of the operation whose final error is, or directly caused, this error."""
+        candidates = [cause for part in parts_of(error) for cause in (part, part.__cause__)]
+        return next((self._final[id(cause)][1] for cause in candidates if id(cause) in self._final), None)

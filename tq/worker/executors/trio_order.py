@@ -1,0 +1,39 @@
+"""Makes trio run ready tasks in the order in which they became ready.
+
+Trio reverses each batch of ready tasks at random, so that programs do not rely on their order. The branches of a
+durable task would then take a lock in another order on replay. Trio has no public setting for this, so its private
+random generator is replaced, which affects all trio code in the process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from trio._core import _run
+
+_TRIO_RANDOM = getattr(_run, "_r", None)
+
+
+class _AlwaysReverse:
+    """Stands in for trio's generator. Trio runs a batch from its end, and reverses it first if the number is low."""
+
+    def random(self) -> float:
+        return 0.0
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(_TRIO_RANDOM, name)
+
+
+@contextmanager
+def fifo_scheduling() -> Iterator[None]:
+    """Schedule trio tasks first in, first out during the block. Does nothing if trio lacks the private settings."""
+    if not (hasattr(_run, "_r") and hasattr(_run, "_ALLOW_DETERMINISTIC_SCHEDULING")):
+        yield
+        return
+    before = _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING
+    _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = _AlwaysReverse(), False  # type: ignore[misc,assignment]
+    try:
+        yield
+    finally:
+        _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = before  # type: ignore[misc]
