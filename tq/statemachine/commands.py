@@ -130,6 +130,7 @@ class Timer(enum.IntEnum):
     QUEUE_LIMIT = 30  # A queue's rate limit allows tasks to start again.
     KEY_LIMIT = 31  # A key's limit allows tasks to start again, or the unused limit is deleted.
     UNDO = 14  # A failed task's compensation starts or continues.
+    STEP_COPY = 17  # The next slice of a step log is copied to the task that reruns it.
     WAKE = 13  # A suspended task resumes.
     UNIQUE = 33  # A timed unique key is released.
     KEYS_SET = 32  # A change to a queue's key limits is applied to the next slice of keys.
@@ -284,6 +285,11 @@ class RunAgain(Command):
     id: f.Id
     task: f.Id
     rows: f.StepNumbers
+
+    @property
+    def preferred_format(self) -> int:
+        """A long history is worth the format in which it is copied in slices."""
+        return DURABLE_FORMAT if len(self.rows) >= limits.ENTRY_OPERATIONS_MAX else self.format
 
 
 @attrs.frozen
@@ -670,6 +676,10 @@ class Audited(Command):
     by: f.Text
     address: f.Text
     command: f.Command
+
+    @property
+    def format(self) -> int:
+        return Resolve.SINCE if self.command[:1] == [Op.RESOLVE] else self.SINCE
 
 
 @attrs.frozen

@@ -14,7 +14,7 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Advance, Timer
-from tq.statemachine.durable import undo
+from tq.statemachine.durable import step_copy, undo
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import bulk_jobs, cancel, retention, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
@@ -94,6 +94,7 @@ _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.KEY: keyring.on_timer,
     Timer.QUEUE_LIMIT: queue_limits.on_timer,
     Timer.KEY_LIMIT: key_limits.on_timer,
+    Timer.STEP_COPY: step_copy.on_timer,
     Timer.GROUP_OPEN: group_transitions.on_timer,
     Timer.GROUP_KEPT: group_transitions.on_timer,
 }

@@ -24,6 +24,7 @@ are 16 bytes. User-chosen keys are stored as fixed-length hashes, because LMDB l
 |            | "j", 0, id · "j", 1, id · "j", 1, id, id · "j", 2, id            | task inputs, `tq/statemachine/workflows/inputs.py` |
 |            | "j", 3, id, id                                                   | dependents, `tq/statemachine/workflows/retention_refs.py` |
 |            | "j", 4, id                                                       | suspensions, `tq/statemachine/durable/suspension_record.py` |
+|            | "v", 0, id · "v", 1, id, id                                      | step copies, `tq/statemachine/durable/step_copy.py` |
 |            | "z", id                                                          | paused tasks, `tq/statemachine/durable/pause_record.py` |
 |            | "n", 0, id · "n", 1, id, hash, number u64                        | mailboxes, `tq/statemachine/durable/mailbox.py` |
 |            | "n", 2, id                                                       | content hash, `tq/statemachine/durable/continue_as_new.py` |
@@ -153,6 +154,16 @@ def followed(id: bytes) -> bytes:
 def awaited(id: bytes) -> bytes:
     """Return the key that stores what a suspended task is waiting for."""
     return b"j\4" + id
+
+
+def pending_copy(successor: bytes) -> bytes:
+    """Return the key that stores which step records a rerun task has yet to copy."""
+    return b"v\0" + successor
+
+
+def copy_reader(source: bytes, successor: bytes = b"") -> bytes:
+    """Return the key that records that ``successor`` is copying the steps of ``source``, or the prefix of all."""
+    return b"v\1" + source + successor
 
 
 def pause(id: bytes = b"") -> bytes:

@@ -22,7 +22,7 @@ from tq.model.task_spec import encode, parse
 from tq.statemachine import stored_text
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, history
-from tq.statemachine.durable import references, step_log, suspend
+from tq.statemachine.durable import references, step_copy, step_log, suspend
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash, original_content_hash
 from tq.statemachine.tasks.task import Event, Task
@@ -69,6 +69,7 @@ def _forget_run(ctx: ApplyContext, task: Task) -> None:
     ctx.txn.delete_many(Table.KEYS, [keys.inputs(task.id), keys.followed(task.id)])
     suspend.clear(ctx, task)
     references.close_promises(ctx, task)
+    step_copy.release(ctx, task)
     step_log.delete(ctx, task)
     checkpoint.delete(ctx.txn, task)
     task.flags &= ~t.HAS_CHECKPOINT

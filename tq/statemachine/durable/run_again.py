@@ -13,8 +13,8 @@ the task ID, so external systems see the steps that the successor repeats as new
   old task.
 
 Rejected alternative: reading the old task's records in place would create chains of tasks that keep each other from
-being purged. Copying is affordable, because a copy is limited to one step log and one payload. Once a log entry has
-used up its read budget, later RUN_AGAIN commands in that entry get a retryable error.
+being purged. A large step log is copied in slices instead (``step_copy.py``). Once a log entry has used up its read
+budget, later RUN_AGAIN commands in that entry get a retryable error.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tq.model.positions import SUBMIT_ITEM_ERROR, SUBMIT_ITEM_ID, SUBMIT_ITEM_OU
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, RunAgain, Submit
-from tq.statemachine.durable import step_log, undo
+from tq.statemachine.durable import step_copy, step_log, undo
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.retention import original_content_hash
@@ -60,7 +60,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
     if isinstance(successor, TqError):
         return successor
     if command.rows:
-        step_log.copy_records(ctx, task, successor, command.rows)
+        step_copy.copy_records(ctx, task, successor, command.rows)
         undo.transfer(ctx, task, successor)
         save(ctx, successor)
     if successor.state is State.SCHEDULED:

@@ -36,6 +36,7 @@ from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import DURABLE_FORMAT, Remember
 from tq.statemachine.durable import mailbox, pause_record, references
+from tq.statemachine.durable.pending_copy import PendingCopy, read_pending_copy
 from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
@@ -77,13 +78,13 @@ _HEADER: Final = struct.Struct(">IQHQI?16s")
 _DURABLE_MARK: Final = b"\x01"  # Follows the other fields, so that other headers keep the bytes of format 4.
 _PAGE_ROWS: Final = 4  # Small, because each row can be large.
 # What copying or deleting one record costs against an entry's read budget.
-_RECORD_COST_BYTES: Final = 4 * limits.KIB
+RECORD_COST_BYTES: Final = 4 * limits.KIB
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
 _STALE: Final = int(ReportOutcome.STALE)
 _FULL: Final = int(ReportOutcome.FULL)
 _EMPTY_HEADER: Final = Header()
-_TIME_BYTES: Final = 8  # The log time that precedes each record.
+TIME_BYTES: Final = 8  # The log time that precedes each record.
 _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
 
 
@@ -181,7 +182,11 @@ def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
 
 def read_header(txn: ReadTxn, task: t.Task) -> Header:
     """Return the summary of a task's step log, which is empty if the task has no records."""
-    raw = txn.get(Table.HISTORY, keys.step_log_head(task.id)) if task.flags & t.HAS_CHECKPOINT else None
+    return read_header_of(txn, task.id) if task.flags & t.HAS_CHECKPOINT else _EMPTY_HEADER
+
+
+def read_header_of(txn: ReadTxn, id: bytes) -> Header:
+    raw = txn.get(Table.HISTORY, keys.step_log_head(id))
     return _EMPTY_HEADER if raw is None else Header._make((*_HEADER.unpack_from(raw), len(raw) > _HEADER.size))
 
 
@@ -214,15 +219,18 @@ def read_page(
     """
     records: list[Row] = []
     number, read_bytes = int.from_bytes(cursor, "big"), 0
+    copy: PendingCopy | None = None
     while read_bytes < budget_bytes or len(records) < rows_min:
         is_in_range = number < limits.STEP_LOG_ROWS_MAX  # The cursor comes from a client and can be any number.
         value = txn.get(Table.HISTORY, keys.step_log_row(id, number)) if is_in_range else None
+        if value is None and (copy := copy or read_pending_copy(txn, id)) is not None and number < len(copy.numbers):
+            value = copy.read_source_row(txn, number)
         if value is None:
             return records, None, read_bytes
         read_bytes += len(value)
         if read_bytes > budget_bytes and len(records) >= rows_min:
             break
-        records.append([keys.unpack_u64(value[:_TIME_BYTES]), value[_TIME_BYTES:]])
+        records.append([keys.unpack_u64(value[:TIME_BYTES]), value[TIME_BYTES:]])
         number += 1
     return records, keys.U32.pack(number), read_bytes
 
@@ -257,32 +265,13 @@ def read_rejected_undos(txn: ReadTxn, id: bytes, max_count: int) -> list[Row]:
     return [cbor.loads(raw) for _key, raw in txn.scan_back(Table.HISTORY, start, stop, max_count)]
 
 
-def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
-    """Copy the chosen records and their undos from a finished task to its successor. The caller saves the successor."""
-    txn, header, size_bytes, undo_count = ctx.txn, read_header(ctx.txn, task), 0, 0
-    for number, old_number in enumerate(record_numbers):
-        record = txn.get(Table.HISTORY, keys.step_log_row(task.id, old_number))
-        assert record is not None, f"step record {old_number} of task {task.id.hex()} is missing"
-        txn.put(Table.HISTORY, keys.step_log_row(successor.id, number), record)
-        references.add(ctx, successor.id, record[_TIME_BYTES:])
-        size_bytes += len(record) - _TIME_BYTES
-        undo = txn.get(Table.HISTORY, keys.undo(task.id, old_number)) if header.undo_count else None
-        if undo is not None:
-            txn.put(Table.HISTORY, keys.undo(successor.id, number), undo)
-            size_bytes += len(undo)
-            undo_count += 1
-    successor.flags |= t.HAS_CHECKPOINT
-    write_header(txn, successor.id, Header(len(record_numbers), size_bytes, undo_count, is_durable=header.is_durable))
-    ctx.read_bytes += len(record_numbers) * _RECORD_COST_BYTES + size_bytes
-
-
 def delete(ctx: ApplyContext, task: t.Task) -> None:
     """Delete the step log of a task that is being purged."""
     header = read_header(ctx.txn, task)
     if not header.record_count:
         return
     references.delete(ctx, task)
-    ctx.read_bytes += header.record_count * _RECORD_COST_BYTES + header.size_bytes
+    ctx.read_bytes += header.record_count * RECORD_COST_BYTES + header.size_bytes
     row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
     if header.undo_count:
         row_keys += [

@@ -23,7 +23,7 @@ from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import DURABLE_FORMAT, WORKFLOW_RULES_FORMAT, Timer
-from tq.statemachine.durable import mailbox, step_log, suspend, undo
+from tq.statemachine.durable import mailbox, step_copy, step_log, suspend, undo
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import debounce
@@ -94,6 +94,7 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
     if task.member is not None:
         group.remove_member(ctx, task.member)
     history.delete(txn, task)
+    step_copy.release(ctx, task)
     step_log.delete(ctx, task)
     if ctx.state_format >= DURABLE_FORMAT:
         mailbox.delete(ctx, task.id)

@@ -1,0 +1,57 @@
+"""The stored record of a step log that is still being copied. ``step_copy.py`` writes it."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from tq import limits
+from tq.model import cbor
+from tq.store import keys
+from tq.store.tables import Table
+from tq.store.txn import ReadTxn
+
+FILLER: Final = 0xFFFF
+"""Stands for an omitted record in ``PendingCopy.numbers``."""
+_FILLER_ROW: Final = keys.pack_u64(0) + cbor.dumps([6, b"", "", 0, []])  # A PASSED record without keys has no effect.
+_HEAD: Final = struct.Struct(">16sIQ")
+assert limits.STEP_LOG_ROWS_MAX < FILLER
+
+
+class PendingCopy(NamedTuple):
+    """The progress of one copy.
+
+    Attributes:
+        source: The ID of the task whose records are copied.
+        copied_count: The number of records that the successor already has.
+        due_ms: The log time of the timer for the next slice.
+        numbers: For each of the successor's inherited records, its number in the source, or FILLER.
+    """
+
+    source: bytes
+    copied_count: int
+    due_ms: int
+    numbers: Sequence[int]
+
+    def pack(self) -> bytes:
+        head = _HEAD.pack(self.source, self.copied_count, self.due_ms)
+        return head + struct.pack(f">{len(self.numbers)}H", *self.numbers)
+
+    def read_source_row(self, txn: ReadTxn, number: int) -> bytes:
+        """Return the stored value that the successor's record with this number inherits."""
+        old_number = self.numbers[number]
+        value = (
+            _FILLER_ROW if old_number == FILLER else txn.get(Table.HISTORY, keys.step_log_row(self.source, old_number))
+        )
+        assert value is not None, f"step record {old_number} of task {self.source.hex()} is missing"
+        return value
+
+
+def read_pending_copy(txn: ReadTxn, successor: bytes) -> PendingCopy | None:
+    raw = txn.get(Table.KEYS, keys.pending_copy(successor))
+    if raw is None:
+        return None
+    source, copied_count, due_ms = _HEAD.unpack_from(raw)
+    numbers = struct.unpack_from(f">{(len(raw) - _HEAD.size) // 2}H", raw, _HEAD.size)
+    return PendingCopy(source, copied_count, due_ms, numbers)

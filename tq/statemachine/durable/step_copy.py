@@ -1,0 +1,106 @@
+"""Copies step records from a finished task to the successor that reruns it (``run_again.py``).
+
+A step log can have 64 MiB, which is too much for one log entry. From DURABLE_FORMAT on, the records are therefore
+copied in slices, and a timer starts each slice after the first.
+
+Invariants:
+
+- The successor's header counts all inherited records from the start, and its undos are copied immediately. Readers get
+  a record that is not copied yet from the source (``step_log.read_page``), so the successor can start at any time.
+- The source's records do not change during the copy. Before they are deleted, the rest is copied in one go.
+- In a durable history, rows refer to each other by number. Copied records therefore keep their numbers, and an empty
+  filler takes the place of each omitted one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq import limits
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import DURABLE_FORMAT, Timer
+from tq.statemachine.durable import references, step_log
+from tq.statemachine.durable.pending_copy import FILLER, PendingCopy, read_pending_copy
+from tq.statemachine.table_scan import scan
+from tq.statemachine.tasks import task as t
+from tq.store import keys
+from tq.store.tables import Table
+
+SLICE_BYTES: Final = 4 * limits.MIB
+"""How much one slice copies, including the fixed cost of each record."""
+_UNLIMITED: Final = 1 << 62
+
+
+def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
+    """Give the successor the chosen records and their undos. The caller saves the successor."""
+    txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
+    _finish(ctx, task.id)  # The task may itself be a recent successor.
+    numbers = record_numbers
+    if header.is_durable:
+        chosen = set(record_numbers)
+        numbers = [number if number in chosen else FILLER for number in range(record_numbers[-1] + 1)]
+    undo_bytes = undo_count = 0
+    for number, old_number in enumerate(numbers if header.undo_count else ()):
+        undo = txn.get(Table.HISTORY, keys.undo(task.id, old_number))
+        if undo is not None:
+            txn.put(Table.HISTORY, keys.undo(successor.id, number), undo)
+            undo_bytes += len(undo)
+            undo_count += 1
+    ctx.read_bytes += undo_bytes
+    successor.flags |= t.HAS_CHECKPOINT
+    step_log.write_header(
+        txn, successor.id, step_log.Header(len(numbers), undo_bytes, undo_count, is_durable=header.is_durable)
+    )
+    copy = PendingCopy(task.id, 0, 0, numbers)
+    _copy_slice(ctx, successor.id, copy, SLICE_BYTES if ctx.state_format >= DURABLE_FORMAT else _UNLIMITED)
+
+
+def on_timer(ctx: ApplyContext, successor: bytes) -> None:
+    """Copy the next slice."""
+    copy = _take(ctx, successor)
+    assert copy is not None, f"task {successor.hex()} has a copy timer, but no pending copy"
+    _copy_slice(ctx, successor, copy, SLICE_BYTES)
+
+
+def release(ctx: ApplyContext, task: t.Task) -> None:
+    """End the copies into and out of a task whose step log is about to be deleted."""
+    if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT:
+        return
+    _take(ctx, task.id)
+    for key, _value in list(scan(ctx.txn, Table.KEYS, keys.copy_reader(task.id))):
+        _finish(ctx, key[-limits.ID_BYTES :])
+
+
+def _finish(ctx: ApplyContext, successor: bytes) -> None:
+    copy = _take(ctx, successor)
+    if copy is not None:
+        _copy_slice(ctx, successor, copy, _UNLIMITED)
+
+
+def _take(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
+    """Delete the rows of a pending copy and return it, or return None if there is none."""
+    copy = read_pending_copy(ctx.txn, successor)
+    if copy is not None:
+        ctx.txn.delete_many(Table.KEYS, [keys.pending_copy(successor), keys.copy_reader(copy.source, successor)])
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.STEP_COPY, copy.due_ms, successor))
+    return copy
+
+
+def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_bytes: int) -> None:
+    """Copy records until the budget is used up, and store what remains as a pending copy."""
+    txn, number, size_bytes, cost_bytes = ctx.txn, copy.copied_count, 0, 0
+    while number < len(copy.numbers) and cost_bytes < budget_bytes:
+        value = copy.read_source_row(txn, number)
+        txn.put(Table.HISTORY, keys.step_log_row(successor, number), value)
+        references.add(ctx, successor, value[step_log.TIME_BYTES :])
+        size_bytes += len(value) - step_log.TIME_BYTES
+        cost_bytes += len(value) - step_log.TIME_BYTES + step_log.RECORD_COST_BYTES
+        number += 1
+    ctx.read_bytes += cost_bytes
+    header = step_log.read_header_of(txn, successor)
+    step_log.write_header(txn, successor, header._replace(size_bytes=header.size_bytes + size_bytes))
+    if number < len(copy.numbers):
+        due_ms = ctx.time_ms + 1  # A later time keeps the next slice out of this entry.
+        txn.put(Table.KEYS, keys.pending_copy(successor), copy._replace(copied_count=number, due_ms=due_ms).pack())
+        txn.put(Table.KEYS, keys.copy_reader(copy.source, successor), b"")
+        txn.put(Table.TIMERS, keys.timer(Timer.STEP_COPY, due_ms, successor), b"")
