@@ -10,7 +10,7 @@ from tq.app.arguments import Parameters
 from tq.app.serialization.annotations import SignatureProxy
 from tq.app.serialization.codecs import Codec, Hints, JsonCodec
 from tq.app.serialization.list_types import stream_type
-from tq.app.serialization.type_hints import resolve_hints
+from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import abstract_iterable_type, materialize
 from tq.app.workflows.workflow import final_result_hint
 from tq.errors import ConfigError, InvalidRequest

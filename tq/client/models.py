@@ -120,7 +120,7 @@ class Job:
         finished: Whether the operation has ended.
         failed: How many matching tasks could not be changed.
         looked: How many tasks have been examined so far.
-        asked: How many running tasks were asked to stop.
+        asked: How many running tasks received a cancellation request.
         end: Why the operation ended: ``finished``, ``limit`` or ``stopped``. None while it is running.
         by: Who started the operation.
         filter: The filter, as ``Filters`` keywords.
@@ -361,8 +361,8 @@ class Heard:
     """The publish/subscribe messages returned by ``Client.hear``.
 
     Attributes:
-        last: The sequence number of the last message. Pass it as ``after`` in the next call. If it has increased by
-            more than the number of messages, some messages were lost.
+        last: The sequence number of the last message. Pass it as ``after`` in the next call. If ``last - after`` is
+            greater than the number of messages returned, some messages were lost.
         words: The messages, as ``(topic, key, data)`` tuples.
     """
 
@@ -432,8 +432,9 @@ class FailureGroup:
         message: The error message of the latest failure.
         example: The ID of the task that failed most recently.
         lately: The number of failures in each five-minute interval of the last hour.
-        compensated: How many of the dead tasks cannot be retried, because their steps were compensated or another task
-            ran them again. Use ``Client.run_again`` for a compensated task.
+        compensated: How many of the dead tasks can no longer be retried. Either their steps have been compensated, or
+            ``Client.run_again`` has already created a new task from them. Use ``Client.run_again`` to rerun a
+            compensated task.
     """
 
     queue: str
@@ -555,8 +556,8 @@ class QueueSettings:
         rate: The maximum rate of task starts across all workers, such as ``100/s``.
         key_concurrency: The default concurrency limit for each ``concurrency_key``.
         key_rate: The default rate limit for each ``rate_key``.
-        wait_max: A threshold in seconds that prevents starvation. While any task has been ready for longer than this,
-            every tenth start goes to the longest-waiting task, regardless of priority.
+        wait_max: Protects low-priority tasks from starvation. While any task has been ready for more than this many
+            seconds, every tenth task that starts is the one that has waited longest, regardless of its priority.
     """
 
     paused: QueuePause | None = None

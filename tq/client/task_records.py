@@ -135,9 +135,8 @@ class After:
         task: The ID of the task or group to wait for.
         on: The required outcome. ``"success"`` (the default) means that it completed, ``"failure"`` that it finished in
             any other state, and ``"done"`` accepts both.
-        result_to: Set this to pass the other task's result or error to the dependent task in ``current().parents``. For
-            an ``@app.task`` function, a parameter name also passes the result as that argument. Use ``""`` for
-            ``current().parents`` only. By default, nothing is passed.
+        result_to: The name of the dependent task's parameter that receives the other task's result. The result or error
+            also appears in ``current().parents``. Use ``""`` to get it only there. By default, nothing is passed.
 
     Example:
         ```python
@@ -170,8 +169,8 @@ class TaskSpec:
         deadline: Seconds after submission by which the task must finish, across all attempts. Otherwise its state
             becomes ``dead``.
         retry: The retry policy. The broker's default is ``Retry()``: 5 attempts with exponential backoff.
-        unique: A deduplication key, as a string or a ``Unique``, or a ``Debounce`` rule. A string is held while the
-            task is queued or running. If another task holds the key, the submission returns that task's ID with the
+        unique: A deduplication key, as a string or a ``Unique``, or a ``Debounce`` rule. While another task with the
+            same string key is queued or running, the submission creates no task. It returns that task's ID with the
             outcome ``duplicate``.
         idempotency_key: A key that makes the submission safe to repeat. Submitting the same task with the same key
             returns the first task's ID with the outcome ``duplicate``. Different content raises ``Conflict``.
@@ -281,8 +280,9 @@ class Attempt:
 
     Attributes:
         outcome: How the attempt ended, such as ``completed``, ``failed``, ``timed_out``, ``released``, ``snoozed``,
-            ``crashed``, ``cancelled`` or ``deadline``. ``followed`` means that the handler delegated its result to
-            other tasks. ``stale`` records a report that was rejected because its attempt no longer held the task.
+            ``crashed``, ``cancelled`` or ``deadline``. ``followed`` means that the handler returned a workflow, whose
+            result becomes the task's result. ``stale`` means that a worker reported an outcome after it had lost the
+            task's lease, so the report was rejected.
         attempt: The attempt number, starting at 1.
         fence: The attempt's fencing token.
         started_at: When the attempt started, as a Unix timestamp.
@@ -341,9 +341,11 @@ class DivergenceInfo:
     Attributes:
         position: The position of the first unmatched record in the step history, counted from 0 over all records.
         recorded: The name of that record.
-        held: The names of the calls that had no record, and were therefore not started.
-        cause: ``blocked`` if no call matched in time, ``returned`` or ``raised`` if the function finished early, or
-            ``resembles`` if a retry made a call that resembles a record of the failed attempt.
+        held: The names of the calls that the history has no record of. tq did not start them.
+        cause: How the mismatch was detected. ``blocked`` means that the function kept waiting on new calls instead of
+            making the recorded one. ``returned`` and ``raised`` mean that the function finished without making it.
+            ``resembles`` means that a retry made a new call that may be a changed version of a step that has already
+            run.
         unmatched: The number of unmatched records.
         detail: Further information, such as the type of the exception that the function raised.
         message: A human-readable description.
@@ -379,7 +381,7 @@ class TaskInfo:
         attempts_max: The maximum number of attempts.
         crashes: How many times a worker lost its lease on the task, for example because the worker died.
         snoozes: How many times the task was snoozed.
-        stale: How many reports were rejected because their attempt no longer held the task.
+        stale: How many outcomes were rejected because the worker had already lost the task's lease.
         fence: The fencing token of the latest attempt, or 0 before the first attempt.
         created_at: When the task was submitted.
         due_at: When a scheduled or suspended task is due to run.
@@ -407,7 +409,8 @@ class TaskInfo:
         depends_on: The dependencies as ``(id, on)`` pairs, where ``on`` is ``success``, ``failure`` or ``done``.
         replaced_by: The ID of the task that replaced this one through ``Debounce``.
         group: The ID of the group that contains the task.
-        step: True if the task is an intermediate member whose result is not part of its group's result.
+        step: True if the task is an earlier link of a chain in a group. Only the chain's last result is part of the
+            group's result.
         members: If this record describes a group, the number of members in each state. See ``Client.group``.
         arguments: The arguments formatted as in a function call, at most 200 characters.
         celery: Celery's metadata, if the task was sent through tq's Celery transport. ``result`` then contains the

@@ -22,7 +22,8 @@ SCHEDULE: Final = (
     Field(
         "misfire",
         "",
-        "Which missed runs to catch up on: the latest (once), none (skip), or up to 100 (all, with --overlap allow).",
+        "Which missed runs to catch up on: the latest (once), none (skip), or up to 100 (all). "
+        "With all, also pass --overlap allow, so that the runs do not skip each other.",
         Choice(MISFIRES),
     ),
     Field(

@@ -11,10 +11,10 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
-from tq.app.serialization.class_fields import UnresolvedTypeError
 from tq.app.serialization.converters import Converter
 from tq.app.serialization.error_text import format_location
 from tq.app.serialization.json_values import ConversionError, Problem
+from tq.app.serialization.resolve_field_types import UnresolvedTypeError
 from tq.app.serialization.typed_json import build_converter
 from tq.errors import InvalidRequest
 

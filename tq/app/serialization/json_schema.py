@@ -12,9 +12,9 @@ import enum
 import typing
 from typing import Any, Final, get_args, get_origin
 
-from tq.app.serialization.class_fields import field_types
 from tq.app.serialization.converters import NONE
 from tq.app.serialization.json_values import find_problem
+from tq.app.serialization.resolve_field_types import field_types
 from tq.app.serialization.typed_json import is_record, record_fields, unwrap_hint
 from tq.app.serialization.unions import is_union, union_members
 

@@ -14,9 +14,9 @@ from typing import Any, Final, get_args, get_origin
 
 import attrs
 
-from tq.app.serialization.class_fields import Namespace, field_types
 from tq.app.serialization.converters import NONE
 from tq.app.serialization.pydantic_models import root_model_type
+from tq.app.serialization.resolve_field_types import Namespace, field_types
 from tq.app.serialization.typed_json import CONCRETE_TYPES, UnresolvedHint, unwrap_hint
 from tq.app.serialization.unions import is_union, union_members
 from tq.errors import RemoteError

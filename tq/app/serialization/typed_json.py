@@ -31,13 +31,6 @@ from typing import Any, Final, get_args, get_origin
 
 import attrs
 
-from tq.app.serialization.class_fields import (
-    Namespace,
-    UnresolvedTypeError,
-    evaluate_annotation,
-    field_types,
-    substitute_variables,
-)
 from tq.app.serialization.converters import (
     NONE,
     SCALAR_TYPES,
@@ -60,6 +53,13 @@ from tq.app.serialization.converters import (
 from tq.app.serialization.error_text import type_name
 from tq.app.serialization.json_values import DEPTH_MAX, ConversionError, call_converter, find_problem
 from tq.app.serialization.pydantic_models import is_model
+from tq.app.serialization.resolve_field_types import (
+    Namespace,
+    UnresolvedTypeError,
+    evaluate_annotation,
+    field_types,
+    substitute_variables,
+)
 from tq.app.serialization.roundtrip import find_difference
 from tq.app.serialization.scalars import LEAF_CONVERTERS
 from tq.app.serialization.unions import OptionalConverter, UnionConverter, is_union, memoize_conversions, union_members

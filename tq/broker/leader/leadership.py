@@ -16,7 +16,7 @@ from tq import limits
 from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.context import NodeContext
 from tq.broker.core.periodic import Propose, Service
-from tq.broker.leader import purged_log_cleanup
+from tq.broker.leader import task_output_cleanup
 from tq.broker.leader.claims import ClaimManager
 from tq.broker.leader.disk_watch import DiskUsage, DiskWatch
 from tq.broker.leader.fast_path import FastPath
@@ -190,7 +190,7 @@ class Leadership:
             self.claims.on_tasks_ready(applied.ready)
         self.claims.wake_for_remaining()
         purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
-        purged_log_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)
+        task_output_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)
 
     def _on_first_entry_applied(self, result: object, index: int) -> None:
         """Load the sessions and leases from the store and start serving, unless the term's first entry failed."""

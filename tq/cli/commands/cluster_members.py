@@ -80,8 +80,8 @@ def add(
     A new node first copies all data as a non-voting follower. New nodes become voters in pairs, ten seconds after both
     are up to date. A single new node stays a non-voting standby, which replaces the next voter that you remove.
 
-    If a member has lost its disk and is running with an empty data directory, this command offers to give up the old
-    directory permanently.
+    If a member has lost its disk and is running with an empty data directory, this command offers to let it rejoin
+    with that directory. The cluster then permanently rejects the member's old data directory.
 
     The command reports its progress, and you can repeat it safely. After Ctrl-C, the cluster completes the change.
 

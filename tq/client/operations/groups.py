@@ -38,9 +38,9 @@ class GroupSpec:
         name: A human-readable name, which a new group requires. None adds the members to an existing group.
         steps: The IDs of intermediate tasks, such as all but the last task of a chain. The group waits for them, but
             their results are not part of its result.
-        open_for: Keep the group open for more members until a later submission closes it. The group is abandoned if it
-            has no unfinished members and gets no new ones for this many seconds. The default, None, closes the group,
-            and then only its own running tasks can add members.
+        open_for: A number of seconds. If set, later submissions can add members until one of them closes the group. If
+            all members have finished and no new member arrives for this long, the group fails as ``abandoned``. By
+            default, the group is closed, and only its own running tasks can add members.
     """
 
     id: TaskId

@@ -33,4 +33,4 @@ def _parse_batch(data: bytes) -> list[bytes]:
         case [list(specs), list(groups)] if specs or groups:
             decode(m.SubmitTask.TYPE, dumps([1, specs, True, groups or None]))
             return specs
-    raise ValueError("the data is not a batch of tasks")
+    raise ValueError("the outbox row is corrupt: its data is not an encoded list of tasks")

@@ -47,8 +47,8 @@ class CronSpec:
         start: The earliest time for a run, as a timezone-aware datetime or a Unix timestamp.
         end: The latest time for a run, as a timezone-aware datetime or a Unix timestamp.
         misfire: How to catch up on runs that were missed while the cluster was down. ``"once"`` (the default) submits
-            the latest one, ``"skip"`` submits none, and ``"all"`` submits up to 100. Combine ``"all"`` with
-            ``overlap="allow"``, because the overlap policy applies to these runs too.
+            the latest one, ``"skip"`` submits none, and ``"all"`` submits up to 100. With ``"all"``, also set
+            ``overlap="allow"``. Otherwise the catch-up runs overlap each other and are skipped.
         grace: A run that is more than this many seconds late counts as missed. Defaults to 60.
         overlap: What to do if the previous run has not finished. ``"skip"`` (the default) omits the new run,
             ``"queue"`` makes it wait, ``"cancel"`` cancels the previous run, and ``"allow"`` runs both concurrently.
@@ -133,9 +133,9 @@ class CronInfo:
 
     @property
     def fault(self) -> str | None:
-        """A description of why the expression does not run as written, or None if there is no problem.
+        """A description of a mistake in the schedule's cron expression, or None if there is none.
 
-        Older versions of tq accepted such schedules, and they keep running as they did in those versions.
+        tq rejects these mistakes in new schedules. A schedule that an older version accepted keeps running as before.
         """
         start_ms, end_ms = (None if at is None else round(at * 1000) for at in (self.start_at, self.end_at))
         return cron.describe_mistake(self.expression, self.tz, start_ms, end_ms)

@@ -37,7 +37,8 @@ class StepInfo:
         result_content_type: The media type of the result.
         error: The error of a failed step, as ``(type, message, traceback)``.
         tasks: The IDs of the tasks, groups and promises that were submitted or awaited.
-        undo: The ID of the step's compensation task. That task exists only after this task has finished unsuccessfully.
+        undo: The ID of the step's compensation task. The compensation task is created only if the durable task finishes
+            without completing.
     """
 
     key: str

@@ -36,7 +36,9 @@ class Row:
         """Build a row from the values of ``COLUMNS``. Raises ValueError if they are corrupt."""
         for name, value, expected in zip(COLUMNS, values, _TYPES, strict=True):
             if not isinstance(value, expected):  # SQLite stores any type in any column.
-                raise ValueError(f"column {name} has a value of type {type(value).__name__}")
+                raise ValueError(
+                    f"column {name} of the outbox table cannot hold a value of type {type(value).__name__}"
+                )
         seq, task, kind, queue, created_ms, data, sent_ms = values
         data = bytes(data)
         check_data(data)

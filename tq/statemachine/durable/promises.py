@@ -65,7 +65,7 @@ def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
     except TqError as error:
         return error
     if not spec.promise:
-        return InvalidRequest.of("promise", spec.type, "the task must have the `promise` option")
+        return InvalidRequest.of("promise", spec.type, "only a promise can be completed. Create it with `promise=True`")
     task = load(ctx, spec.id)
     if task is None:
         return task_not_found(ctx.txn, spec.id) if ctx.txn.get(Table.TOMBSTONES, spec.id) is not None else None

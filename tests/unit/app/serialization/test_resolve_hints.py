@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.app import shapes
 from tests.unit.app.shapes import Item
-from tq.app.serialization.type_hints import resolve_hints
+from tq.app.serialization.resolve_hints import resolve_hints
 from tq.app.serialization.typed_json import UnresolvedHint
 
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from tq.app.serialization.annotations import signature_of
-from tq.app.serialization.class_fields import evaluate_annotation, is_type_checking_only
 from tq.app.serialization.codecs import Hints
+from tq.app.serialization.resolve_field_types import evaluate_annotation, is_type_checking_only
 from tq.app.serialization.typed_json import UnresolvedHint
 
 
