@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.as_completed import as_completed
     from tq.app.crons import CronOptions
+    from tq.app.durable.first import First, first
     from tq.app.durable.patches import patched
     from tq.app.durable.sleep import sleep
     from tq.app.durable.step import step
@@ -138,6 +139,7 @@ __all__ = [
     "FailureGroup",
     "Fatal",
     "Filters",
+    "First",
     "Grant",
     "Group",
     "GroupHandle",
@@ -212,6 +214,7 @@ __all__ = [
     "WorkflowHandle",
     "as_completed",
     "current",
+    "first",
     "group",
     "patched",
     "resource",
@@ -223,6 +226,7 @@ _NAMES_BY_MODULE = {
     "tq.app.app": ("App",),
     "tq.app.as_completed": ("as_completed",),
     "tq.app.crons": ("CronOptions",),
+    "tq.app.durable.first": ("First", "first"),
     "tq.app.durable.patches": ("patched",),
     "tq.app.durable.sleep": ("sleep",),
     "tq.app.durable.step": ("step",),

@@ -15,8 +15,9 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from tq.app.async_bridge import call_in_thread
 from tq.app.durable.await_tasks import current_durable_context
-from tq.app.durable.context import SUSPEND_POLL_MS, has_loop_timeout, record_seen_errors, replay_outcome, to_timeout_ms
+from tq.app.durable.context import to_timeout_ms
 from tq.app.durable.effects import flush_step_log
+from tq.app.durable.sources import despite_outages
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.effects import Effect, Effects, arun_effects, run_effects
@@ -24,12 +25,13 @@ from tq.app.handle import TaskHandle
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import TaskEvent
-from tq.errors import Backpressure, InvalidRequest, InvalidState, WaitTimeout
+from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest, InvalidState, WaitTimeout
 from tq.model import step_record
 from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context, waiting_for_tasks
-from tq.worker.durable.suspension import ActiveWait, WaitTracker
+from tq.worker.durable.loop_timers import has_scope_deadline
+from tq.worker.durable.suspension import ActiveWait
 
 T = TypeVar("T")
 
@@ -37,6 +39,11 @@ FINAL_EVENTS: Final = sorted(FINAL_STATE_NAMES | {"purged", "group_ended", "grou
 """The events that mean that a task or group has finished."""
 POLL_S_MIN: Final = 0.02
 POLLS_PER_TIMEOUT: Final = 50  # How many times the deadline is checked during a timeout in which no event arrives.
+DURABLE_POLL_S: Final = 0.25  # How often a durable task checks whether it should be suspended.
+
+
+class _PollOver(Exception):
+    """Returns control to a durable task that is still waiting, so that it can be suspended."""
 
 
 class Completed(Generic[T]):
@@ -55,8 +62,10 @@ class Completed(Generic[T]):
         self._deadline_ms: int | None = None
         self._now_ms: Callable[[], int] | None = None
         self._events: Any = None
-        self._waits: WaitTracker | None = None  # Set only in a durable task.
-        self._key = digest(b"next\0", *sorted(to_bytes("id", id) for id in self._unfinished))
+        self._is_durable = False
+        self._poll_ends_ms = 0
+        self._awaited = {to_bytes("id", id): False for id in self._unfinished}  # The same tasks, for `ActiveWait`.
+        self._key = digest(b"next\0", *sorted(self._awaited))
         apps = {id(handle.app): handle.app for handle in unique_handles}
         if len(apps) > 1:
             raise InvalidRequest("as_completed() received handles from several apps. Call it once for each app.")
@@ -141,33 +150,49 @@ class Completed(Generic[T]):
         if is_exhausted or (self._ready and self._ready[0].error is not None):
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
         operation = DurableOperation(context, "as_completed", self._key)
-        yield from record_seen_errors(operation)
-        is_recorded = operation.find_record()
+        is_recorded = yield from operation.begin()
         if operation.has_outcome:  # An earlier run timed out here.
-            yield from replay_outcome(operation)
+            operation.replay()
         step_log = operation.step_log
-        self._waits, self._now_ms, self._poll_s = step_log.waits, lambda: step_log.log_ms, SUSPEND_POLL_MS / 1000
+        self._is_durable, self._now_ms, self._poll_s = True, lambda: step_log.log_ms, DURABLE_POLL_S
         if is_recorded:
             self._deadline_ms = operation.ends_ms
             if not operation.is_open:
                 return self._pop_replayed(to_text(operation.ids[0]))
-        elif (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
-            step_log.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
-            yield flush_step_log(step_log)
+        return (yield from operation.perform(self._wait_durably(operation)))
+
+    def _wait_durably(self, operation: DurableOperation) -> Effects[TaskHandle[T]]:
+        """Wait for the next task to finish, and record which one it was. The task may be suspended meanwhile."""
+        step_log = operation.step_log
+        if (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
+            with step_log.waits.working():
+                operation.append(step_record.encode_tasks(operation.key, operation.name, [], timeout_ms, is_open=True))
+                yield flush_step_log(step_log)
             self._deadline_ms = step_log.stored_ms + timeout_ms
-        ids = dict.fromkeys([to_bytes("id", id) for id in self._unfinished], False)
-        with operation, step_log.waits.awaiting(ActiveWait(ids, self._deadline_ms, has_loop_timeout())):
-            handle: TaskHandle[T] = yield Effect(self.next_ended, self._anext_finished)
-        step_log.append(
-            step_record.encode_tasks(
-                operation.key, operation.name, [to_bytes("id", handle.id)], None, self._deadline_ms
-            )
-        )
+        if not self._ready:
+            with step_log.waits.awaiting(ActiveWait(self._awaited, self._deadline_ms, has_scope_deadline())):
+                while not (yield from despite_outages(step_log, self._poll)):
+                    step_log.waits.suspend_if_idle()
+        handle = self._ready.popleft()
+        ids = [to_bytes("id", handle.id)]
+        operation.append(step_record.encode_tasks(operation.key, operation.name, ids, None, self._deadline_ms))
         return handle
+
+    def _poll(self) -> Effects[bool]:
+        """Wait for one poll interval at most, and return whether a finished task is available."""
+        try:
+            self._ready.appendleft((yield Effect(self.next_ended, self._anext_finished)))
+        except _PollOver:
+            return False
+        except BrokerUnavailable:
+            self._events = None
+            raise
+        return True
 
     def _pop_replayed(self, id: str) -> TaskHandle[T]:
         """Remove and return the handle that an earlier run yielded at this point."""
         handle = self._unfinished.pop(id, None)
+        self._awaited.pop(to_bytes("id", id), None)
         if handle is None:
             handle = next(ready_handle for ready_handle in self._ready if ready_handle.id == id)
             self._ready.remove(handle)
@@ -187,6 +212,7 @@ class Completed(Generic[T]):
 
     def _mark_finished(self, id: str) -> None:
         self._ready.append(self._unfinished.pop(id))
+        del self._awaited[to_bytes("id", id)]
 
     def _on_event(self, event: TaskEvent | None) -> None:
         """Process an event, or None after a poll interval without events. Raises ``WaitTimeout``.
@@ -197,15 +223,23 @@ class Completed(Generic[T]):
             self._mark_finished(event.id)
         elif self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
             raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
-        elif self._waits is not None:
-            self._waits.suspend_if_idle()
-        elif event is None and self._timeout is None:
+        elif event is None and self._timeout is None and not self._is_durable:
             raise WaitTimeout(
                 f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. Check that a "
                 "worker serves the task type and queue."
             )
         if not self._events.complete:
             self._events = None
+        if self._is_durable and not self._ready and self._is_poll_over():
+            raise _PollOver
+
+    def _is_poll_over(self) -> bool:
+        """Return True once per poll interval, however many events of other tasks arrive."""
+        assert self._now_ms is not None
+        is_over = self._now_ms() >= self._poll_ends_ms
+        if is_over:
+            self._poll_ends_ms = self._now_ms() + round(DURABLE_POLL_S * 1000)
+        return is_over
 
     def _describe_unfinished(self) -> str:
         return (

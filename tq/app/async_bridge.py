@@ -4,20 +4,26 @@ Inside ``async with app:``, requests use the ``AsyncClient`` of that event loop.
 submits more work, each request runs the blocking client in its own thread, which costs about 0.1 ms.
 
 These threads do not count against anyio's default limit of 40, which other code needs. If the caller is cancelled, its
-thread is abandoned and exits within a second.
+thread is abandoned and exits within a second. A task can start thousands of children concurrently, so its short
+requests share a limited number of threads.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
 
 from tq.client.blocking_warning import call_for_coroutine
+from tq.client.operations.outbox import SUBMIT_METHODS
+from tq.worker.context import CURRENT
 
 if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
+
+REQUEST_THREADS_MAX: Final = 32  # Per event loop of a worker.
+_SHORT_METHODS: Final = frozenset({*SUBMIT_METHODS, "get", "states", "group_members", "retry"})
 
 
 class AsyncClients:
@@ -71,7 +77,26 @@ async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) ->
 
     abandoned = threading.Event()
     call = partial(call_for_coroutine, abandoned, partial(getattr(client, method), *args, **kwargs))
+    is_limited = method in _SHORT_METHODS and CURRENT.get(None) is not None
+    limiter = _shared_limiter() if is_limited else anyio.CapacityLimiter(math.inf)
     try:
-        return await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(math.inf))
+        return await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
     finally:
         abandoned.set()
+
+
+def _shared_limiter() -> Any:
+    """Return the running event loop's limiter for short requests."""
+    import anyio
+
+    variable = _limiter_variable()
+    if variable.get(None) is None:
+        variable.set(anyio.CapacityLimiter(REQUEST_THREADS_MAX))
+    return variable.get()
+
+
+@cache
+def _limiter_variable() -> Any:
+    import anyio.lowlevel
+
+    return anyio.lowlevel.RunVar[Any]("tq_request_threads")

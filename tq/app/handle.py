@@ -342,6 +342,11 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)
         return self._extract_result(info)
 
+    def result_from(self, info: TaskInfo) -> Effects[T]:
+        """Return the result, or raise the error, of the finished task that ``info`` describes."""
+        yield from ()
+        return self._extract_result(info)
+
     @property
     def definition(self) -> Definition | None:
         """The definition of the task's function or promise, or None if the handle was created without one."""

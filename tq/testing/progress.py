@@ -24,6 +24,7 @@ class DrivingChannel:
 
     def __init__(self, channel: Channel, drive: Drive) -> None:
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
+        self.has_backlog = channel.has_backlog
         self._channel = channel
         self._drive = drive
 
@@ -63,6 +64,7 @@ class PostingChannel:
 
     def __init__(self, channel: Channel, post: Post) -> None:
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
+        self.has_backlog = channel.has_backlog
         self._channel = channel
         self._post = post
 

@@ -67,6 +67,7 @@ from tq.worker.attempts.prefetch import PrefetchQueue
 from tq.worker.attempts.side_channel import SideChannel
 from tq.worker.attempts.tracker import AttemptTracker, Statistics
 from tq.worker.handlers import Handlers
+from tq.worker.session.backlog import BacklogProbe
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
 from tq.worker.session.retransmit import RetransmitQueue
 from tq.worker.session.schedules import ScheduleDeclarer
@@ -173,6 +174,9 @@ class WorkerCore:
         self.attempts = AttemptTracker(
             handlers, clock, self._reports, self.statistics, self._log_event, settings.concurrency, self.prefetch, self.side_channel
         )  # fmt: skip
+        self._backlog = self.side_channel.backlog = BacklogProbe(
+            clock, settings.queues, lambda: len(self.attempts.running) >= settings.concurrency
+        )
         self.on_finished: Callable[[RunningAttempt, AttemptOutcome], None] = self.attempts.on_finished
         self._deregister_rid: int | None = None
         self._drain_until_ms = 0
@@ -244,6 +248,7 @@ class WorkerCore:
             if message.rid == self._deregister_rid:
                 self._set_stopped()
         elif isinstance(message, m.QueuesReply):
+            self._backlog.on_reply(message)
             for fields in self._queue_checker.on_reply(message):
                 self._log_event(UNKNOWN_QUEUE_EVENT, fields)
         elif isinstance(message, m.DeclareCronsReply):
@@ -285,6 +290,8 @@ class WorkerCore:
         claims: list[m.Message] = []
         if self.session is not None and self.state is WorkerState.RUNNING:
             self._add_claim(claims, now_ms)
+            if self._backlog.is_wanted:
+                messages.append(self._backlog.create_request(self._next_rid()))
             messages += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
         if self._reports.has_unsent:
             self._add_reports(messages, now_ms, REPORT_LINGER_MS if len(self.prefetch) and not claims else 0)

@@ -126,6 +126,7 @@ def test_promise_is_completed_by_id_or_key(proto: Any, stub: Stub, queue: str) -
     assert stub.GetTask(proto.GetTaskRequest(id=second)).error.message == "nobody is here"
     photo = {"result": b"\xff", "content_type": "image/png"}
     early = stub.CompletePromise(proto.CompletePromiseRequest(name="delivered", key="2026/17", queue=queue, **photo))
+    assert (early.HasField("was_awaited"), early.was_awaited) == (True, False)
     assert stub.GetResult(proto.GetResultRequest(id=early.id)).data == b"\xff"
     both = proto.CompletePromiseRequest(name="delivered", key="18", result=b"1", error="lost")
     assert_rejected(lambda: stub.CompletePromise(both), "INVALID_ARGUMENT", "INVALID", "both a result and an error")

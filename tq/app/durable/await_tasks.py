@@ -1,8 +1,8 @@
 """Durable waits for tasks, groups and promises.
 
-A wait first polls the broker while the task keeps its worker slot, so a short wait costs nothing extra. Once the task
-has done nothing but wait for a while, it is suspended: its waits raise ``Stopped``, and the worker reports what they
-were waiting for. As soon as one of those finishes, the task is replayed, reaches the wait again and resumes polling.
+A wait first keeps its worker slot, so a short wait costs nothing extra (``watcher.py``). When the task is suspended,
+its waits raise ``Stopped``, and the worker reports what they were waiting for. As soon as one of those finishes, the
+task is replayed and reaches the wait again.
 
 A wait that fails or times out is recorded like a step's error, once the task function continues past it. Replays need
 that record, because the awaited task may have been retried or may have finished in the meantime.
@@ -13,24 +13,24 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
 
-from tq.app.durable.context import (
-    SUSPEND_POLL_MS,
-    context_for_wait,
-    context_outside_step,
-    has_loop_timeout,
-    record_seen_errors,
-    replay_outcome,
-    to_timeout_ms,
-)
-from tq.app.durable.effects import flush_step_log, pause
+from tq.app.durable.context import context_for_wait, context_outside_step, to_timeout_ms
+from tq.app.durable.effects import flush_step_log
+from tq.app.durable.sources import TaskSource, despite_outages
 from tq.app.durable.step_call import DurableOperation, StepFailed
 from tq.app.durable.step_keys import digest
-from tq.app.durable.submits import owned_ids, record_undos, restore_handle, submit_and_record, task_keys
+from tq.app.durable.submits import (
+    begin_submission,
+    check_no_outbox,
+    owned_ids,
+    restore_handle,
+    submit_and_record,
+    task_keys,
+)
+from tq.app.durable.watcher import watch
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.app.serialization.list_types import GroupResults, distinct
 from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes
-from tq.client.operations.outbox import current_outbox
 from tq.errors import (
     InvalidState,
     NotFound,
@@ -47,14 +47,13 @@ from tq.model.step_record import Kind
 from tq.util.event_loop import current_loop_library
 from tq.worker.attempts.outcomes import is_futile
 from tq.worker.context import Context
-from tq.worker.durable.suspension import ActiveWait, WaitFailure
+from tq.worker.durable.suspension import WaitFailure
 
 if TYPE_CHECKING:
     from tq.app.handle import TaskHandle
     from tq.app.workflows.workflow import Workflow
 
 PARTS_HISTORY: Final = 4  # The bit in `parts=` that requests a task's attempt history.
-CONCURRENT_POLLS_MAX: Final = 10  # Limited because each poll may occupy a thread.
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
 
 
@@ -78,30 +77,33 @@ async def asubmit_and_wait(workflow: Workflow[Any], timeout: float | None) -> An
 
 def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[Any]:
     """Submit a workflow and return its result. Inside a task, a replay reuses the recorded submission or outcome."""
-    if current_outbox() is not None:
-        raise InvalidState(
-            f"cannot submit {workflow.name} and wait for it inside a transaction with an outbox, because it starts only "
-            "after the commit. Call submit() here, and wait for the handle after the relay has delivered the task."
-        )
+    check_no_outbox(workflow)
     context = context_for_wait("wait for a task")
     if context is None:
         handle = yield Effect(workflow.submit, workflow.asubmit)
         return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
     hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
     operation = DurableOperation(context, workflow.name, digest(b"result\0", *task_keys(workflow)), hint)
-    yield from record_seen_errors(operation)
-    is_recorded = operation.find_record()
-    record_undos(operation, workflow, is_recorded=is_recorded)
+    is_recorded = yield from begin_submission(operation, workflow, is_step=True)
     if operation.has_outcome:
-        return (yield from replay_outcome(operation))
-    child_ids = owned_ids(operation, workflow)
-    with operation, operation.step_log.waits.owning(*child_ids):
+        return operation.replay()
+    if operation.has_ended:
+        return (yield from _fetch_again(operation, restore_handle(operation, workflow)))
+    return (yield from operation.perform(_submit_child(operation, workflow, timeout, is_recorded=is_recorded)))
+
+
+def _submit_child(
+    operation: DurableOperation, workflow: Workflow[Any], timeout: float | None, *, is_recorded: bool
+) -> Effects[Any]:
+    """Submit a workflow unless an earlier run did, wait for its result and record it."""
+    waits, child_ids = operation.step_log.waits, owned_ids(operation, workflow)
+    with waits.owning(*child_ids):
         if is_recorded:
             handle = restore_handle(operation, workflow)
         else:
-            handle = yield from submit_and_record(
-                operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True
-            )
+            submit = partial(submit_and_record, operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True)
+            with waits.working():
+                handle = yield from despite_outages(operation.step_log, submit)
         value = yield from _wait_durably(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids)
         return _record_result(operation, handle, value)
 
@@ -120,30 +122,31 @@ def current_durable_context() -> Context | None:
 
 def wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
     """Block until an already submitted task or group finishes, allowing the calling task to be suspended."""
-    return run_effects(_wait_for_handle(context, handle, timeout))
+    return run_effects(await_result(context, handle, timeout))
 
 
 async def await_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
     """Await the result of an already submitted task or group, allowing the calling task to be suspended."""
-    return await arun_effects(_wait_for_handle(context, handle, timeout))
+    return await arun_effects(await_result(context, handle, timeout))
 
 
-def _wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
+def await_result(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
     """Return a handle's result, either by replaying the recorded outcome or by recording a wait and waiting."""
     name, *hint = _name_and_result_hint(handle)
     operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
-    yield from record_seen_errors(operation)
-    is_recorded = operation.find_record()
+    is_recorded = yield from operation.begin()
     if operation.has_outcome:
-        return (yield from replay_outcome(operation))
-    with operation:
+        return operation.replay()
+    if operation.has_ended:
+        return (yield from _fetch_again(operation, handle))
+
+    def wait() -> Effects[Any]:
         if not is_recorded:
-            ids = [to_bytes("id", handle.id)]
-            operation.step_log.append(
-                step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True)
-            )
+            _record_open_wait(operation, handle, timeout)
         value = yield from _wait_durably(operation, handle, timeout, is_own=False)
         return _record_result(operation, handle, value, is_typed=bool(hint))
+
+    return (yield from operation.perform(wait()))
 
 
 def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
@@ -159,53 +162,83 @@ def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
 def _wait_durably(
     operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool
 ) -> Effects[Any]:
-    """Poll for the handle's result until it arrives, the timeout elapses or the calling task is suspended.
+    """Wait for the handle's result until it arrives, the timeout elapses or the calling task is suspended.
 
     The timeout counts from when the wait was first recorded, so it survives replays. It restarts if the awaited task
     had failed and is now retried. ``is_own`` marks a task that the caller submitted, which is cancelled with the
     caller.
     """
     step_log, id, timeout_ms = operation.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
-    is_retried = operation.has_failed and (yield from _retry_awaited_task(operation, handle))
-    if is_retried:
-        step_log.append(step_record.encode_tasks(operation.key, operation.name, [id], timeout_ms, is_open=True))
-    if operation.kind is Kind.TASKS and not is_retried:
-        deadline_ms = operation.ends_ms
-    else:
-        yield flush_step_log(step_log)
-        deadline_ms = None if timeout_ms is None else step_log.stored_ms + timeout_ms
-    with step_log.waits.awaiting(ActiveWait({id: is_own}, deadline_ms, has_loop_timeout())):
-        while True:
-            left_ms = SUSPEND_POLL_MS if deadline_ms is None else max(0, deadline_ms - step_log.log_ms)
-            poll_ms = min(
-                SUSPEND_POLL_MS,
-                left_ms,
-                SUSPEND_POLL_MS if step_log.waits.suspend_in_ms is None else step_log.waits.suspend_in_ms,
+    with step_log.waits.working():
+        is_retried = operation.has_failed and (
+            yield from despite_outages(step_log, partial(_retry_awaited_task, operation, handle))
+        )
+        if is_retried:
+            _record_open_wait(operation, handle, timeout)
+        is_resumed = operation.kind is Kind.TASKS and not is_retried
+        deadline_ms = operation.ends_ms if is_resumed else None
+        if not is_resumed and timeout_ms is not None:
+            yield flush_step_log(step_log)
+            deadline_ms = step_log.stored_ms + timeout_ms
+    source = TaskSource(handle.app, id, is_own=is_own)
+
+    def failure_record() -> bytes:
+        return step_record.encode_tasks(
+            operation.key, operation.name, [id], None, deadline_ms, has_failed=True, is_open=True
+        )
+
+    def finish(winner: int | None) -> Effects[Any]:
+        step_log.waits.undelivered.pop(operation.key, None)
+        # A timeout that failed an earlier attempt does not apply to the retry, which can use a late result.
+        if winner is None and not (
+            is_resumed
+            and source.info is not None
+            and (yield from _has_failed_since(operation, handle, deadline_ms or 0))
+        ):
+            limit = "" if timeout is None else f" after {timeout:.10g} s"
+            raise WaitTimeout(
+                f"timed out{limit} waiting for {operation.name}, which was not cancelled. Run `tq explain {handle.id}` "
+                "to see why it has not finished.",
+                detail={"id": handle.id},
             )
-            if step_log.waits.active_polls >= CONCURRENT_POLLS_MAX and poll_ms:
-                yield pause(step_log, poll_ms / 1000)
-                step_log.waits.suspend_if_idle()
-                continue
-            step_log.waits.active_polls += 1
-            try:
-                seconds = poll_ms / 1000
-                return (yield Effect(partial(handle.result_here, seconds), partial(handle.aresult_here, seconds)))
-            except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
-                record = step_record.encode_tasks(
-                    operation.key, operation.name, [id], None, deadline_ms, has_failed=True, is_open=True
-                )
-                step_log.waits.failures.append(WaitFailure(error, record, _is_definitive(error)))
-                raise
-            except WaitTimeout:
-                if not left_ms:
-                    raise WaitTimeout(
-                        f"timed out after {timeout:.10g} s waiting for {operation.name}, which was not cancelled. Run `tq "
-                        f"explain {handle.id}` to see why it has not finished.",
-                        detail={"id": handle.id},
-                    ) from None
-            finally:
-                step_log.waits.active_polls -= 1
-            step_log.waits.suspend_if_idle()
+        try:
+            info = source.info or (yield client_call(handle.app, "wait", id))  # This raises NotFound.
+            return (yield from handle.result_from(info))
+        except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
+            step_log.waits.failures.append(WaitFailure(error, failure_record(), _is_definitive(error)))
+            raise
+
+    def has_failed() -> bool:
+        return source.info is not None and source.info.state != "completed"
+
+    waits = step_log.waits
+    failures_before = len(waits.failures)
+    waits.undelivered[operation.key] = lambda: failure_record() if has_failed() else None
+    try:
+        return (
+            yield from watch(
+                operation, [source], deadline_ms, lambda winner: despite_outages(step_log, partial(finish, winner))
+            )
+        )
+    finally:
+        # Another wait's failure may have cancelled this one. A retry must then restart both tasks.
+        if len(waits.failures) == failures_before or not has_failed():
+            waits.undelivered.pop(operation.key, None)
+
+
+def _fetch_again(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[Any]:
+    """Fetch the result of a wait that ended in an earlier run, but whose result could not be recorded."""
+
+    def fetch() -> Effects[Any]:
+        return (yield from handle.result_from((yield client_call(handle.app, "wait", handle.id))))
+
+    with operation.step_log.waits.working():
+        return (yield from despite_outages(operation.step_log, fetch))
+
+
+def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None) -> None:
+    ids = [to_bytes("id", handle.id)]
+    operation.append(step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True))
 
 
 def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
@@ -220,7 +253,7 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
         except StepFailed:
             pass
     if operation.is_open:
-        operation.step_log.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
+        operation.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
     return value
 
 
@@ -241,15 +274,21 @@ def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) ->
     This applies only if the calling task was itself retried after that failure. If its worker died before reporting the
     failure, the history has no later failed attempt, and the awaited task is left alone.
     """
-    task = yield client_call(handle.app, "get", operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
-    failure_times = [attempt.ended_at or 0 for attempt in task.history if attempt.outcome == "failed"]
-    if all(round(failed_at * 1000) < operation.recorded_ms for failed_at in failure_times):
+    if not (yield from _has_failed_since(operation, handle, operation.recorded_ms)):
         return False
     try:
         yield Effect(handle.retry, handle.aretry)
     except (InvalidState, NotFound):  # It was already retried, or it was purged.
         pass
     return True
+
+
+def _has_failed_since(operation: DurableOperation, handle: TaskHandle[Any], since_ms: int) -> Effects[bool]:
+    """Return whether an attempt of the calling task has failed at or after this log time."""
+    task = yield client_call(handle.app, "get", operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
+    return any(
+        round((attempt.ended_at or 0) * 1000) >= since_ms for attempt in task.history if attempt.outcome == "failed"
+    )
 
 
 def _runtime_result_hint(hint: Any) -> Any:

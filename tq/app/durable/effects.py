@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from tq.app.effects import Effect
 from tq.util.event_loop import current_loop_library
-from tq.worker.attempts.checkpoints import create_loop_event
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.step_log import StepLog
 
@@ -21,6 +20,37 @@ def flush_step_log(step_log: StepLog) -> Effect:
 def pause(step_log: StepLog, seconds: float) -> Effect:
     """Return an effect that sleeps for ``seconds``, or until the task is cancelled."""
     return Effect(partial(step_log.context.wait_cancelled, seconds), partial(async_sleep, seconds))
+
+
+class Alarm:
+    """An interruptible sleep for one branch. Other branches on the same event loop can end it early."""
+
+    def __init__(self) -> None:
+        self._event: Any = None
+
+    def ring(self) -> None:
+        """End the current sleep. Without one, this does nothing."""
+        if self._event is not None:
+            self._event.set()
+
+    def sleep(self, step_log: StepLog, seconds: float | None) -> Effect:
+        """Return an effect that sleeps for ``seconds``. Only a coroutine can sleep without a limit."""
+        return Effect(partial(step_log.context.wait_cancelled, seconds or 0), partial(self._asleep, seconds))
+
+    async def _asleep(self, seconds: float | None) -> None:
+        library: Any = sys.modules[current_loop_library() or "asyncio"]
+        event = self._event = library.Event()
+        if seconds is None:
+            await event.wait()
+        elif current_loop_library() == "trio":
+            with library.move_on_after(seconds):
+                await event.wait()
+        else:
+            timer = library.get_running_loop().call_later(seconds, event.set)
+            try:
+                await event.wait()
+            finally:
+                timer.cancel()
 
 
 # ---- Primitives for trio and asyncio -----------------------------------------------------------------
@@ -40,11 +70,4 @@ async def yield_to_loop() -> None:
         await sys.modules["asyncio"].sleep(0)
 
 
-async def wait_forever() -> None:
-    """Wait until cancelled. A replay uses this for an operation that was cancelled in an earlier run."""
-    event, _post = create_loop_event()
-    await event.wait()
-
-
 YIELD_TO_LOOP: Final = Effect(lambda: None, yield_to_loop)
-WAIT_FOREVER: Final = Effect(lambda: None, wait_forever)

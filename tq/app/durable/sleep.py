@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Generator
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any
 
-from tq.app.durable.context import (
-    SUSPEND_POLL_MS,
-    context_for_wait,
-    has_loop_timeout,
-    record_seen_errors,
-    replay_outcome,
-)
-from tq.app.durable.effects import async_sleep, flush_step_log, pause
+from tq.app.durable.context import context_for_wait, reject_forgotten_await
+from tq.app.durable.effects import async_sleep, flush_step_log
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
+from tq.app.durable.watcher import watch
 from tq.app.effects import Effects, arun_effects, run_effects
 from tq.errors import InvalidRequest
 from tq.model import step_record
+from tq.model.step_record import Kind, StepRecord
 from tq.system import RealClock
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
-from tq.worker.durable.suspension import ActiveWait
 
 
 def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
@@ -30,16 +27,19 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 
     Await the call in an ``async def`` function. In a ``def`` function, call it without ``await``.
 
-    A sleep of more than a few seconds suspends the task and frees its worker slot. When the timer fires, a worker
+    A sleep of more than five seconds suspends the task and frees its worker slot. When the timer fires, a worker
     replays the task function from the beginning, so put earlier side effects into steps. Outside a worker, this is an
     ordinary sleep.
+
+    If you change the duration, a sleep that is in progress does not restart. It ends at its recorded time, or at its
+    recorded start plus the new duration if that is later.
 
     Args:
         until: A number of seconds, a ``timedelta``, or a timezone-aware ``datetime`` at which to resume.
 
     Raises:
         InvalidRequest: ``until`` is not a valid duration, or is a ``datetime`` without a time zone.
-        InvalidState: The function was called inside a step.
+        InvalidState: The function was called inside a step, or on an event loop without ``await``.
 
     Example:
         ```python
@@ -49,7 +49,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
             await send_mail.task(to, "How is it going?")
         ```
     """
-    for_ms, until_ms = _parse_until(until)
+    for_ms, until_ms = parse_until(until)
     context = context_for_wait("call `sleep()`")
     if context is None:
         seconds = ((for_ms or 0) if until_ms is None else max(0, until_ms - RealClock().wall_ms())) / 1000
@@ -58,38 +58,61 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         Context(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
         return _CompletedAwaitable()
     if current_loop_library():
-        return _asleep_durably(context, for_ms, until_ms)
-    operation = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
-    run_effects(_sleep_durably(operation, for_ms, until_ms))
+        reject_forgotten_await("sleep", sys._getframe(1))
+        return arun_effects(_sleep_durably(context, for_ms, until_ms))
+    run_effects(_sleep_durably(context, for_ms, until_ms))
     return _CompletedAwaitable()
 
 
-async def _asleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> None:
-    """Run a durable sleep in a coroutine. The step key is computed only when the sleep is awaited."""
-    operation = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
-    await arun_effects(_sleep_durably(operation, for_ms, until_ms))
+def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> Effects[None]:
+    """Match the sleep to its record, which may have another duration or predecessor, and wait unless it has ended."""
+    previous_key = DurableOperation.previous_key()
+    operation = DurableOperation(
+        context,
+        "sleep",
+        _sleep_key(for_ms, previous_key),
+        same_place=partial(_follows, previous_key),
+        same_call=lambda record: record.kind is Kind.SLEEP and record.for_ms == for_ms,
+    )
+    is_recorded = yield from operation.begin()
+    if operation.has_outcome:
+        operation.replay()
+    elif not operation.has_ended:
+        yield from operation.perform(_wait_for_timer(operation, for_ms, until_ms, is_recorded=is_recorded))
 
 
-def _sleep_durably(operation: DurableOperation, for_ms: int | None, until_ms: int | None) -> Effects[None]:
+def _follows(previous_key: bytes, record: StepRecord) -> bool:
+    """Return whether the record is a sleep, of any duration, that directly followed the step with this key."""
+    if record.kind is not Kind.SLEEP:
+        return False
+    return record.key == _sleep_key(record.for_ms, previous_key) or (
+        bool(record.after) and record.after == previous_key
+    )
+
+
+def _wait_for_timer(
+    operation: DurableOperation, for_ms: int | None, until_ms: int | None, *, is_recorded: bool
+) -> Effects[None]:
     """Record the sleep on the first run, then wait for its wake-up time. The task may be suspended meanwhile."""
     step_log = operation.step_log
-    yield from record_seen_errors(operation)
-    is_recorded = operation.find_record()
-    if operation.has_outcome:  # A sleep has an outcome only if a timeout interrupted it.
-        yield from replay_outcome(operation)
     if is_recorded:
         wake_ms = operation.ends_ms or 0
+        # Release 0.3.0 did not record the end of a sleep. If later records exist, the sleep must not be extended.
+        if for_ms is not None and not step_log.is_rerun:
+            wake_ms = max(wake_ms, operation.recorded_ms + for_ms)
     else:
-        step_log.append(step_record.encode_sleep(operation.key, for_ms, until_ms))
-        yield flush_step_log(step_log)
+        with step_log.waits.working():
+            operation.append(step_record.encode_sleep(operation.key, for_ms, until_ms))
+            yield flush_step_log(step_log)
         wake_ms = step_log.stored_ms + (for_ms or 0) if until_ms is None else until_ms
-    with operation, step_log.waits.awaiting(ActiveWait({}, wake_ms, has_loop_timeout())):
-        while (left_ms := wake_ms - step_log.log_ms) > 0:
-            step_log.waits.suspend_if_idle()
-            yield pause(step_log, min(left_ms, SUSPEND_POLL_MS) / 1000)
+    yield from watch(operation, (), wake_ms, _do_nothing)
 
 
-def _parse_until(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
+def _do_nothing(_winner: int | None) -> Effects[None]:
+    yield from ()
+
+
+def parse_until(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
     """Convert the argument of ``sleep`` to ``(duration_ms, None)`` or ``(None, wake_up_time_ms)``."""
     if isinstance(until, datetime):
         if until.tzinfo is None:
@@ -103,12 +126,12 @@ def _parse_until(until: float | timedelta | datetime) -> tuple[int | None, int |
     return max(0, round(until * 1000)), None
 
 
-def _sleep_key(for_ms: int | None, until_ms: int | None) -> bytes:
+def _sleep_key(for_ms: int | None, previous_key: bytes) -> bytes:
     """Return the step key of a sleep, which consists of its duration and the previous step's key.
 
     A wake-up time is left out, because the task may compute it from the current time, which differs in each replay.
     """
-    return digest(b"sleep\0", str(for_ms).encode(), b"\0", DurableOperation.previous_key())
+    return digest(b"sleep\0", str(for_ms).encode(), b"\0", previous_key)
 
 
 class _CompletedAwaitable:

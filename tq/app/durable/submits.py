@@ -12,14 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
 
 from tq import limits
-from tq.app.durable.context import context_outside_step, record_seen_errors
+from tq.app.durable.context import context_outside_step
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.effects import flush_step_log
+from tq.app.durable.sources import despite_outages
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
 from tq.app.durable.step_keys import batch_key, digest, group_key, submit_key, task_key
 from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
@@ -32,12 +33,13 @@ from tq.client.specs import After, TaskSpec
 from tq.errors import BatchRefused, Conflict, InvalidRequest, InvalidState, NotFound
 from tq.model import step_record
 from tq.worker.attempts.own_group import AttemptRef
-from tq.worker.context import CURRENT
+from tq.worker.context import CURRENT, Context
 
 if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.workflows.workflow import Workflow
 
+T = TypeVar("T")
 PARTS_PAYLOAD: Final = 1  # The bit in `parts=` that requests a task's payload.
 
 
@@ -72,21 +74,76 @@ def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[
             (workflow.name, submit_key(keys), _handle_ids(workflow, handle, ids) + _random_member_ids(workflow, ids)),
         )
         return handle
+    return (yield from _submit_durably(context, workflow, by))
+
+
+def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
+    """Submit a workflow that the durable task is about to wait for, and return its handle. This outlasts outages."""
+    check_no_outbox(workflow)
+    return (yield from _submit_durably(context, workflow, None, outlasts_outages=True))
+
+
+def _submit_durably(
+    context: Context, workflow: Workflow[Any], by: AttemptRef | None, *, outlasts_outages: bool = False
+) -> Effects[Any]:
+    """Submit a workflow unless an earlier run did, and return its handle."""
     operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
-    yield from record_seen_errors(operation)
-    is_recorded = operation.find_record(is_step=False)
-    record_undos(operation, workflow, is_recorded=is_recorded)
+    step_log = operation.step_log
+    is_recorded = yield from begin_submission(operation, workflow, is_step=False)
+    if operation.has_outcome:
+        return operation.replay()
+    if is_recorded and (current_outbox() is None or step_log.is_dry_run):
+        return restore_handle(operation, workflow)
     if current_outbox() is not None:
-        yield flush_step_log(operation.step_log)
-        operation.step_log.check_open()
-        return (
-            yield _send_workflow(
-                workflow, _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow), by
-            )
+        write = _write_to_outbox(operation, workflow, by, is_recorded=is_recorded)
+        return (yield from write if is_recorded else _perform_submission(operation, write))
+    send = partial(submit_and_record, operation, workflow, by)
+    return (yield from _perform_submission(operation, despite_outages(step_log, send) if outlasts_outages else send()))
+
+
+def _write_to_outbox(
+    operation: DurableOperation, workflow: Workflow[Any], by: AttemptRef | None, *, is_recorded: bool
+) -> Effects[Any]:
+    ids = _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow)
+    yield flush_step_log(operation.step_log)
+    operation.step_log.check_open()
+    handle = yield _send_workflow(workflow, ids, by)
+    if operation.step_log.is_durable and not is_recorded:  # Otherwise a replay would hold this call as a new one.
+        operation.append(step_record.encode_tasks(operation.key, workflow.name, _handle_ids(workflow, handle, ids)))
+    return handle
+
+
+def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is_step: bool) -> Effects[bool]:
+    """Begin the operation, record the workflow's compensations, and return whether an earlier run submitted it."""
+    for index, node in enumerate(workflow.nodes):
+        if _get_undo(node) is not None:  # The operation may be held until these records are matched.
+            operation.step_log.look_up(_undo_key(operation, index))
+    is_recorded = yield from operation.begin(is_step=is_step)
+    _record_undos(operation, workflow, is_recorded=is_recorded)
+    return is_recorded
+
+
+def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Effects[T]:
+    """Perform a new submission and deliver its outcome in order. Only the durable rules record its errors."""
+
+    def work() -> Effects[T]:
+        with operation.step_log.waits.working():
+            return (yield from effects)
+
+    if operation.step_log.is_durable:
+        return (yield from operation.perform(work()))
+    value = yield from work()
+    yield from operation.deliver()
+    return value
+
+
+def check_no_outbox(workflow: Workflow[Any]) -> None:
+    """Raise ``InvalidState`` if a workflow that the caller wants to wait for would go to an outbox."""
+    if current_outbox() is not None:
+        raise InvalidState(
+            f"cannot submit {workflow.name} and wait for it inside a transaction with an outbox, because it starts only "
+            "after the commit. Call submit() here, and wait for the handle after the relay has delivered the task."
         )
-    return (
-        restore_handle(operation, workflow) if is_recorded else (yield from submit_and_record(operation, workflow, by))
-    )
 
 
 def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
@@ -120,7 +177,7 @@ def submit_and_record(
     operation.step_log.check_open()
     handle = yield _send_workflow(workflow, ids, by, None, partial(_was_submitted_before, workflow, ids))
     recorded_ids = [to_bytes("id", handle.id)] if is_awaited else _handle_ids(workflow, handle, ids)
-    operation.step_log.append(
+    operation.append(
         step_record.encode_tasks(operation.key, workflow.name, recorded_ids, timeout_ms, is_open=is_awaited)
     )
     return handle
@@ -155,7 +212,7 @@ def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
     return True
 
 
-def record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_recorded: bool) -> None:
+def _record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_recorded: bool) -> None:
     """Record the compensations of a workflow's tasks before the tasks are submitted. Raises ``InvalidRequest``."""
     for index, node in enumerate(workflow.nodes):
         undo = _get_undo(node)
@@ -166,13 +223,17 @@ def record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_rec
                 f"{node.name} cannot both have an `undo` and take another task's result, because the compensation's "
                 "arguments must be known at submission. Await the earlier task, and pass its result as an argument."
             )
-        key = digest(operation.key, index.to_bytes(4), b"undo")
+        key = _undo_key(operation, index)
         if operation.step_log.look_up(key) is None and not is_recorded:
             task_id = _derive_ids(operation, workflow)[index]
             spec = undo.spec(*node.args, **node.kwargs)
             operation.record_start(
                 key, node.name, task_id, attrs.evolve(spec, depends_on=[After(task_id, "done")])
             )  # The task may outlive its parent, so the compensation waits for it.
+
+
+def _undo_key(operation: DurableOperation, index: int) -> bytes:
+    return digest(operation.key, index.to_bytes(4), b"undo")
 
 
 def _check_no_undo_in_step(workflow: Workflow[Any]) -> None:
@@ -297,16 +358,39 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
             note_submission(context, (specs[0].type, _key_for_batch(specs), [item.raw_id for item in outcomes]))
         return outcomes
     operation = DurableOperation(context, specs[0].type, _key_for_batch(specs))
-    yield from record_seen_errors(operation)
-    is_recorded, has_outbox = operation.find_record(is_step=False), current_outbox() is not None
-    if is_recorded and not has_outbox:
-        return [Submitted(id, "", None) for id in operation.ids]
+    is_recorded = yield from operation.begin(is_step=False)
+    if operation.has_outcome:
+        return operation.replay()  # type: ignore[no-any-return]
+    if not is_recorded:
+        return (yield from _perform_submission(operation, _send_and_record_batch(app, operation, specs, atomic)))
+    if operation.step_log.is_dry_run or (operation.ids and current_outbox() is None):
+        ids = operation.ids or [to_bytes("id", _derive_id(operation, index)) for index in range(len(specs))]
+        return [Submitted(id, "", None) for id in ids]
+    return (yield from _send_batch(app, operation, specs, atomic, operation.ids))
+
+
+def _send_and_record_batch(
+    app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool
+) -> Effects[list[Submitted]]:
+    """Submit a new batch. A record without IDs only marks its place in a durable history, and a replay resubmits it."""
+    outcomes = yield from _send_batch(app, operation, specs, atomic, ())
+    is_complete = current_outbox() is None and _are_all_accepted(outcomes)
+    if is_complete or operation.step_log.is_durable:
+        ids = [item.raw_id for item in outcomes] if is_complete else []
+        operation.append(step_record.encode_tasks(operation.key, operation.name, ids))
+    return outcomes
+
+
+def _send_batch(
+    app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool, stored_ids: Sequence[bytes]
+) -> Effects[list[Submitted]]:
+    """Submit a batch under the stored or derived IDs, and report the tasks of earlier runs as duplicates."""
     explicit_ids = {spec.id for spec in specs}
-    ids = map(to_text, operation.ids) if is_recorded else (_derive_id(operation, index) for index in range(len(specs)))
-    specs = [_as_child(spec, id, context.id) for spec, id in zip(specs, ids, strict=True)]
+    ids = map(to_text, stored_ids) if stored_ids else (_derive_id(operation, index) for index in range(len(specs)))
+    specs = [_as_child(spec, id, operation.step_log.context.id) for spec, id in zip(specs, ids, strict=True)]
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
-    if has_outbox:
+    if current_outbox() is not None:
         written: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
         return written
     try:
@@ -318,12 +402,7 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
         remaining_specs = [spec for spec, item in zip(specs, outcomes, strict=True) if item.outcome == "not_done"]
         remaining_outcomes = iter((yield client_call(app, "submit_many", remaining_specs, atomic=True)))
         outcomes = [next(remaining_outcomes) if item.outcome == "not_done" else item for item in outcomes]
-    outcomes = yield from _resolve_own_conflicts(app, specs, outcomes, explicit_ids)
-    if _are_all_accepted(outcomes):
-        operation.step_log.append(
-            step_record.encode_tasks(operation.key, operation.name, [item.raw_id for item in outcomes])
-        )
-    return outcomes
+    return (yield from _resolve_own_conflicts(app, specs, outcomes, explicit_ids))
 
 
 def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
@@ -333,7 +412,9 @@ def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
     """
     if spec.id:
         return spec
-    return attrs.evolve(spec, id=id, kept_for=parent_id if spec.idempotency_key is None else None)
+    # An outbox may have the row already, written by an earlier release or before the task's first step.
+    may_change = spec.idempotency_key is None and current_outbox() is None
+    return attrs.evolve(spec, id=id, kept_for=parent_id if may_change else None)
 
 
 def _key_for_batch(specs: list[TaskSpec]) -> bytes:

@@ -150,9 +150,13 @@ class WorkflowHandle(TaskHandle[R]):
             return await arun_effects(self._fetch_result(timeout))
 
     def _fetch_result(self, timeout: float | None) -> Effects[R]:
-        """Wait for the last task and return its result. If it was skipped, raise the error that caused that."""
+        """Wait for the last task or group, and return its result."""
         self._raise_if_rejected()
         info = yield client_call(self.app, "wait", self.id, timeout)
+        return (yield from self.result_from(info, timeout))
+
+    def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[R]:
+        """Return the result of the finished workflow. ``timeout`` applies to tasks that replaced group members."""
         if info.state == "skipped":
             yield from self._raise_first_failure()
         return self._extract_result(info)
@@ -278,10 +282,8 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """Retry the members that did not complete, from a coroutine. See ``retry_failed``."""
         return await self.aretry(delay=delay)
 
-    def _fetch_result(self, timeout: float | None) -> Effects[list[T]]:
-        """Wait for the group and return its members' results. With ``failed="stop"``, raise the first failure."""
-        self._raise_if_rejected()
-        info = yield client_call(self.app, "wait", self.id, timeout)
+    def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[list[T]]:
+        """Return the results of the finished group's members. With ``failed="stop"``, raise the first failure."""
         if not info.ended:
             raise WaitTimeout(f"group {self.id} has not finished yet")
         if info.state != "completed" and self._failed == "stop":

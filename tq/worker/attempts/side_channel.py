@@ -28,6 +28,7 @@ from tq.worker.attempts.inputs import PageCallback
 from tq.worker.attempts.state import CheckpointCallback
 from tq.worker.context import Context
 from tq.worker.durable.writer import Row, WriteCallback
+from tq.worker.session.backlog import BacklogProbe
 from tq.worker.session.retransmit import RetransmitQueue
 
 SUSPEND_AFTER_MS: Final = 5_000
@@ -76,6 +77,7 @@ class SideChannel:
         self.now_ms = clock.monotonic_ms
         self.supports_steps = False
         self.suspend_after_ms = SUSPEND_AFTER_MS
+        self.backlog: BacklogProbe | None = None
         self.grant_index = 0  # The log index of the latest grants. Reads at this index see their step history.
         self.wake: Callable[[], object] = lambda: None
         self._is_woken = False
@@ -124,6 +126,14 @@ class SideChannel:
     def suspend(self, context: Context) -> None:
         self.suspended.append(context)
         self._wake()
+
+    def has_backlog(self) -> bool:
+        if self.backlog is None:
+            return False
+        has_backlog = self.backlog.has_backlog()
+        if self.backlog.is_wanted:
+            self._wake()
+        return has_backlog
 
     def _wake(self) -> None:
         if not self._is_woken:

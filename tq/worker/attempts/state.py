@@ -91,6 +91,10 @@ class Channel(Protocol):
         """How long a durable task may do nothing but wait before it is suspended."""
         ...
 
+    def has_backlog(self) -> bool:
+        """Return whether tasks are known to be queued for this worker. Not called if ``suspend_after_ms`` is 0."""
+        ...
+
     @property
     def supports_steps(self) -> bool:
         """Whether all brokers can store step histories."""
@@ -117,11 +121,12 @@ class AttemptState(OldContextNames):
         compensated_steps: In a compensation, a list with the step being compensated if that step returned. None until
             it has been looked up.
         task_waits: The number of calls that are currently waiting for other tasks.
+        timeout_ms: The attempt's timeout, or None. Not set in a child process, where waits suspend immediately.
     """
 
     __slots__ = (
         "_cancel_event", "_side_state", "cancelled", "channel", "codec", "compensated_steps", "early_submissions",
-        "gives_up", "inputs", "lost", "step_log", "stream_publisher", "task_waits",
+        "gives_up", "inputs", "lost", "step_log", "stream_publisher", "task_waits", "timeout_ms",
     )  # fmt: skip
 
     def __init__(self, channel: Channel | None, inputs: Inputs | None, gives_up: GivesUp | None) -> None:
@@ -136,6 +141,7 @@ class AttemptState(OldContextNames):
         self.stream_publisher: StreamPublisher | None = None
         self.compensated_steps: list[Any] | None = None
         self.task_waits = 0
+        self.timeout_ms: int | None = None
         self._cancel_event: threading.Event | None = None
         self._side_state: SideState | None = None
 

@@ -189,6 +189,7 @@ class AttemptTracker:
     def _schedule_time_limit(self, attempt: RunningAttempt, timeout_ms: int | None, deadline_ms: int | None) -> None:
         """Set a timer for the attempt's timeout or deadline, whichever is earlier. Also prunes obsolete timers."""
         now_ms = self._clock.monotonic_ms()
+        attempt.context.timeout_ms = timeout_ms
         limits = []
         if timeout_ms is not None:
             limits.append((now_ms + timeout_ms, attempt.fence, TIMEOUT_TIMER))

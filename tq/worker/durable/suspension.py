@@ -1,26 +1,39 @@
 """Tracks what a durable task is waiting for, and decides when to suspend it.
 
 To suspend a task, its waits raise ``Stopped``. The worker then reports a WAIT outcome that lists what they were waiting
-for.
+for. A task that has only been waiting for ``Channel.suspend_after_ms`` is always suspended. If all of its branches
+are in durable waits, it is suspended earlier when:
+
+- it is only sleeping, and will be for longer than that;
+- waiting would use a noticeable part of the attempt's timeout, which restarts when the task resumes; or
+- other tasks are queued for its slot, and it has waited for longer than a replay would take.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import attrs
 
 from tq import limits
+from tq.util.event_loop import current_loop_task
 from tq.verdicts import parts_of
+from tq.worker.durable.busy_branches import find_busy_branch
+from tq.worker.durable.loop_timers import has_asyncio_timeout
 
 if TYPE_CHECKING:
+    from tq.worker.attempts.state import Channel
     from tq.worker.durable.step_log import StepLog
 
 OVERFLOW_RECHECK_MS: Final = 60_000  # How soon to resume a task that waits for more IDs than a WAIT outcome can list.
 CANNOT_SUSPEND_WARNING_MS: Final = 60_000  # A wait that cannot be suspended is logged after this long.
+TIMEOUT_SHARE_MAX: Final = 0.02  # The part of an attempt's timeout that waits may use.
+REPLAY_MS_MIN: Final = 2  # With REPLAY_MS_PER_RECORD, a generous estimate of what a suspension costs.
+REPLAY_MS_PER_RECORD: Final = 1
+IMMINENT_MS: Final = 200  # A wait that ends this soon keeps its slot, even if tasks are queued.
 
 
 @attrs.frozen(eq=False)
@@ -30,12 +43,15 @@ class ActiveWait:
     Attributes:
         ids: Maps each awaited task or group to whether the function submitted it itself.
         until_ms: The log time at which the wait ends, or None.
-        has_loop_timeout: Whether the wait is inside an event loop timeout, such as ``trio.move_on_after``.
+        has_loop_timeout: Whether the wait is inside an event loop timeout, such as ``trio.move_on_after``. The
+            tracker finds asyncio's own timeouts by itself.
+        signals: The names of the awaited signals.
     """
 
     ids: dict[bytes, bool]
     until_ms: int | None
     has_loop_timeout: bool
+    signals: frozenset[str] = frozenset()
 
 
 class WaitFailure(NamedTuple):
@@ -58,20 +74,27 @@ class WaitTracker:
     Attributes:
         suspension: The body of the WAIT outcome once the task is suspended, otherwise None.
         children: The tasks that the function submitted and is waiting for, or is about to wait for.
-        active_polls: The number of waits that have a request to a broker in flight.
+        watchers: The objects that order the waits of each event loop, by the ID of the loop's thread.
         failures: The errors that waits have raised.
+        undelivered: For each wait that is active or was interrupted, a function that returns its failure record if the
+            awaited task is known to have failed.
         last_active_ms: The monotonic time at which the function last did anything other than wait.
     """
 
     def __init__(self, step_log: StepLog, lock: threading.RLock) -> None:
         self.suspension: list[Any] | None = None
         self.children: set[bytes] = set()
-        self.active_polls = 0
+        self.watchers: dict[int, object] = {}
         self.failures: list[WaitFailure] = []
+        self.undelivered: dict[bytes, Callable[[], bytes | None]] = {}
         self.last_active_ms = 0
         self._step_log = step_log
         self._lock = lock
-        self._active: list[ActiveWait] = []
+        self._active: dict[ActiveWait, object] = {}  # With the loop task or thread that is in each wait.
+        self._threads: set[threading.Thread] = set()  # The threads that have run a step or recorded something.
+        self._working = 0
+        self._waited_ms = 0  # The time during which a wait was active, up to `_waiting_since_ms`.
+        self._waiting_since_ms = 0
         self._is_warned = False
 
     @contextmanager
@@ -93,64 +116,135 @@ class WaitTracker:
     def awaiting(self, wait: ActiveWait) -> Iterator[None]:
         """Register a wait for the duration of the block."""
         with self._lock:
-            self._active.append(wait)
             self.last_active_ms = self._step_log.now_ms
+            if not self._active:
+                self._waiting_since_ms = self.last_active_ms
+            self._active[wait] = current_loop_task() or threading.current_thread()
         try:
             yield
         finally:
             with self._lock:
-                self._active.remove(wait)
+                del self._active[wait]
+                if not self._active:
+                    self._waited_ms += self._step_log.now_ms - self._waiting_since_ms
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """Prevent suspension while a wait is being started or finished, because nothing would wake the task for it."""
+        with self._lock:
+            self._working += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._working -= 1
+                self.note_activity()
+
+    def note_activity(self) -> None:
+        """Note that the calling thread did something other than wait. The caller must hold the lock."""
+        self.last_active_ms = self._step_log.now_ms
+        self._threads.add(threading.current_thread())
 
     @property
-    def suspend_in_ms(self) -> int | None:
-        """The time left until the task is suspended, or None if it cannot be suspended now.
+    def idle_ms(self) -> int:
+        """How long the function has done nothing but wait."""
+        return self._step_log.now_ms - self.last_active_ms
 
-        It cannot be suspended while a step is running, or inside an event loop timeout, which would restart on every
-        replay.
-        """
-        channel = self._step_log.context.channel
-        if channel is None or self._step_log.running_steps or self._has_loop_timeout:
-            return None
-        return max(0, self.last_active_ms + channel.suspend_after_ms - self._step_log.now_ms)
-
-    @property
-    def _has_loop_timeout(self) -> bool:
-        return any(wait.has_loop_timeout for wait in self._active)
+    def next_check_ms(self, interval_ms: int) -> int:
+        """Return how soon to call ``suspend_if_idle``: after ``interval_ms``, or when a suspension becomes due."""
+        channel, idle_ms = self._step_log.context.channel, self.idle_ms
+        if channel is None:
+            return interval_ms
+        due_in_ms = [channel.suspend_after_ms - idle_ms, self._timeout_left_ms()]
+        if channel.suspend_after_ms and channel.has_backlog():
+            due_in_ms.append(self._replay_ms() - idle_ms)
+        return min([interval_ms, *[ms for ms in due_in_ms if ms > 0]])  # An overdue suspension was not possible.
 
     def suspend_if_idle(self) -> None:
-        """Suspend the task if it has only been waiting for long enough. Raises like ``StepLog.check_open``."""
+        """Suspend the task if the rules in the module docstring allow it. Raises like ``StepLog.check_open``."""
+        step_log, channel = self._step_log, self._step_log.context.channel
         with self._lock:
-            if (
-                not self._is_warned
-                and self._step_log.now_ms - self.last_active_ms >= CANNOT_SUSPEND_WARNING_MS
-                and self._has_loop_timeout
-            ):
-                from tq.worker.log import warn_cannot_suspend
-
-                self._is_warned = True
-                warn_cannot_suspend(self._step_log.context)
-            if not self._step_log.is_closed and self.suspension is None and self.suspend_in_ms == 0:
+            if channel is not None and self._is_only_waiting() and self._should_suspend(channel):
                 self.suspension = self._build_suspension()
-                if self._step_log.context.channel is not None:
-                    self._step_log.context.channel.suspend(self._step_log.context)
-        self._step_log.check_open()
+                channel.suspend(step_log.context)
+        step_log.check_open()
+
+    def _is_only_waiting(self) -> bool:
+        step_log = self._step_log
+        is_open = not step_log.is_closed and not step_log.is_stopping
+        return is_open and not self._working and step_log.can_suspend and step_log.writer.is_flushed()
+
+    def _should_suspend(self, channel: Channel) -> bool:
+        """Decide whether to suspend a task that is only waiting, and log what makes that harmful or impossible."""
+        from tq.worker import log  # Submit-only installations lack structlog.
+
+        context, is_overdue = self._step_log.context, self.idle_ms >= channel.suspend_after_ms
+        if not is_overdue and not self._gains_from_early_suspension(channel):
+            return False
+        # An event loop timeout would restart on every replay.
+        if any(wait.has_loop_timeout for wait in self._active) or has_asyncio_timeout(context):
+            if not self._is_warned and self.idle_ms >= CANNOT_SUSPEND_WARNING_MS:
+                self._is_warned = True
+                log.warn_cannot_suspend(context)
+            return False
+        waiting = set(self._active.values())
+        busy_branch = find_busy_branch(context, waiting)
+        if is_overdue:
+            if busy_branch is not None:
+                log.warn_interrupted_branch(context, busy_branch)
+            return True
+        if current_loop_task() is not None:
+            return busy_branch is None
+        return self._step_log.is_main_branch() and not any(thread.is_alive() for thread in self._threads - waiting)
+
+    def _gains_from_early_suspension(self, channel: Channel) -> bool:
+        now_ms = self._step_log.log_ms
+        left_ms = min(
+            (wait.until_ms - now_ms for wait in self._active if wait.until_ms is not None),
+            default=limits.DURATION_MS_MAX,
+        )
+        is_sleeping = not any(wait.ids or wait.signals for wait in self._active)
+        timeout_left_ms = self._timeout_left_ms()
+        if timeout_left_ms <= 0 or (is_sleeping and left_ms > min(channel.suspend_after_ms, timeout_left_ms)):
+            return True
+        has_outwaited_replay = (left_ms if is_sleeping else self.idle_ms) >= self._replay_ms()
+        return left_ms > IMMINENT_MS and has_outwaited_replay and channel.has_backlog()
+
+    def _replay_ms(self) -> int:
+        return REPLAY_MS_MIN + REPLAY_MS_PER_RECORD * self._step_log.writer.next_number
+
+    def _timeout_left_ms(self) -> int:
+        """Return how much longer the active waits may take before they use too much of the attempt's timeout."""
+        timeout_ms = self._step_log.context.timeout_ms
+        if timeout_ms is None:
+            return limits.DURATION_MS_MAX
+        return (
+            round(timeout_ms * TIMEOUT_SHARE_MAX) - self._waited_ms - (self._step_log.now_ms - self._waiting_since_ms)
+        )
 
     def _build_suspension(self) -> list[Any]:
         """Return the body of a WAIT outcome that covers all active waits."""
         ids = {id: is_own for wait in self._active for id, is_own in wait.ids.items()}
         wake_times_ms = [wait.until_ms for wait in self._active if wait.until_ms is not None]
-        if len(ids) > limits.AWAITED_MAX:
+        signals = sorted({name for wait in self._active for name in wait.signals})
+        if max(len(ids), len(signals)) > limits.AWAITED_MAX:
             wake_times_ms.append(self._step_log.log_ms + OVERFLOW_RECHECK_MS)
-        return _suspension_body(ids, min(wake_times_ms, default=None), has_progressed=not self._step_log.is_rerun)
+        return _suspension_body(
+            ids, min(wake_times_ms, default=None), signals, has_progressed=not self._step_log.is_rerun
+        )
 
     def children_to_cancel(self) -> list[Any] | None:
         """Return a WAIT body that lists the children to cancel with this cancelled run, or None if it has none."""
         with self._lock:
             return (
-                _suspension_body(dict.fromkeys(self.children, True), None, has_progressed=False)
+                _suspension_body(dict.fromkeys(self.children, True), None, [], has_progressed=False)
                 if self.children
                 else None
             )
+
+    def undelivered_failures(self) -> list[bytes]:
+        """Return the records of awaited tasks that have failed, but whose errors the function did not receive."""
+        return [record for describe in list(self.undelivered.values()) if (record := describe()) is not None]
 
     def is_from_waits(self, error: BaseException) -> bool:
         """Return whether the error consists only of failures of awaited tasks, which a retry would raise again."""
@@ -171,7 +265,9 @@ class WaitTracker:
         return [failure for failure in self.failures if id(failure.error) in chain_ids]
 
 
-def _suspension_body(ids: dict[bytes, bool], until_ms: int | None, *, has_progressed: bool) -> list[Any]:
+def _suspension_body(
+    ids: dict[bytes, bool], until_ms: int | None, signals: list[str], *, has_progressed: bool
+) -> list[Any]:
     """Build the body of a WAIT outcome.
 
     IDs beyond ``AWAITED_MAX`` cannot wake the task. Children among them are listed separately, so that they are still
@@ -180,4 +276,6 @@ def _suspension_body(ids: dict[bytes, bool], until_ms: int | None, *, has_progre
     awaited = list(ids.items())
     extra_children = [id for id, is_own in awaited[limits.AWAITED_MAX :] if is_own]
     body = [list(map(list, awaited[: limits.AWAITED_MAX])), until_ms, has_progressed]
+    if signals:
+        return [*body, extra_children, signals[: limits.AWAITED_MAX]]
     return [*body, extra_children] if extra_children else body

@@ -34,6 +34,7 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
 from tq.worker.attempts.completions import CompletionQueue, Wake
 from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
+from tq.worker.durable.loop_timers import track_timeouts
 from tq.worker.executors.invoke import ainvoke
 from tq.worker.log import get_log
 from tq.worker.process_state import forks
@@ -164,6 +165,7 @@ class AsyncioExecutor:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._log_unhandled_error)
         forks.register_asyncio_loop(loop)
+        track_timeouts(loop)
         self._stopping = asyncio.Event()
         async with AsyncExitStack() as stack:
             try:

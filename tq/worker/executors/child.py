@@ -253,6 +253,9 @@ class ChildRunner:
         if done is not None:
             done((time_ms, statuses) if error is None else from_wire(error))
 
+    def has_backlog(self) -> bool:
+        return False
+
     def now_ms(self) -> int:
         return self._clock.monotonic_ms()
 

@@ -124,6 +124,7 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
         if body[FAIL_IS_PERMANENT] or is_last_attempt(
             context
         ):  # Record these tasks, so that a manual retry retries them first.
-            for failure in failures:
-                context.step_log.append(failure.record, continues=False)
+            undelivered = context.step_log.waits.undelivered_failures() if failures else []
+            for record in [*[failure.record for failure in failures], *undelivered]:
+                context.step_log.append(record, continues=False)
     return kind, body

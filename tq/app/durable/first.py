@@ -1,0 +1,211 @@
+"""``first``, which waits for the earliest of several promises, tasks, signals and timers.
+
+A race records only which candidate won. The winner's value is then read by an ordinary durable wait, which ends
+immediately. A losing candidate therefore records and consumes nothing.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Generator, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+from tq.app.durable import submits
+from tq.app.durable.await_tasks import await_result
+from tq.app.durable.context import context_for_wait, reject_forgotten_await
+from tq.app.durable.effects import flush_step_log
+from tq.app.durable.sleep import parse_until
+from tq.app.durable.sources import Source, TaskSource
+from tq.app.durable.step_call import DurableOperation, id_with_same_time
+from tq.app.durable.step_keys import digest
+from tq.app.durable.watcher import watch
+from tq.app.effects import Effects, arun_effects, run_effects
+from tq.app.handle import TaskHandle
+from tq.app.workflows.workflow import Workflow
+from tq.client.ids import to_bytes
+from tq.errors import InvalidRequest, InvalidState
+from tq.model import step_record
+from tq.util.event_loop import current_loop_library
+from tq.worker.context import Context
+
+
+class First(NamedTuple):
+    """The result of ``first``.
+
+    Attributes:
+        index: The position of the winner among the arguments, starting at 0.
+        value: The winner's result or message. None for a timer.
+    """
+
+    index: int  # type: ignore[assignment]  # It hides `tuple.index`, which is of no use here.
+    value: Any
+
+    def __await__(self) -> Generator[Any, None, First]:
+        """Return this result, so that type checkers accept ``first`` both with and without ``await``."""
+        yield from ()
+        return self
+
+
+class Contender(NamedTuple):
+    """How a candidate other than a timer takes part in a race.
+
+    Attributes:
+        key: Identifies the candidate in the race's step key.
+        take: The candidate's ordinary durable wait. It is performed for the winner, in the first run and in replays.
+    """
+
+    key: bytes
+    source: Source
+    take: Callable[[], Effects[Any]]
+
+
+@runtime_checkable
+class Contending(Protocol):
+    """A candidate that is neither a task nor a timer, such as a signal."""
+
+    def contend(self, context: Context) -> Contender: ...
+
+
+Candidate = Workflow[Any] | TaskHandle[Any] | Contending | float | timedelta | datetime
+
+
+class _Timers(NamedTuple):
+    """The shortest duration and the earliest time among a race's timers, each with the index of its argument."""
+
+    duration: tuple[int, int] | None
+    moment: tuple[int, int] | None
+
+
+def first(*candidates: Candidate) -> First:
+    """Wait for the earliest of several promises, tasks, signals and timers, and return which one it was.
+
+    Await the call in an ``async def`` function. In a ``def`` function, call it without ``await``.
+
+    The winner is decided by the broker's clock, so it does not matter when a worker looks, and every replay has the
+    same winner. A long wait suspends the task. Losing tasks keep running, and a losing signal stays unread.
+
+    Args:
+        *candidates: Each is a prepared call or promise (``approval.task(...)``), which is submitted; a task handle; a
+            signal; or a timer, given as seconds, a ``timedelta`` or a timezone-aware ``datetime``. If several are
+            ready at the same time, the earlier argument wins, but a timer loses.
+
+    Returns:
+        The index of the winning argument and its value.
+
+    Raises:
+        TaskFailed: The winner is a task that failed. The other exceptions of ``TaskHandle.result`` apply too.
+        InvalidRequest: There is no candidate, or one has an unsupported type.
+        InvalidState: The function was called outside a task, inside a step, or without a necessary ``await``.
+
+    Example:
+        ```python
+        @app.durable_task
+        async def review(expense: str) -> str:
+            match await first(approval.task(key=expense), timedelta(days=2)):
+                case 0, approved:
+                    return "approved" if approved else "rejected"
+                case _:
+                    return "no decision"
+        ```
+    """
+    timers = _parse_timers(candidates)
+    context = context_for_wait("call `first()`")
+    if context is None:
+        raise InvalidState("cannot call `first()` outside a task. To wait for handles elsewhere, use `as_completed()`.")
+    if not current_loop_library():
+        return run_effects(_race(context, candidates, timers))
+    reject_forgotten_await("first", sys._getframe(1))
+    return arun_effects(_race(context, candidates, timers))  # type: ignore[return-value]  # See `First.__await__`.
+
+
+def _parse_timers(candidates: Sequence[object]) -> _Timers:
+    """Validate the candidates before any of them is submitted, and return the timers that can win."""
+    if not candidates:
+        raise InvalidRequest("first() needs at least one promise, task, signal or timer")
+    durations, moments = [], []
+    for index, candidate in enumerate(candidates):
+        if isinstance(candidate, (Workflow, TaskHandle, Contending)):
+            continue
+        if isinstance(candidate, bool) or not isinstance(candidate, (int, float, timedelta, datetime)):
+            if inspect.iscoroutine(candidate):
+                candidate.close()
+            raise InvalidRequest(
+                f"argument {index + 1} of first() is a {type(candidate).__name__}. Pass a prepared call such as "
+                "`approval.task(...)`, a handle or a signal. For a timer, pass its duration instead of calling `sleep()`."
+            )
+        for_ms, until_ms = parse_until(candidate)
+        if until_ms is None:
+            durations.append((for_ms or 0, index))
+        else:
+            moments.append((until_ms, index))
+    return _Timers(min(durations, default=None), min(moments, default=None))
+
+
+def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) -> Effects[First]:
+    step_log = context.ensure_step_log()
+    contenders: dict[int, Contender] = {}
+    for index, candidate in enumerate(candidates):
+        if isinstance(candidate, Workflow):
+            handle = yield from submits.submit_to_await(context, candidate)
+            contenders[index] = _task_contender(context, handle, is_own=_is_new_child(context, candidate, handle))
+        elif isinstance(candidate, TaskHandle):
+            contenders[index] = _task_contender(context, candidate, is_own=False)
+        elif isinstance(candidate, Contending):
+            contenders[index] = candidate.contend(context)
+    # Timers are not part of the key, so that a race survives a changed duration.
+    keys = [digest(contenders[index].key) if index in contenders else b"timer" for index in range(len(candidates))]
+    operation = DurableOperation(context, "first", digest(b"first\0", *keys), int)
+    is_recorded = yield from operation.begin()
+    if operation.has_outcome:
+        winner: int = operation.replay()
+    else:
+        tasks = [source for _key, source, _take in contenders.values() if isinstance(source, TaskSource)]
+        with step_log.waits.owning(*[task.id for task in tasks if task.is_own]):
+            winner = yield from operation.perform(_find_winner(operation, contenders, timers, is_recorded=is_recorded))
+    return First(winner, (yield from contenders[winner].take()) if winner in contenders else None)
+
+
+def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) -> Contender:
+    if handle.error is not None:
+        raise handle.error
+    id = to_bytes("id", handle.id)
+    return Contender(id, TaskSource(handle.app, id, is_own=is_own), partial(await_result, context, handle, None))
+
+
+def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[Any]) -> bool:
+    """Return whether the submission created a task of this task's own, and did not find a shared one."""
+    id = to_bytes("id", handle.id)
+    return not workflow.has_own_id and id_with_same_time(context.id_bytes, id) == id
+
+
+def _find_winner(
+    operation: DurableOperation, contenders: dict[int, Contender], timers: _Timers, *, is_recorded: bool
+) -> Effects[int]:
+    """Record the start of the race if it is new, wait for its earliest candidate, and record that one's index."""
+    step_log, sources = operation.step_log, [contender.source for contender in contenders.values()]
+    for_ms, until_ms = timers.duration and timers.duration[0], timers.moment and timers.moment[0]
+    if is_recorded:
+        started_ms, for_ms, until_ms = operation.recorded_ms, operation.record.for_ms, operation.record.until_ms
+    else:
+        ids = [source.id for source in sources if isinstance(source, TaskSource)]
+        with step_log.waits.working():
+            operation.append(step_record.encode_tasks(operation.key, "first", ids, for_ms, until_ms, is_open=True))
+            yield flush_step_log(step_log)
+        started_ms = step_log.stored_ms
+    deadlines = (
+        []
+        if timers.duration is None
+        else [(started_ms + (timers.duration[0] if for_ms is None else for_ms), timers.duration[1])]
+    )
+    if timers.moment is not None:
+        deadlines.append((timers.moment[0] if until_ms is None else until_ms, timers.moment[1]))
+
+    def record_winner(position: int | None) -> Effects[int]:
+        yield from ()
+        winner: int = operation.record_result(min(deadlines)[1] if position is None else list(contenders)[position])
+        return winner
+
+    return (yield from watch(operation, sources, min(deadlines)[0] if deadlines else None, record_winner))

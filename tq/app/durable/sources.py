@@ -1,0 +1,86 @@
+"""The things that a durable wait can wait for, and the handling of broker outages while it does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from tq.app.durable.effects import pause
+from tq.app.effects import Effects, client_call
+from tq.client.ids import to_bytes
+from tq.client.models import TaskInfo
+from tq.client.operations.tasks import PARTS_OUTCOME
+from tq.errors import BrokerUnavailable, NotFound, WaitTimeout
+from tq.worker.durable.step_log import StepLog
+
+if TYPE_CHECKING:
+    from tq.app.app import App
+
+T = TypeVar("T")
+OUTAGE_PAUSE_S: Final = 0.25
+
+
+class Source(Protocol):
+    """Something that becomes ready at a log time, such as a task that finishes or a signal that arrives."""
+
+    @property
+    def app(self) -> App:
+        """The app through which the source contacts the broker."""
+
+    @property
+    def signal_name(self) -> str | None:
+        """The name of the signal that must wake the task if it is suspended, or None."""
+
+    def peek(self, wait_s: float) -> Effects[int | None]:
+        """Return the log time at which the source became ready, or None if it is not ready within ``wait_s``.
+
+        This consumes nothing. None must reflect a response from the broker, not a request that timed out.
+        """
+
+
+class TaskSource:
+    """A task, group or promise, which is ready when it has finished.
+
+    Attributes:
+        id: The ID of the task, or of the task that replaced it through ``Debounce``.
+        is_own: Whether the waiting task submitted it, so that they are cancelled together.
+        info: The finished task. None if it is unfinished or does not exist.
+    """
+
+    signal_name = None
+
+    def __init__(self, app: App, id: bytes, *, is_own: bool = False) -> None:
+        self.app = app
+        self.id = id
+        self.is_own = is_own
+        self.info: TaskInfo | None = None
+
+    def peek(self, wait_s: float) -> Effects[int | None]:
+        """Return the log time at which the task finished. A task that does not exist is ready, to report that."""
+        try:
+            if wait_s:
+                with suppress(WaitTimeout):
+                    self.info = yield client_call(self.app, "wait", self.id, wait_s)
+            while self.info is None:
+                info: TaskInfo = yield client_call(self.app, "get", self.id, parts=PARTS_OUTCOME)
+                if info.replaced_by is not None:
+                    self.id = to_bytes("id", info.replaced_by)
+                elif info.ended:
+                    self.info = info
+                else:
+                    return None
+        except NotFound:
+            return 0
+        return round((self.info.ended_at or 0) * 1000)
+
+
+def despite_outages(step_log: StepLog, request: Callable[[], Effects[T]]) -> Effects[T]:
+    """Perform an idempotent request, and repeat it for as long as no broker responds."""
+    while True:
+        try:
+            return (yield from request())
+        except BrokerUnavailable:
+            step_log.check_open()
+        yield pause(step_log, OUTAGE_PAUSE_S)
+        step_log.check_open()

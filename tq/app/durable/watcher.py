@@ -1,0 +1,295 @@
+"""Ends the durable waits of a run in the order of their log times.
+
+A wait has *sources* (``sources.py``) and an optional deadline, and ends at the earliest of them. The waits on one event
+loop share a watcher. One of them, the *poller*, queries the broker for all, so the number of threads and requests does
+not grow with the number of waits. A thread has a watcher of its own, so threads are not ordered against each other.
+
+Invariants:
+
+- One wait is *released* at a time, and only while the function is blocked. On a replay, every open wait has therefore
+  been registered before the first one ends.
+- A deadline is released only after a read that reflects its log time. A source that was ready by then wins, however
+  late the worker looks at it, and a source that became ready later loses.
+- The task is suspended only after the broker has reported on each source. Otherwise a task that was woken could be
+  suspended again without reading what woke it. During an outage, the broker does that check when it returns.
+"""
+
+from __future__ import annotations
+
+import heapq
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext, suppress
+from itertools import count
+from typing import Final, TypeVar
+
+from tq.app.durable.effects import Alarm
+from tq.app.durable.sources import OUTAGE_PAUSE_S, Source, TaskSource
+from tq.app.durable.step_call import DurableOperation
+from tq.app.effects import Effects, client_call
+from tq.errors import NotFound, TqError
+from tq.model.enums import FINAL_STATE_NAMES
+from tq.util.event_loop import current_loop_library
+from tq.worker.context import waiting_for_tasks
+from tq.worker.durable.loop_timers import has_scope_deadline
+from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.suspension import ActiveWait
+
+T = TypeVar("T")
+POLL_MS_MIN: Final = 25
+POLL_MS_MAX: Final = 1_000
+SCAN_MS_MIN: Final = 5  # The shortest pause between two reads of all sources.
+SOURCES_PER_SCAN_MS: Final = 20  # That pause grows with the number of sources, which bounds the cost per second.
+
+
+def watch(
+    operation: DurableOperation,
+    sources: Sequence[Source],
+    until_ms: int | None,
+    finish: Callable[[int | None], Effects[T]],
+) -> Effects[T]:
+    """Wait for the earliest source, or until the log time ``until_ms``. The task may be suspended meanwhile.
+
+    Args:
+        finish: Receives the index of the earliest source, or None for the deadline, and returns the wait's value. No
+            other wait ends before it returns.
+    """
+    step_log, wait = operation.step_log, _Wait(operation, sources, until_ms)
+    watchers, key = step_log.waits.watchers, threading.get_ident()
+    watcher = watchers.get(key) if current_loop_library() else None
+    if not isinstance(watcher, _Watcher):
+        watcher = _Watcher(step_log)
+        if current_loop_library():
+            watchers[key] = watcher
+    watcher.add(wait)
+    try:
+        with step_log.waits.awaiting(wait.active), waiting_for_tasks() if wait.active.ids else nullcontext():
+            yield from watcher.take_turn(wait)
+        with step_log.waits.working():
+            return (yield from finish(wait.winner))
+    finally:
+        watcher.remove(wait)
+        if watcher.is_empty and watchers.get(key) is watcher:
+            del watchers[key]
+
+
+class _Wait:
+    """One registered wait.
+
+    Attributes:
+        pending: The indexes of the sources that were not ready when they were last read.
+        winner: Once the wait is released, the index of its earliest source, or None for its deadline.
+    """
+
+    def __init__(self, operation: DurableOperation, sources: Sequence[Source], until_ms: int | None) -> None:
+        self.operation = operation
+        self.sources = sources
+        self.pending = set(range(len(sources)))
+        self.winner: int | None = None
+        self.alarm = Alarm()
+        signals = frozenset(source.signal_name for source in sources if source.signal_name is not None)
+        self.active = ActiveWait({}, until_ms, has_scope_deadline(), signals)
+        self.update_ids()
+
+    def update_ids(self) -> None:
+        """List the tasks that wake the suspended task. They change if a debounced task is replaced."""
+        self.active.ids.clear()
+        self.active.ids.update({task.id: task.is_own for task in self.sources if isinstance(task, TaskSource)})
+
+
+class _Watcher:
+    """The waits of one event loop or thread. Only that thread uses it."""
+
+    def __init__(self, step_log: StepLog) -> None:
+        self._step_log = step_log
+        self._waits: OrderedDict[_Wait, None] = OrderedDict()
+        self._unresolved: dict[_Wait, None] = {}  # The waits that have pending sources.
+        self._unread: dict[_Wait, None] = {}  # The waits whose sources have not been read yet.
+        # A heap of (log time, is deadline, order of the wait, index of the source, wait), including removed waits.
+        self._ready: list[tuple[int, bool, int, int, _Wait]] = []
+        self._order: dict[_Wait, int] = {}
+        self._numbers = count()
+        self._poller: _Wait | None = None
+        self._released: _Wait | None = None
+        self._is_long_polling = False
+        self._has_just_read = False
+        self._is_offline = False
+        self._read_through_ms = 0  # Every source that was ready by this log time has been found.
+        self._scanned_ms = step_log.now_ms
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._waits
+
+    def add(self, wait: _Wait) -> None:
+        self._waits[wait] = None
+        self._order[wait] = next(self._numbers)
+        if wait.sources:
+            self._unresolved[wait] = self._unread[wait] = None
+        if wait.active.until_ms is not None:
+            heapq.heappush(self._ready, (wait.active.until_ms, True, self._order[wait], 0, wait))
+        if self._is_long_polling:  # That request cannot be interrupted, so the new wait takes over.
+            self._poller, self._is_long_polling = None, False
+        elif self._poller is not None:
+            self._poller.alarm.ring()
+
+    def remove(self, wait: _Wait) -> None:
+        """Unregister a wait that has ended or was interrupted, and pass on its roles."""
+        for waits in (self._waits, self._unresolved, self._unread):
+            waits.pop(wait, None)
+        del self._order[wait]
+        if self._released is wait:
+            self._released = None
+        if self._poller is wait:
+            self._poller, self._is_long_polling = None, False
+        if self._waits and self._poller is None and self._released is None:
+            next(reversed(self._waits)).alarm.ring()
+
+    def take_turn(self, wait: _Wait) -> Effects[None]:
+        """Return when this wait is released. Raises ``Stopped`` if the task is suspended."""
+        while True:
+            self._step_log.check_open()
+            if self._released is wait:
+                return
+            if self._released is not None or self._poller not in (None, wait):
+                yield wait.alarm.sleep(self._step_log, None)
+                continue
+            self._poller = wait
+            try:
+                yield from self._poll(wait)
+            except TqError as error:
+                if not error.retryable:
+                    raise
+                self._is_offline = True
+                yield wait.alarm.sleep(self._step_log, max(OUTAGE_PAUSE_S, error.retry_after or 0))
+
+    # ---- The poller -----------------------------------------------------------------------------------
+
+    def _poll(self, poller: _Wait) -> Effects[None]:
+        """Release the earliest wait if possible. Otherwise suspend the task, read the sources or sleep."""
+        yield from poller.operation.until_blocked()
+        self._step_log.check_open()
+        # Waits that were added during the last read do not delay a release, or a stream of them would do so forever.
+        may_release, self._has_just_read = self._has_just_read or not self._unread, False
+        if may_release and (yield from self._release_earliest()):
+            return
+        deadline_ms = self._earliest_ms()
+        left_ms = POLL_MS_MAX if deadline_ms is None else deadline_ms - self._step_log.log_ms
+        if self._is_offline or (not self._unread and left_ms > 0):
+            self._step_log.waits.suspend_if_idle()
+        interval_ms = min(max(POLL_MS_MIN, self._step_log.waits.idle_ms), POLL_MS_MAX)
+        wait_ms = max(0, min(left_ms, self._step_log.waits.next_check_ms(interval_ms)))
+        if not self._unresolved:
+            yield poller.alarm.sleep(self._step_log, wait_ms / 1000)
+        elif len(self._waits) == 1 and len(poller.sources) == 1 and left_ms > 0:
+            yield from self._long_poll(poller, wait_ms)
+        elif (scan_in_ms := self._scan_in_ms(is_urgent=left_ms <= 0)) <= 0:
+            yield from self._scan(is_fresh=left_ms <= 0)
+        elif self._unread:
+            yield from self._read(list(self._unread))
+        else:
+            yield poller.alarm.sleep(self._step_log, (min(wait_ms, scan_in_ms) if left_ms > 0 else scan_in_ms) / 1000)
+
+    def _earliest_ms(self) -> int | None:
+        """Return the earliest deadline or time of a ready source, and discard the entries of removed waits."""
+        while self._ready:
+            time_ms, *_, wait = self._ready[0]
+            if wait in self._waits:
+                return time_ms
+            heapq.heappop(self._ready)
+        return None
+
+    def _release_earliest(self) -> Effects[bool]:
+        """Release the earliest wait if nothing can precede it any more. Return False if nothing has changed."""
+        if self._earliest_ms() is None:
+            return False
+        time_ms, is_deadline, _order, index, wait = self._ready[0]
+        if is_deadline and time_ms > (self._read_through_ms if self._unresolved else self._step_log.log_ms):
+            return False
+        if not is_deadline and wait.sources[index].signal_name is not None:
+            entry = self._ready[0]
+            is_unchanged = (yield from wait.sources[index].peek(0)) == time_ms
+            if wait not in self._waits or self._ready[0] is not entry:
+                return True
+            if not is_unchanged:  # Another branch has received that signal.
+                heapq.heappop(self._ready)
+                wait.pending.add(index)
+                self._unresolved[wait] = self._unread[wait] = None
+                return True
+        heapq.heappop(self._ready)
+        wait.winner = None if is_deadline else index
+        self._released, self._poller = wait, None
+        wait.alarm.ring()
+        return True
+
+    def _scan_in_ms(self, *, is_urgent: bool) -> int:
+        """Return the time until all sources may be read again. The pause grows while nothing happens."""
+        pause_ms = SCAN_MS_MIN + len(self._unresolved) // SOURCES_PER_SCAN_MS
+        if not is_urgent:
+            pause_ms = max(pause_ms, min(self._step_log.waits.idle_ms // 4, POLL_MS_MAX))
+        return self._scanned_ms + pause_ms - self._step_log.now_ms
+
+    def _long_poll(self, wait: _Wait, wait_ms: int) -> Effects[None]:
+        """Let the broker hold the request for the only source, so that the wait ends without delay."""
+        self._is_long_polling = True
+        try:
+            self._note(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
+        finally:
+            if self._poller is wait:
+                self._is_long_polling = False
+            elif self._poller is not None:
+                self._poller.alarm.ring()
+        self._mark_read([wait])
+
+    def _scan(self, *, is_fresh: bool) -> Effects[None]:
+        """Read all pending sources. With ``is_fresh``, the reads reflect everything up to the current log time."""
+        started_ms, waits = self._step_log.log_ms, list(self._unresolved)
+        if is_fresh:
+            for app in {id(source.app): source.app for wait in waits for source in wait.sources}.values():
+                with suppress(NotFound):  # A client's later reads are at least as recent as this one.
+                    yield client_call(app, "get", self._step_log.context.id, parts=0, linearizable=True)
+        yield from self._read(waits)
+        self._scanned_ms = self._step_log.now_ms
+        if is_fresh:
+            self._read_through_ms = started_ms
+
+    def _read(self, waits: Sequence[_Wait]) -> Effects[None]:
+        """Read the pending sources of these waits. Tasks are read in bulk, and only finished ones are fetched."""
+        pending = [(wait, index, wait.sources[index]) for wait in waits for index in sorted(wait.pending)]
+        unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
+        for wait, index, source in pending:
+            if source not in unfinished and wait in self._waits:
+                self._note(wait, index, (yield from source.peek(0)))
+        self._mark_read(waits)
+
+    def _note(self, wait: _Wait, index: int, ready_ms: int | None) -> None:
+        """Note the result of reading one source."""
+        if ready_ms is None:
+            wait.update_ids()
+        elif wait in self._waits and index in wait.pending:
+            wait.pending.remove(index)
+            if not wait.pending:
+                del self._unresolved[wait]
+                self._unread.pop(wait, None)
+            heapq.heappush(self._ready, (ready_ms, False, self._order[wait], index, wait))
+
+    def _mark_read(self, waits: Iterable[_Wait]) -> None:
+        for wait in waits:
+            self._unread.pop(wait, None)
+        self._has_just_read, self._is_offline = True, False
+
+
+def _find_unfinished(sources: Iterable[Source]) -> Effects[set[Source]]:
+    """Return the sources that are unfinished tasks, using one request per app and 1,000 tasks."""
+    by_app: dict[int, list[TaskSource]] = {}
+    for source in sources:
+        if isinstance(source, TaskSource):
+            by_app.setdefault(id(source.app), []).append(source)
+    unfinished: set[Source] = set()
+    for tasks in by_app.values():
+        states = yield client_call(tasks[0].app, "states", [task.id for task in tasks])
+        unfinished.update(
+            task for task, state in zip(tasks, states, strict=True) if state and state not in FINAL_STATE_NAMES
+        )
+    return unfinished

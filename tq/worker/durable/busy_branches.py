@@ -1,0 +1,97 @@
+"""Finds the branches of a task function that are doing something other than a durable wait.
+
+Suspending a task interrupts such a branch, and nothing would resume it until one of the durable waits ends. A branch
+that only waits for other branches, as in ``gather`` or at the end of a nursery, is not busy. Anything that this module
+does not recognize counts as busy, which merely delays the suspension.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Container, Iterator
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final
+
+from tq.util.event_loop import current_loop_library, current_loop_task
+from tq.worker.durable.loops import run_of
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+_JOINING_FUNCTIONS: Final[dict[str, tuple[str, ...]]] = {
+    "Nursery._nested_child_finished": ("trio.",),
+    "TaskGroup.__aexit__": ("asyncio.", "anyio."),
+}
+"""The functions in which a branch waits for the branches that it started, with the prefixes of their modules."""
+_LIBRARIES: Final = ("tq.", "trio.", "asyncio.", "anyio.")
+
+
+def find_busy_branch(context: Context, waiting: Container[object]) -> str | None:
+    """Return the function that a busy branch on the current event loop is in, or None if no branch is busy.
+
+    ``waiting`` contains the trio or asyncio tasks that are in a durable wait.
+    """
+    library = current_loop_library()
+    if library is None:
+        return None
+    tasks = set(_trio_tasks(context) if library == "trio" else _asyncio_tasks(context))
+    for task in tasks:
+        if task in waiting or task is current_loop_task():
+            continue
+        frames = list(_frames(task.coro if library == "trio" else task.get_coro()))
+        if not any(map(_is_joining, frames)) and not (library == "asyncio" and _awaits_only(task, frames, tasks)):
+            own_frames = [frame for frame in frames if not _module(frame).startswith(_LIBRARIES)] or frames
+            return own_frames[-1].f_code.co_qualname if own_frames else repr(task)
+    return None
+
+
+def _trio_tasks(context: Context) -> Iterator[Any]:
+    root = current_loop_task()
+    while root.parent_nursery is not None and run_of(root.parent_nursery.parent_task.context) is context:
+        root = root.parent_nursery.parent_task
+    remaining = [root]
+    while remaining:
+        task = remaining.pop()
+        yield task
+        remaining += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
+
+
+def _asyncio_tasks(context: Context) -> Iterator[Any]:
+    yield current_loop_task()
+    for task in sys.modules["asyncio"].all_tasks():
+        if hasattr(task, "get_context"):
+            candidates = [task.get_context()]
+        else:  # On Python 3.11, a task's context is reachable only through the callback that will wake it.
+            callbacks = getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
+            candidates = [variables for wake, variables in callbacks if getattr(wake, "__self__", None) is task]
+        if any(run_of(variables) is context for variables in candidates):
+            yield task
+
+
+def _awaits_only(task: Any, frames: list[FrameType], tasks: Container[object]) -> bool:
+    """Return whether an asyncio task awaits only other branches: directly, in ``gather`` or in ``asyncio.wait``."""
+    remaining = [getattr(task, "_fut_waiter", None)]
+    if frames and _module(frames[-1]) == "asyncio.tasks" and frames[-1].f_code.co_name == "_wait":
+        remaining = list(frames[-1].f_locals.get("fs", remaining))
+    while remaining:
+        future = remaining.pop()
+        if hasattr(future, "_children"):
+            remaining += getattr(future, "_children", ())
+        elif future is None or not (future in tasks or future.done()):
+            return False
+    return True
+
+
+def _frames(coroutine: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, outermost first."""
+    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
+        yield frame
+        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
+
+
+def _is_joining(frame: FrameType) -> bool:
+    return _module(frame).startswith(_JOINING_FUNCTIONS.get(frame.f_code.co_qualname, ()))
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))

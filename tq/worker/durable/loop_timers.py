@@ -1,0 +1,101 @@
+"""Finds the event loop timeouts that apply to a durable wait.
+
+A timeout such as ``asyncio.timeout`` would restart on every replay, so a task must not be suspended inside one. Trio
+and anyio report their deadlines. For asyncio's own timeouts, this module searches the loop's private timer heap. A loop
+that hides its timers, such as uvloop, is wrapped when the worker starts it, so that its timers can be searched too.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import Context as Variables
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, Final
+
+from tq.util.event_loop import current_loop_library
+from tq.worker.durable.loops import run_of
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+_TRACKED: Final = "tq_tracked_timeouts"  # The attribute of a wrapped loop that holds its ``_TrackedTimeouts``.
+_PRUNE_AT_MIN: Final = 64
+
+
+def has_scope_deadline() -> bool:
+    """Return whether the calling branch is inside a trio or anyio cancel scope that has a deadline."""
+    library = current_loop_library()
+    scopes: Any = None if library is None else sys.modules.get("trio" if library == "trio" else "anyio")
+    return scopes is not None and bool(scopes.current_effective_deadline() < math.inf)
+
+
+def has_asyncio_timeout(context: Context) -> bool:
+    """Return whether this run has set an asyncio timeout outside its steps. True if the loop cannot be searched."""
+    if current_loop_library() != "asyncio":
+        return False
+    loop = sys.modules["asyncio"].get_running_loop()
+    timeouts: Iterable[Variables]
+    if hasattr(loop, "_scheduled"):
+        timeouts = (
+            getattr(timer, "_context", Variables())
+            for timer in getattr(loop, "_scheduled", ())
+            if not timer.cancelled() and _is_timeout(getattr(timer, "_callback", None))
+        )
+    elif hasattr(loop, _TRACKED):
+        timeouts = getattr(loop, _TRACKED).prune()
+    else:
+        return True
+    return any(run_of(variables) is context for variables in timeouts)
+
+
+def track_timeouts(loop: Any) -> None:
+    """Make the timeouts of an asyncio loop searchable if the loop hides its timers."""
+    if hasattr(loop, "_scheduled"):
+        return
+    tracked = _TrackedTimeouts(loop.time)
+    with suppress(AttributeError):  # The loop does not accept attributes, so its tasks are never suspended.
+        loop.call_at = tracked.wrap(loop.call_at, is_relative=False)
+        loop.call_later = tracked.wrap(loop.call_later, is_relative=True)
+        setattr(loop, _TRACKED, tracked)
+
+
+class _TrackedTimeouts:
+    """The timeouts that were set on one loop, with the loop time at which each expires and its context variables."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._timeouts: list[tuple[Any, float, Variables]] = []
+        self._prune_at = _PRUNE_AT_MIN
+
+    def wrap(self, schedule: Callable[..., Any], *, is_relative: bool) -> Callable[..., Any]:
+        """Return a replacement for the loop's ``call_at`` or ``call_later`` that notes timeouts."""
+
+        def call(when: float, callback: Any, *args: Any, context: Variables | None = None) -> Any:
+            timer = schedule(when, callback, *args, context=context)
+            if _is_timeout(callback):
+                expires_s = when + self._now_s() if is_relative else when
+                self._timeouts.append((timer, expires_s, copy_context() if context is None else context))
+                if len(self._timeouts) >= self._prune_at:
+                    self.prune()
+            return timer
+
+        return call
+
+    def prune(self) -> list[Variables]:
+        """Forget the timeouts that were cancelled or have expired, and return the context variables of the others."""
+        now_s = self._now_s() - 1  # A timer that is due may not have run yet.
+        self._timeouts = [
+            (timer, expires_s, variables)
+            for timer, expires_s, variables in self._timeouts
+            if not timer.cancelled() and expires_s > now_s
+        ]
+        self._prune_at = max(_PRUNE_AT_MIN, 2 * len(self._timeouts))
+        return [variables for _timer, _expires_s, variables in self._timeouts]
+
+
+def _is_timeout(callback: Any) -> bool:
+    # `asyncio.wait` uses `_release_waiter`, and so does `wait_for` on Python 3.11.
+    return getattr(callback, "__name__", "") in ("_release_waiter", "_on_timeout")

@@ -1,0 +1,52 @@
+"""Finds out whether tasks are queued for a worker whose slots are all in use.
+
+Such a worker has no claim in flight, so it cannot tell otherwise. It asks the broker only while a durable task is
+waiting, because that task would release its slot for the queued ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from tq.protocol import messages as m
+from tq.system import Clock
+
+REQUEST_INTERVAL_MS: Final = 250
+VALID_MS: Final = 1_000  # How long a response that reported queued tasks is relied on.
+
+
+class BacklogProbe:
+    """Reports whether the worker's queues have tasks that are ready to start."""
+
+    def __init__(self, clock: Clock, queues: Collection[str], is_full: Callable[[], bool]) -> None:
+        """``is_full`` returns whether all slots are in use. It is called from any thread."""
+        self.is_wanted = False
+        self._clock = clock
+        self._queues = queues
+        self._is_full = is_full
+        self._rid: int | None = None
+        self._next_request_ms = self._valid_until_ms = clock.monotonic_ms()
+
+    def has_backlog(self) -> bool:
+        """Return the latest finding, and set ``is_wanted`` if it should be refreshed. Safe to call from any thread."""
+        now_ms = self._clock.monotonic_ms()
+        if now_ms >= self._next_request_ms and self._is_full():
+            self.is_wanted = True
+        return now_ms < self._valid_until_ms
+
+    def create_request(self, rid: int) -> m.Queues:
+        self.is_wanted, self._rid = False, rid
+        self._next_request_ms = self._clock.monotonic_ms() + REQUEST_INTERVAL_MS
+        return m.Queues(rid)
+
+    def on_reply(self, reply: m.QueuesReply) -> None:
+        if reply.rid != self._rid:
+            return
+        has_ready = any(
+            queue["name"] in self._queues
+            and queue.get("oldest_ready_ms") is not None
+            and not queue.get("settings", {}).get("paused")
+            for queue in reply.queues
+        )
+        self._valid_until_ms = self._clock.monotonic_ms() + (VALID_MS if has_ready else 0)
