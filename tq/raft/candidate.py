@@ -54,7 +54,12 @@ class Candidate:
     def handle_message(
         self, peer: str, message: PreVote | PreVoteReply | RequestVote | Vote | TimeoutNow, now_s: float
     ) -> None:
-        """Handle an election message that has passed the node's term check."""
+        """Respond to a prevote or vote request, count a granted prevote or vote, or obey the leader's TimeoutNow.
+
+        The node has already applied Raft's term rules to the message. While this node has a live leader, it grants
+        neither prevotes nor votes, unless that leader requested the election to transfer its leadership. A received
+        vote counts only after this node's vote for itself is synced to disk.
+        """
         core = self._syncobj
         match message:
             case PreVote():
@@ -93,7 +98,11 @@ class Candidate:
             self._send(peer, request)
 
     def on_leader_exit(self, now_s: float) -> None:
-        """Schedule an early election, because the leader's process has exited."""
+        """Schedule an early election, because the leader's process has exited.
+
+        The remaining voters campaign one after another, in the order of the voter list, so that they do not split the
+        vote. A node that is not a voter only stops treating the old leader as live.
+        """
         self.is_leader_missing = True
         leader, voters = self._known_leader(), self._membership.voters
         successors = [voter for voter in voters if voter != leader]
@@ -104,6 +113,8 @@ class Candidate:
 
     def start_election(self, now_s: float, *, transfer: bool) -> None:
         """Start an election in a new term. The vote requests are held until this node's own vote is synced.
+
+        The PySyncObj library enters the new term. Its own vote requests are discarded and replaced with tq's messages.
 
         ``transfer`` means that the leader requested the election, so voters grant it even if they have a live leader.
         """

@@ -71,16 +71,24 @@ class Wakeup:
         await trio.lowlevel.wait_task_rescheduled(self._abort_wait)
 
     def set_timeout(self, timeout_s: float) -> None:
-        """Make the current wait time out ``timeout_s`` from now."""
+        """Make the current wait time out ``timeout_s`` from now.
+
+        The background alarm is moved only if it would fire too late, or at least ``_ALARM_SLACK_S`` too early. An alarm
+        that fires slightly early rearms itself.
+        """
         deadline_s = self._deadline_s = trio.current_time() + timeout_s
         if not 0 <= deadline_s - self._alarm.deadline < _ALARM_SLACK_S:
             self._alarm.deadline = deadline_s
 
     def close(self) -> None:
+        """End the background task that implements the timeouts."""
         self._is_open = False
         self._alarm.cancel()
 
     def _notify(self) -> None:
+        """Wake the waiting task, or remember the notification if no task is waiting. Call this on the event loop's
+        thread.
+        """
         if self._waiter is None:
             self._is_pending = True
         else:
@@ -88,6 +96,7 @@ class Wakeup:
             trio.lowlevel.reschedule(task)
 
     def _abort_wait(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        """Forget the waiting task when trio cancels its wait, and let the cancellation proceed."""
         self._waiter = None
         return trio.lowlevel.Abort.SUCCEEDED
 
@@ -104,7 +113,7 @@ class Wakeup:
 
 
 class PassRunner:
-    """Runs the passes of a node without waiting between them. Both ``run`` and the simulator use it.
+    """Runs one iteration ("pass") of a Raft node's main loop at a time, for both the real driver and the simulator.
 
     Args:
         before_turn: called first in each pass. It may propose entries.
@@ -129,7 +138,12 @@ class PassRunner:
         self._leader_term = 0
 
     def run_once(self) -> bool:
-        """Run one pass, and return whether it made progress. Exceptions from the node and the callbacks propagate."""
+        """Run one iteration of the node's main loop, and return whether it made progress.
+
+        The caller may first propose entries. The node then does its pending work, and the callbacks receive the
+        committed entries, the leadership changes and the results of linearizable reads, in that order. Exceptions from
+        the node and the callbacks propagate.
+        """
         node = self._node
         last_index = node.last_index
         self._before_turn()
@@ -172,6 +186,11 @@ async def run(
     has_failed = False
 
     def run_now() -> None:
+        """Run one iteration of the node's loop in the calling task, so that a peer's message is handled without a task
+        switch.
+
+        If the iteration raises, the driver's own loop is stopped too, in case the caller suppresses the exception.
+        """
         nonlocal has_failed
         is_done = False
         try:

@@ -82,7 +82,10 @@ class ElectionState:
         self.deadline_s = now_s + self._timeout_s
 
     def on_leader_contact(self, now_s: float) -> None:
-        """Restart the timer, and abandon any election, because the leader has made contact.
+        """Restart the election timer, and abandon any election, because the leader has made contact.
+
+        A follower that was already in regular contact with the leader reuses its timeout. A node that was campaigning,
+        or had lost the leader, chooses a new random timeout.
 
         A steady follower keeps its timeout. Otherwise, a new random timeout is chosen.
         """
@@ -100,11 +103,14 @@ class ElectionState:
         self._leader_contact_s = now_s
 
     def forget_leader(self) -> None:
-        """Stop protecting the previous leader against elections."""
+        """Stop treating the previous leader as live, so that this node grants prevotes and votes again."""
         self._leader_contact_s = float("-inf")
 
     def on_leader_exit(self, slot: int, slot_count: int, now_s: float) -> None:
-        """Move the election timer to this node's ``slot``, because the leader's process has exited.
+        """Make the election timer expire early, because the leader's process has exited.
+
+        To avoid a split vote, the ``slot_count`` remaining voters campaign in consecutive time slots, and ``slot`` is
+        this node's position among them. The slots repeat until the minimum election timeout has passed.
 
         Further calls have no effect until a leader makes contact.
         """
@@ -125,7 +131,11 @@ class ElectionState:
     # ---- prevotes ----------------------------------------------------------------------------------
 
     def start_prevote(self, own_id: str, now_s: float) -> int:
-        """Start a PreVote round with this node's own prevote, and return the number of the round."""
+        """Start a PreVote round with this node's own prevote, and return the number of the round.
+
+        The timer is set for the next attempt. Shortly after a leader's exit, the voters campaign in turns, so that is
+        this node's next turn. Otherwise, it is a new random timeout.
+        """
         if now_s < self._slots_end_s:
             self.deadline_s = now_s + self._slot_cycle_s
         else:
@@ -146,8 +156,10 @@ class ElectionState:
         return True
 
     def on_prevote_granted(self, now_s: float) -> None:
-        """Skip this node's next fast-failover slot, because the node that received its prevote may be starting an
-        election.
+        """Postpone this node's own campaign, because the node that received its prevote may be starting an election.
+
+        This applies only shortly after a leader's exit, while the voters campaign in turns. This node skips its next
+        turn.
         """
         if now_s < self._slots_end_s:
             self.deadline_s = max(self.deadline_s, now_s + self._slot_cycle_s)
@@ -185,6 +197,7 @@ class UnsyncedVotes:
         self._held: list[VoteMessage] = []
 
     def is_vote_synced(self, term: int, vote: str) -> bool:
+        """Return whether the disk durably records that this node voted for the node ``vote`` in ``term``."""
         return (self._journal.durable_term, self._journal.durable_vote) == (term, vote)
 
     def hold(self, messages: list[VoteMessage]) -> None:

@@ -89,6 +89,11 @@ class Follower:
     def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
         """Validate an append of the current term, and write its new entries to the journal.
 
+        The response is a rejection if the log lacks the preceding entry. Conflicting entries are truncated, but if a
+        disk sync is in progress, the message is deferred until it ends. An acknowledgement is sent immediately only if
+        it has news for the leader (newly synced entries, or a new heartbeat round for linearizable reads) or a
+        keepalive is due.
+
         Return the response to send immediately, or None. ``take_due_ack`` returns the acknowledgement that follows the
         sync.
 
@@ -157,8 +162,10 @@ class Follower:
         return Ack(self.term, self._sequence, self._round, wall_ms, self._acked_index)
 
     def _durable_match_index(self) -> int:
-        """Return the last index that matches the leader's log and is synced, or 0 while the leader's term is not
-        synced.
+        """Return the last index that both matches the leader's log and is synced to disk, which is the most to
+        acknowledge.
+
+        The result is 0 until the leader's term has been synced as well.
         """
         journal = self._journal
         return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
@@ -175,6 +182,9 @@ class Follower:
         return False
 
     def _build_conflict_error(self, index: int, term: int) -> InternalError:
+        """Return the fatal error for a leader whose entry ``index`` differs from one that was already committed or
+        matched.
+        """
         return InternalError(
             f"this node is stopping because its log contradicts the leader's: entry {index} has term "
             f"{self._journal.term_at(index)} here and term {term} on {self.leader_id}, the leader of term "

@@ -105,8 +105,11 @@ class PeerProgress:
         self.target_index, self.target_set_s = next_index - 1, now_s
 
     def update_caught_up(self, last_index: int, now_s: float) -> None:
-        """Update ``caught_up_s``. A peer is caught up while it reaches each recent end of the log within
-        ``_CAUGHT_UP_LAG_S``.
+        """Update ``caught_up_s``, the time since which the peer has kept up with the leader's log.
+
+        The end of a busy log keeps moving, so the peer is measured against a target: the end of the log when it reached
+        the previous target. It stops counting as caught up if it needs more than ``_CAUGHT_UP_LAG_S`` to reach a
+        target.
         """
         if self.match_index >= self.target_index:
             self.caught_up_s = now_s if self.caught_up_s is None else self.caught_up_s
@@ -120,6 +123,7 @@ class PeerProgress:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def clear_inflight(self) -> None:
+        """Forget the unacknowledged appends, so that they no longer count against the flow control limits."""
         self.inflight.clear()
         self.inflight_bytes = 0
 
@@ -164,6 +168,9 @@ class Leader:
         self.set_time(now_s, wall_ms)
 
     def _new_non_voter(self, now_s: float) -> PeerProgress:
+        """Return the initial replication state of a non-voter, which is only ever sent entries that the leader has
+        synced.
+        """
         return PeerProgress(self._journal.durable_index + 1, now_s, is_voter=False)
 
     def end_term(self) -> None:
@@ -223,7 +230,11 @@ class Leader:
                 self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
     def send_heartbeats(self, now_s: float) -> None:
-        """Send a heartbeat to each peer that is due one, or that needs the commit index or a new read round."""
+        """Send an empty append to each peer that needs one.
+
+        A peer needs one after a heartbeat interval without messages, shortly after the commit index has advanced, and
+        when a linearizable read is waiting for the peers to confirm this node's leadership (a new ``read_round``).
+        """
         commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
@@ -239,6 +250,10 @@ class Leader:
     def _send_append(
         self, peer: str, progress: PeerProgress, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
     ) -> None:
+        """Send an AppendEntries message, and record that the peer was sent the current commit index and read round.
+
+        A read round is a number that the peer echoes to confirm this node's leadership for linearizable reads.
+        """
         progress.sequence += 1
         progress.last_sent_s = self._now_s
         progress.commit_sent = self._syncobj.commit_index
@@ -296,7 +311,11 @@ class Leader:
         return True
 
     def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
-        """Process an acknowledgement, and return whether there are now entries to commit or send."""
+        """Process an acknowledgement, and return whether there are now entries to commit or send.
+
+        The peer's match index advances. If flow control had paused the peer, sending resumes once its unacknowledged
+        data is below half of the limits.
+        """
         progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
@@ -341,6 +360,7 @@ class Leader:
             self._resume(peer, progress)
 
     def _report_next_index(self, peer: str, progress: PeerProgress, now_s: float) -> None:
+        """Set the next index that the PySyncObj library sends to a voter. The library does not track non-voters."""
         if progress.is_voter:
             self._syncobj.feed_next_index(peer, progress.next_index, now_s)
 
@@ -351,8 +371,9 @@ class Leader:
                 self._pause(peer, progress)
 
     def on_synced(self) -> bool:
-        """Report the acknowledgements that were waiting for the leader's own sync, and return whether
-        a tick is needed.
+        """Pass PySyncObj the peers' acknowledgements that were held back until the leader had synced the same entries.
+
+        Return whether the node must run again, because entries may now be ready to commit or to send to non-voters.
         """
         waiting_peers = [
             item
@@ -364,7 +385,11 @@ class Leader:
         return bool(waiting_peers)
 
     def _record_response(self, peer: str, response: Ack | Reject, now_s: float) -> PeerProgress:
-        """Record the time and read round of a response, and return the peer's progress."""
+        """Record that a peer has responded, and return its replication state.
+
+        The response echoes a round number that confirms this node's leadership for linearizable reads. A peer that was
+        silent for too long stops counting as caught up.
+        """
         progress = self.progress[peer]
         if now_s > progress.last_response_s + _CAUGHT_UP_LAG_S:
             progress.caught_up_s = None
@@ -374,6 +399,10 @@ class Leader:
 
     def _report_match_index(self, peer: str, progress: PeerProgress) -> bool:
         """Report the peer's match index to PySyncObj, capped at the leader's own durable index.
+
+        The cap is needed because the library assumes that the leader has stored all of its own entries. The library
+        also resets the peer's next index on each acknowledgement, so that index is restored to avoid sending entries
+        twice.
 
         Return whether there are entries to commit or, for a non-voter, to send.
         """
@@ -391,11 +420,13 @@ class Leader:
         return durable_index > syncobj.commit_index
 
     def _pause(self, peer: str, progress: PeerProgress) -> None:
+        """Stop sending log entries to a peer until ``_resume`` is called. Heartbeats continue."""
         progress.is_paused = True
         if progress.is_voter:
             self._syncobj.pause(peer)
 
     def _resume(self, peer: str, progress: PeerProgress) -> None:
+        """Allow log entries to be sent to a paused peer again."""
         progress.is_paused = False
         if progress.is_voter:
             self._syncobj.resume(peer)
@@ -403,6 +434,7 @@ class Leader:
     # ---- snapshots ---------------------------------------------------------------------------------
 
     def _needs_snapshot(self, progress: PeerProgress) -> bool:
+        """Return whether the next entry that the peer needs has been compacted out of the log."""
         return progress.next_index <= self._journal.base_index
 
     @property
@@ -417,6 +449,7 @@ class Leader:
         return source is not None and source.id.index >= self._journal.base_index
 
     def _is_awaiting_snapshot(self, progress: PeerProgress) -> bool:
+        """Return whether the peer needs a snapshot and has responded recently enough to be sent one."""
         return self._needs_snapshot(progress) and self._is_active(progress)
 
     def _is_active(self, progress: PeerProgress) -> bool:
@@ -424,8 +457,10 @@ class Leader:
         return self._now_s - progress.last_response_s < _ACTIVE_HEARTBEATS * self._heartbeat_s
 
     def _can_resume(self, progress: PeerProgress) -> bool:
-        """Return whether the peer's silence is short enough to keep its snapshot transfer, and the log after it, for
-        resuming.
+        """Return whether the peer has responded within ``SNAPSHOT_KEEP_MS``.
+
+        Until that time has passed, the leader keeps the peer's snapshot transfer and the log after it, so that a
+        briefly unreachable peer does not have to start again.
         """
         return self._now_s - progress.last_response_s < limits.SNAPSHOT_KEEP_MS / 1000
 
@@ -540,6 +575,9 @@ class Leader:
         }
 
     def _missing_bytes(self, progress: PeerProgress) -> int | None:
+        """Return how many bytes of snapshot and log the peer still needs, or None if its snapshot transfer has not
+        started.
+        """
         if not self._needs_snapshot(progress):
             return self._journal.bytes_after(progress.match_index)
         if progress.snapshot_sender is None:
@@ -551,7 +589,11 @@ class Leader:
     # ---- reads -------------------------------------------------------------------------------------
 
     def confirmed_round(self) -> int:
-        """Return the highest read round that a majority of the voters, including this node, has confirmed."""
+        """Return the latest heartbeat round that a majority of the voters, including this node, has responded to.
+
+        Each linearizable read starts a numbered round, and may be served once that round is confirmed. ``rounds`` omits
+        the leader, so only ``quorum - 1`` of its items are needed. A single voter confirms every round itself.
+        """
         rounds = sorted(
             (progress.acked_round for progress in self.progress.values() if progress.is_voter), reverse=True
         )

@@ -25,6 +25,7 @@ class LeadershipTransfer:
         self._is_timeout_now_sent = False
 
     def begin(self, target: str, now_s: float) -> None:
+        """Start a transfer to the node ``target``, and start its timeout."""
         self.target, self._deadline_s, self._is_timeout_now_sent = target, now_s + self._timeout_s, False
 
     def end(self) -> None:
@@ -39,8 +40,10 @@ class LeadershipTransfer:
             )
 
     def poll(self, syncobj: SyncObjAdapter, now_s: float) -> str | None:
-        """Return the successor once, when it is ready to receive TimeoutNow, and otherwise None. End the transfer at
-        its deadline.
+        """Return the successor's id if it should now be sent TimeoutNow, which makes it start an election.
+
+        That happens once per transfer, when the successor has the whole log. All other calls return None. A transfer
+        that has passed its deadline is abandoned.
         """
         if self.target is None:
             return None
@@ -53,4 +56,5 @@ class LeadershipTransfer:
         return None
 
     def next_deadline_s(self) -> float:
+        """Return the monotonic time at which the transfer is abandoned, or infinity if none is in progress."""
         return self._deadline_s if self.target is not None else float("inf")

@@ -200,6 +200,7 @@ def _is_entries(value: object) -> bool:
 
 
 def _is_number(value: object) -> bool:
+    """Return whether ``value`` is a non-negative integer that fits in 63 bits. Booleans do not count."""
     return type(value) is int and 0 <= value <= INT_MAX
 
 
@@ -237,6 +238,7 @@ class _MessageKind:
 
 
 def _describe_kind(number: int, cls: type[Any]) -> _MessageKind:
+    """Precompute how to read and validate the fields of the message class ``cls``, whose wire code is ``number``."""
     field_types = [(field.name, str(field.type)) for field in attrs.fields(cls)]
     validators = tuple((name, _VALIDATORS[kind]) for name, kind in field_types)
     getter = attrgetter(*(name for name, _ in field_types))
@@ -257,6 +259,7 @@ _VOTERS_POSITION: Final = 1 + [field.name for field in attrs.fields(SnapshotPart
 
 
 def encode(message: Message) -> bytes:
+    """Encode a Raft message as a CBOR array of its kind number and its fields. Appended entries are flattened."""
     kind = _KINDS[type(message)]
     values = [kind.number, *kind.get_fields(message)]
     if type(message) is Append:

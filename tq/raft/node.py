@@ -132,6 +132,7 @@ class Node:
         keep_bytes: int = limits.RAFT_KEEP_BYTES, part_bytes: int = limits.SNAPSHOT_PART_BYTES,
         ready_ms: int = limits.FOLLOWER_READY_MS, is_joiner: bool = False, founders: Mapping[str, bytes] | None = None,
     ) -> None:  # fmt: skip
+        """Open the Raft log, finish any interrupted snapshot installation, and start as a follower."""
         if not 0 < heartbeat_ms < election_ms[0] <= election_ms[1]:
             raise InternalError(
                 f"the heartbeat interval ({heartbeat_ms} ms) must be positive and below the election timeout range "
@@ -260,8 +261,9 @@ class Node:
         }
 
     def check_incarnation(self, peer: str, incarnation: bytes, index: int) -> str | None:
-        """Return why ``peer`` may not connect with this data directory, or None. ``index`` is its claimed admission
-        index.
+        """Return why ``peer`` may not connect with the data directory whose id is ``incarnation``, or None if it may.
+
+        ``index`` is the log entry that the peer claims admitted that directory to the cluster.
         """
         return self.membership.check_incarnation(peer, incarnation, index, self.commit_queue.commit_index)
 
@@ -309,7 +311,9 @@ class Node:
         return self._proposals.add_membership(self.term, payload)
 
     def replace_voter(self, name: str, incarnation: bytes) -> tuple[int, int]:
-        """Propose that ``incarnation`` replace the data directory of ``name``, and return the entry's (term, index).
+        """Propose that the member ``name`` continue with a new data directory, whose id is ``incarnation``.
+
+        Return the entry's (term, index).
 
         The member regains its vote automatically (``membership/changes.py``). Raises the same errors as
         ``change_voters``.
@@ -397,10 +401,12 @@ class Node:
         return self.reads.add(self.commit_queue.commit_index, self._leader.read_round, self._leader.confirmed_round())
 
     def _check_accepts_proposals(self) -> None:
+        """Raise NotLeader unless this node is the leader, or Backpressure while it is transferring leadership."""
         self._check_is_leader("The request had no effect")
         self._transfer.check_inactive()
 
     def _check_is_leader(self, advice: str) -> None:
+        """Raise NotLeader, with ``advice`` appended to its message, unless this node is the leader."""
         self._check_healthy()
         if self.role is not Role.LEADER:
             raise NotLeader(f"this node is not the leader. {advice}", leader=self.leader_id)
@@ -409,7 +415,7 @@ class Node:
 
     @property
     def needs_turn(self) -> bool:
-        """Whether ``turn`` has work to do. Check this after ``receive``."""
+        """Whether the node has work for ``turn``, its main processing step. Check this after ``receive``."""
         return (
             not self.is_idle_leader
             or self.journal.needs_sync
@@ -634,6 +640,7 @@ class Node:
         self._in_turn = False
 
     def _tick_and_send(self) -> None:
+        """Advance the Raft state machine if that is currently safe, and pass the outgoing messages to ``send``."""
         if self.can_tick:
             try:
                 self.tick()
@@ -666,7 +673,7 @@ class Node:
 
     @property
     def can_tick(self) -> bool:
-        """Whether a tick is safe.
+        """Whether it is safe to run a step (tick) of the PySyncObj library, which commits and sends entries.
 
         A single voter must sync first, because a tick would commit its unsynced entries. The list that adds the first
         other voters must also be synced first, because a tick would send it.
@@ -678,12 +685,16 @@ class Node:
 
     @property
     def _is_only_member(self) -> bool:
-        """Whether the cluster has no other member, not even a non-voter."""
+        """Whether this node is the cluster's only member: there is no other voter and no non-voter."""
         return self.membership.is_only_voter and not self.membership.non_voters
 
     @property
     def _needs_tick(self) -> bool:
-        """Whether a tick has work to do that does not depend on a deadline."""
+        """Whether the Raft library must be stepped now, without waiting for a timer.
+
+        That is so if a single voter has yet to elect itself, if proposals are queued, or if other code requested a
+        step.
+        """
         if self.membership.is_only_voter and (self._syncobj.role is not Role.LEADER or self.role is not Role.LEADER):
             return True
         return bool(self._proposals.queued) or (self._is_tick_requested and not self._is_only_member)
@@ -788,8 +799,10 @@ class Node:
         self._leader.send_snapshots(now_s)
 
     def _reconcile_membership(self) -> None:
-        """Propose the next membership change toward the members' target states, even if an earlier
-        leader started it.
+        """Propose the next step of any unfinished addition or removal of members, even if an earlier leader started it.
+
+        A leader that is itself leaving transfers leadership instead. PySyncObj adds one voter per log entry, so a list
+        that promotes two members is proposed twice.
         """
         if self.role is not Role.LEADER or self._transfer.target is not None or self._proposals.is_full:
             return
@@ -825,18 +838,22 @@ class Node:
         return tuple(id for id in voters if id != removed)
 
     def _on_append(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
-        """Send entries for PySyncObj, which may have become the leader during the current call. Return whether it may
-        send more.
+        """Send ``peer`` the ``count`` entries after ``prev_index``, and return whether it may be sent more now.
+
+        The PySyncObj library calls this whenever it replicates entries. It may have won an election in the same step,
+        so the leader's state is initialized here if necessary.
         """
         if self._leader.term != self._syncobj.term:
             self._start_leader_term()
         return self._leader.send_entries(peer, prev_index, prev_term, count)
 
     def _start_leader_term(self) -> None:
+        """Initialize the replication state for the term that this node has just won, and stop counting votes."""
         self._leader.start_term(self.membership.peers, self.membership.non_voters, self._now_s, self._wall_ms)
         self.elections.end_election()
 
     def _send(self, peer: str, message: m.Message) -> None:
+        """Queue a message for ``peer``. ``take_messages`` later encodes and returns it."""
         self._outbox.append((peer, message))
 
     def take_messages(self) -> list[tuple[str, bytes]]:
@@ -858,7 +875,11 @@ class Node:
     # ---- state changes ----------------------------------------------------------------------------
 
     def _refresh_state(self) -> None:
-        """Read PySyncObj's state, and update the commit index, the leader's state and the reported role."""
+        """Read PySyncObj's state, and update the commit index, the leader's state and the reported role.
+
+        A new commit index is limited to the entries that are synced on this node. The leader's replication state is
+        discarded when leadership is lost, or when no other member is left to replicate to.
+        """
         syncobj, journal = self._syncobj, self.journal
         if syncobj.outbox:
             self._drain_syncobj_outbox()
@@ -945,6 +966,9 @@ class Node:
     def _update_role(self) -> None:
         """Derive the reported role, term and leader from PySyncObj, and record any change. Losing leadership fails
         pending reads.
+
+        An elected node is reported as a candidate until an entry of its own term is committed. Before that, its commit
+        index may be behind, and its reads could be stale.
         """
         syncobj, journal = self._syncobj, self.journal
         term = syncobj.term
@@ -993,7 +1017,11 @@ class Node:
         self._keep_bytes = self._keep_bytes_max if log_bytes_max is None else min(log_bytes_max, self._keep_bytes_max)
 
     def compact(self, index: int) -> None:
-        """Allow the log to drop the entries up to ``index``, which must be in a durable checkpoint of the store."""
+        """Allow the log to drop the entries up to ``index``, which must be in a durable checkpoint of the store.
+
+        Unless the disk is nearly full, entries are kept for peers that are receiving a snapshot or catching up after
+        one.
+        """
         self._check_healthy()
         if index > self.commit_queue.delivered_index:
             raise InternalError(f"cannot compact the log up to entry {index}: it has not been applied")

@@ -54,6 +54,11 @@ class ProposalQueue:
         )
 
     def _add(self, term: int, data: bytes, payload: bytes) -> tuple[int, int]:
+        """Queue ``payload`` for the log, and return the (term, index) that it will have.
+
+        ``data`` is the part of the payload that counts against the size limits. Raises InvalidRequest if it is empty or
+        too large, and Backpressure if too many proposals are uncommitted.
+        """
         size = len(data)
         if not 1 <= size <= limits.ENTRY_BYTES_MAX:
             raise InvalidRequest.of("entry", f"{size} bytes", f"it must have 1 to {limits.ENTRY_BYTES_MAX} bytes")
@@ -72,6 +77,7 @@ class ProposalQueue:
         return term, index
 
     def take_queued(self) -> list[bytes]:
+        """Remove and return the payloads to append to the log. They count against the limits until they are committed."""
         payloads, self.queued = self.queued, []
         return payloads
 

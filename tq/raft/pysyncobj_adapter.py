@@ -124,7 +124,11 @@ class SyncObjAdapter:
         self.recreate(peers, applied_index, now_s)
 
     def recreate(self, peers: list[str], applied_index: int, now_s: float) -> None:
-        """Replace the ``SyncObj`` instance with a new one that starts as a follower on the current log."""
+        """Replace the ``SyncObj`` instance with a new one that starts as a follower on the current log.
+
+        The library's own timers, compaction and snapshots are disabled, because tq provides them. Its journal factory
+        and clock are patched while the constructor runs, which is the only way to supply tq's own.
+        """
         if self._syncobj is not None:
             self.close()
         self.outbox.clear()
@@ -173,9 +177,11 @@ class SyncObjAdapter:
         self.commit_index: int = self._syncobj.raftCommitIndex
 
     def _clock(self) -> float:
+        """Return the time that PySyncObj sees. It is offset because the library expects time 0 to be in the past."""
         return self._now_s + _CLOCK_OFFSET_S
 
     def _on_state(self, _old: int, new: int) -> None:
+        """Record the new role when PySyncObj reports a change of its numeric Raft state."""
         self.role = _ROLES[new]
 
     def _send_append(self, peer: str, message: dict[str, Any]) -> bool:
@@ -227,6 +233,9 @@ class SyncObjAdapter:
     def campaign(self, now_s: float) -> None:
         """Start an election in a new term immediately.
 
+        The election is triggered by passing the library a TimeoutNow message that appears to come from its current
+        leader.
+
         A leader must not call this, because PySyncObj would remember the request and start an election later.
         """
         if self.role is Role.LEADER:
@@ -266,6 +275,7 @@ class SyncObjAdapter:
             self._syncobj.removeNodeFromCluster(self._get_node(remove))
 
     def _get_node(self, peer: str) -> SyncObjNode:
+        """Return the object that represents ``peer`` in PySyncObj, creating it on first use."""
         member = self._nodes.get(peer)
         if member is None:
             member = self._nodes[peer] = SyncObjNode(peer)
@@ -345,6 +355,7 @@ class SyncObjAdapter:
         self._transport._onNodeDisconnected(self._get_node(peer))
 
     def resume(self, peer: str) -> None:
+        """Let PySyncObj send entries to ``peer``, by reporting the peer as connected."""
         self._transport._onNodeConnected(self._get_node(peer))
 
     def close(self) -> None:
@@ -371,6 +382,11 @@ class _Transport(Transport):  # type: ignore[misc]
         self._onNodeDisconnected(node)
 
     def send(self, node: SyncObjNode, message: dict[str, Any]) -> bool:
+        """Pass an outgoing AppendEntries message to the callback, or put any other message in the outbox.
+
+        If the callback returns False, the peer can take no more entries for now and is reported as disconnected. An
+        append without ``prevLogIdx`` is PySyncObj's form of a snapshot.
+        """
         if message["type"] != "append_entries" or self._on_append is None:
             self._outbox.append((node.id, message))
             return True
@@ -417,6 +433,7 @@ class SyncObjLog:
         return _get_entry(journal, index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
+        """Append an entry for PySyncObj, substituting tq's own membership payload for the library's pickled one."""
         if command[:1] == _MEMBERSHIP and self._pending_membership:
             command = self._pending_membership.pop(0)
         if command[:1] != NO_OP:
@@ -439,6 +456,7 @@ class SyncObjLog:
         return self._journal.vote
 
     def onOneSecondTimer(self) -> None:
+        """Do nothing. PySyncObj calls this on its journal every second."""
         pass
 
     def _destroy(self) -> None:
@@ -480,6 +498,9 @@ class StoredPayload:
         return self._journal.payload_bytes(self._index)
 
     def __getitem__(self, item: slice) -> bytes:
+        """Return the entry's type byte for ``payload[:1]``, the only slice allowed. All of tq's entries have the same
+        type.
+        """
         if (item.start, item.stop) != (None, 1):
             raise InternalError(
                 f"PySyncObj tried to read {item} of entry {self._index}, but may read only its type byte"
@@ -500,6 +521,7 @@ class StoredEntry:
         return 3
 
     def __getitem__(self, item: int) -> Any:
+        """Return the payload stand-in (item 0), the index (item 1) or the term (item 2)."""
         if item == 1:
             return self._index
         if item == 2:

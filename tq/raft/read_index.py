@@ -24,8 +24,11 @@ class ReadIndexQueue:
         self._results: list[ReadResult] = []
 
     def add(self, index: int, round_: int, confirmed_round: int) -> int:
-        """Register a read at commit index ``index``, and return its ticket. The read completes once ``round_`` is
-        confirmed.
+        """Register a linearizable read at commit index ``index``, and return a number (ticket) that identifies its
+        result.
+
+        The read completes once a majority has responded to heartbeat round ``round_``. ``confirmed_round`` is the
+        latest round for which that has already happened.
         """
         self._last_ticket += 1
         if round_ <= confirmed_round:

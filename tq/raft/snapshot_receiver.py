@@ -30,6 +30,10 @@ class SnapshotReceiver:
     def handle_part(self, part: SnapshotPart, follower: Follower, wall_ms: int) -> SnapshotAck | None:
         """Store a part, and return the response, or None if the response must wait for a sync or the log reset. Raises
         OSError.
+
+        If the log already has the snapshot's last entry, the snapshot is unnecessary and is acknowledged as done.
+        Otherwise, the response holds the offset that the leader should send next, which is 0 if the finished file fails
+        verification.
         """
         journal = self._journal
         if self.final_part is not None:
@@ -57,7 +61,10 @@ class SnapshotReceiver:
         return None
 
     def abandon(self) -> None:
-        """Close any partial snapshot and clear its rejection, because the log can continue without it."""
+        """Stop receiving the current snapshot, because the log can continue without it.
+
+        This also clears the stored reason why a snapshot part was last rejected.
+        """
         incoming = self._incoming
         if incoming is not None and (incoming.progress is not None or incoming.rejection is not None):
             incoming.close()

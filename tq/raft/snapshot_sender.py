@@ -42,7 +42,13 @@ class SnapshotSender:
         return self.source.id.size - (self._acked_bytes or 0)
 
     def handle_ack(self, snapshot_id: SnapshotId, offset: int, now_s: float) -> None:
-        """Record that the peer has ``offset`` bytes, and choose the next offset and the window size."""
+        """Record that the peer has ``offset`` bytes, and choose the next offset and the window size.
+
+        The window is the number of parts that may be in flight. Progress opens it fully. A first response, or a lower
+        offset than before, moves sending to that offset. An unchanged offset in response to a probe (an empty part)
+        means that parts were lost, so they are resent one at a time. Any other unchanged offset is a duplicate and is
+        ignored.
+        """
         if snapshot_id != self.source.id or offset > snapshot_id.size:
             return
         if self._acked_bytes is not None and offset > self._acked_bytes:
@@ -61,8 +67,10 @@ class SnapshotSender:
         self._is_probing = False
 
     def next_part(self, term: int, wall_ms: int, now_s: float, resend_s: float, part_bytes: int) -> SnapshotPart | None:
-        """Return the next part or probe to send, or None if nothing is due. Call this until it returns None. Raises
-        OSError.
+        """Return the next snapshot part to send, or None if nothing is due. Call this until it returns None.
+
+        Data is sent while the limit on unacknowledged parts allows it. After ``resend_s`` without sending, the result
+        is a probe: an empty part that asks the peer how many bytes it has. Raises OSError.
         """
         snapshot = self.source.id
         acked_bytes, offset, data = self._acked_bytes, self._next_offset, b""

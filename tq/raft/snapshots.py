@@ -120,6 +120,7 @@ def find_pending_id(disk: Disk) -> SnapshotId | None:
 
 
 def complete_path(snapshot_id: SnapshotId) -> str:
+    """Return the path of a snapshot's file once it has been fully received and verified."""
     return f"{DIRECTORY}/{snapshot_id.name}{_COMPLETE_SUFFIX}"
 
 
@@ -189,6 +190,11 @@ class IncomingSnapshot:
         return None if self._id is None else (self._size, self._id.size)
 
     def _write_part(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
+        """Append ``data`` if it continues the file and fits on the disk, and return the number of bytes received so
+        far.
+
+        The file is synced periodically and after the last part.
+        """
         if snapshot_id != self._id:
             self._open(snapshot_id)
         assert self._file is not None
@@ -224,6 +230,7 @@ class IncomingSnapshot:
         return has_space
 
     def _remove(self, snapshot_id: SnapshotId) -> None:
+        """Close and delete the partly received file of a snapshot."""
         self.close()
         path = f"{DIRECTORY}/{snapshot_id.name}{_PARTIAL_SUFFIX}"
         if self._disk.exists(path):

@@ -41,6 +41,7 @@ def describe_missing_log(path: str) -> str:
 
 
 def describe_replaced_directory(node_id: str) -> str:
+    """Return the error message for a member that came back with a different data directory."""
     return (
         f"{node_id} cannot rejoin the cluster, because its data directory is not the one that it joined with. Put the "
         f"original directory back, but never an older copy of it. If it is lost or corrupt, stop {node_id} and run "
@@ -73,6 +74,7 @@ def describe_cluster_mismatch(node_id: str, peer: str) -> str:
 
 
 def describe_foreign_data(node_id: str) -> str:
+    """Return the error message for a node whose data directory belongs to a different cluster."""
     return (
         f"{node_id} {_OTHER_DATA}. Do not delete its data directory: it may hold the only copy of that cluster's tasks. "
         "Run `tq cluster-status` and `tq stats` against each cluster to find out which one you need, and stop the other"
@@ -89,6 +91,7 @@ def is_other_cluster(node_id: str, peer: str, reason: str) -> bool:
 
 
 def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
+    """Return the error message for a node that rejects tasks because its configured ``peers`` are in another cluster."""
     return (
         f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: {', '.join(peers)}. Each "
         "cluster may hold the only copy of its tasks, so delete no data directory. To keep both clusters, remove those "
@@ -98,6 +101,7 @@ def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
 
 
 def describe_existing_cluster(node_id: str, member: str, cluster_id: bytes) -> str:
+    """Explain that an empty node will not create a cluster, because ``member`` of an existing one has contacted it."""
     return (
         f"{node_id} has an empty data directory and does not create a new cluster, because {member} of the existing "
         f"cluster {cluster_id.hex()[:8]} has contacted it. Keep the data directory of {member}: it may hold the only copy "
@@ -113,6 +117,7 @@ def describe_bootstrap_disabled(node_id: str) -> str:
 
 
 def _describe_recovery(node_id: str) -> str:
+    """Return the advice for a node that unexpectedly has an empty data directory."""
     return (
         f"If the disk of {node_id} is not mounted, mount it and restart the broker. Otherwise, run `tq cluster add "
         f"{node_id}` if the cluster has a leader, or `tq restore` if it has permanently lost its quorum"
@@ -120,6 +125,7 @@ def _describe_recovery(node_id: str) -> str:
 
 
 def describe_blocked_restore(node_id: str, member: str) -> str:
+    """Explain that a cluster restored from a backup cannot form while ``member`` of an existing cluster is running."""
     return (
         f"{node_id} does not form the restored cluster, because {member} of an existing cluster has contacted it. Stop "
         f"all brokers of that cluster and keep their data directories, then restart the broker of {node_id}"

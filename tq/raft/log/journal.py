@@ -145,7 +145,11 @@ class Journal:
     # ---- reading ----------------------------------------------------------------------------------
 
     def term_at(self, index: int) -> int:
-        """Return the term of entry ``index``, which may be the base entry."""
+        """Return the term of entry ``index``. This also works for ``base_index``, the entry just before the first
+        stored one.
+
+        Terms are looked up in ``_term_runs``, which holds a (first index, term) pair for each term in the log.
+        """
         if index == self.last_index:
             return self.last_term
         if not self.base_index <= index <= self.last_index:
@@ -154,7 +158,7 @@ class Journal:
 
     @property
     def last_term_start_index(self) -> int:
-        """The index of the first stored entry of the last term. This can be the base entry."""
+        """The index of the first entry of the log's last term, or ``base_index`` if compaction has removed that entry."""
         return self._term_runs[-1][0]
 
     def get_cached(self, index: int) -> RawEntry | None:
@@ -245,6 +249,7 @@ class Journal:
         return total_bytes
 
     def _find_segment(self, index: int) -> Segment:
+        """Return the segment file that holds entry ``index``. A segment's entries start after its ``base_index``."""
         for segment in reversed(self._segments):
             if index > segment.header.base_index:
                 return segment
@@ -286,12 +291,14 @@ class Journal:
         self._is_term_dirty = (term, vote) != (self._terms.current.term, self._terms.current.vote)
 
     def set_commit(self, index: int) -> None:
+        """Raise the known commit index to ``index``. It reaches the disk with the next entries that are written."""
         self.commit_index = max(self.commit_index, index)
 
     # ---- syncing -----------------------------------------------------------------------------------
 
     @property
     def needs_sync(self) -> bool:
+        """Whether there are new entries, or a new term or vote, to write to disk."""
         return bool(self._pending) or self._is_term_dirty
 
     @property
@@ -299,7 +306,11 @@ class Journal:
         return self._job is not None
 
     def begin_sync(self) -> SyncJob:
-        """Return a job that syncs all pending changes. Call ``end_sync`` before starting another job."""
+        """Return a job that syncs all pending changes. Call ``end_sync`` before starting another job.
+
+        The job holds the changed term and vote, and the encoded records of the new entries. It starts a new segment
+        file if the current one is full. No I/O happens until the job is run.
+        """
         if self.failure is not None:
             raise StorageFailed(self.failure)
         if self._job is not None:
@@ -329,7 +340,11 @@ class Journal:
         )  # the job replaces last.file with the new file
 
     def end_sync(self, job: SyncJob, error: OSError | None) -> None:
-        """Record the outcome of ``job.run``. Raises StorageFailed if ``error`` is not None."""
+        """Record the outcome of ``job.run``. Raises StorageFailed if ``error`` is not None.
+
+        After a successful job, its entries, term and vote count as durable, and the file offsets of the new records are
+        stored so that they can be read back.
+        """
         if job is not self._job:
             raise InternalError("cannot finish a sync that is not in progress")
         self._job = None
@@ -460,7 +475,7 @@ class Journal:
         return removed
 
     def _trim_below_base(self) -> None:
-        """Discard the terms and cached entries that precede the new base entry."""
+        """Discard the terms and cached entries of the part of the log that compaction has just removed."""
         base = self.base_index
         runs = [run for run in self._term_runs if run[0] > base]
         self._term_runs = [(base, self.base_term), *runs]

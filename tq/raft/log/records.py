@@ -173,7 +173,14 @@ class SegmentScan:
 
 
 def scan_segment(file: File) -> SegmentScan:
-    """Validate a segment up to its first invalid record, reading it in windows. Raises BadHeader or OSError."""
+    """Read a segment file up to its first invalid record, and return the offsets, terms and indexes of the valid ones.
+
+    The file is read in large windows. When a record cannot be decoded, its length field (bytes 8 to 12) shows whether
+    it only extends past the window, which is then read again from that record. Otherwise, the record is invalid and the
+    scan ends. So does a record whose index or term is out of sequence.
+
+    Raises BadHeader or OSError.
+    """
     size = file.size()
     header = SegmentHeader.decode(file.read(0, HEADER_BYTES))
     scan = SegmentScan(header, array("I"), [], HEADER_BYTES, size, 0, header.base_index)
@@ -214,7 +221,11 @@ def scan_segment(file: File) -> SegmentScan:
 
 
 def find_synced_index_after(file: File, scan: SegmentScan) -> int:
-    """Return the highest durable index in any valid record after ``scan.end``, or 0 if there is none."""
+    """Return the highest durable index in any valid record after ``scan.end``, or 0 if there is none.
+
+    Each record stores how far the log was synced when it was written. The result therefore shows whether the invalid
+    record at ``scan.end`` had been synced, which makes it corruption instead of an interrupted write.
+    """
     tail = file.read(scan.end, scan.size - scan.end)
     view = memoryview(tail)
     highest = 0

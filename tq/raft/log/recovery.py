@@ -192,8 +192,10 @@ def _create(
 
 
 def _load(disk: Disk, paths: list[str], applied_index: int) -> tuple[list[Segment], list[SegmentScan]]:
-    """Scan the segments, check that they form one log that covers the store's applied index, and
-    resync the last one.
+    """Scan the segment files, and return them together with their scan results.
+
+    Raises DataDamaged unless they form one continuous log that covers the store's applied index. The last segment's
+    incomplete tail is removed, and its other records are synced again, because they may exist only in the page cache.
     """
     segments: list[Segment] = []
     scans: list[SegmentScan] = []
@@ -232,7 +234,11 @@ def _load(disk: Disk, paths: list[str], applied_index: int) -> tuple[list[Segmen
 
 
 def _validate_tail(file: File, scan: SegmentScan, path: str, applied_index: int, *, is_last: bool) -> None:
-    """Raise DataDamaged unless the bytes after ``scan.end`` can be an unsynced write."""
+    """Raise DataDamaged unless the invalid bytes at the end of a segment can be the remains of an interrupted write.
+
+    They cannot be if a later segment exists, if the store has applied the entry, or if a later valid record shows that
+    the entry was synced.
+    """
     index = scan.last_index + 1
     if not is_last or index <= applied_index or index <= find_synced_index_after(file, scan):
         raise DataDamaged(

@@ -48,7 +48,7 @@ def create_segment(disk: Disk, path: str, header: bytes) -> File:
 
 
 def new_segment(disk: Disk, random: Random, base_index: int, base_term: int) -> Segment:
-    """Durably create an empty segment that starts after the given base entry."""
+    """Durably create an empty segment file for the entries that follow entry ``base_index`` of term ``base_term``."""
     header = SegmentHeader(base_index, base_term, random.bytes(SALT_BYTES))
     path = segment_path(base_index)
     return Segment(path, create_segment(disk, path, header.encode()), header, array("I"), HEADER_BYTES)

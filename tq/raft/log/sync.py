@@ -49,7 +49,10 @@ class SyncStatistics:
 
 
 class SyncStrategy(Protocol):
-    """A way to run sync jobs. ``wake`` is called, from any thread, when a job finishes after ``start`` has returned."""
+    """A way to run the Raft log's write-and-fsync jobs, one at a time.
+
+    ``wake`` is called, from any thread, when a job finishes after ``start`` has returned.
+    """
 
     wake: Callable[[], None] | None
 
@@ -70,7 +73,7 @@ class SyncStrategy(Protocol):
 
 
 class SyncDurations:
-    """The last SYNC_SAMPLES durations."""
+    """The durations of the most recent disk syncs, up to ``SYNC_SAMPLES`` of them."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=limits.SYNC_SAMPLES)
@@ -104,6 +107,7 @@ class InlineSync:
         self._result: SyncResult | None = None
 
     def start(self, job: Job) -> None:
+        """Run the job to completion now, and keep its result for ``take``."""
         if self._result is not None:
             raise InternalError("cannot start a sync while another is in progress")
         self._result = _run_job(job, self._clock)
@@ -115,6 +119,7 @@ class InlineSync:
 
     @property
     def in_flight(self) -> bool:
+        """Whether a job has run and ``take`` has not collected its result yet."""
         return self._result is not None
 
     def statistics(self) -> SyncStatistics:
@@ -146,6 +151,7 @@ class ThreadSync:
         self._jobs.put(job)
 
     def _run_thread(self) -> None:
+        """Run queued jobs on the sync thread until ``close`` queues None. Wake the event loop after each job."""
         while (job := self._jobs.get()) is not None:
             self._results.append(_run_job(job, self._clock))
             wake = self.wake
@@ -153,6 +159,7 @@ class ThreadSync:
                 wake()
 
     def take(self) -> SyncResult | None:
+        """Return the result of the job that the thread has finished, or None if there is none yet."""
         if not self._results:
             return None
         result = self._results.popleft()
@@ -198,7 +205,11 @@ class AutoSync:
         self._current.start(job)
 
     def _choose_mode(self) -> None:
-        """Reconsider the mode after every ``_MODE_CHECK_INTERVAL`` syncs, while no job is in flight."""
+        """Choose whether the next disk syncs run on a thread (for a slow disk) or on the event loop (for a fast one).
+
+        The choice is reconsidered after every ``_MODE_CHECK_INTERVAL`` syncs, while no job is in flight. Switching back
+        to the event loop requires durations below half of the thresholds, to avoid flapping.
+        """
         if self._current.in_flight or self._durations.count < self._last_check_count + _MODE_CHECK_INTERVAL:
             return
         self._last_check_count = self._durations.count

@@ -61,7 +61,7 @@ class TermVote:
 
 
 class TermStore:
-    """The two term files.
+    """The current Raft term and vote, stored in two identical files so that one can be lost.
 
     ``current`` is the value that both hold. An OSError propagates, and the node must then stop.
     """
@@ -86,7 +86,11 @@ class TermStore:
 
     @classmethod
     def open(cls, disk: Disk, directory: str) -> TermStore | None:
-        """Load the newest valid copy and rewrite both files. Return None if neither copy is valid."""
+        """Load the newest valid copy and rewrite both files. Return None if neither copy is valid.
+
+        Both are rewritten because, after a failed sync, the page cache can show data that is not on the disk. The
+        trusted file is written last, so that a crash always leaves one valid copy.
+        """
         files: list[File] = []
         created_file = False
         for name in FILE_NAMES:
@@ -124,6 +128,7 @@ class TermStore:
 
 
 def _write(file: File, record: TermVote) -> None:
+    """Overwrite one of the two term files with ``record``, and sync it."""
     data = record.encode()
     file.write(0, data)  # in place, so that an election works on a full disk
     if file.size() > len(data):

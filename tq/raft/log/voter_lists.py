@@ -69,7 +69,12 @@ class MemberRecord:
     addresses: tuple[str, ...] = ()
 
     def to_row(self, *, is_new: bool = False) -> list[Any]:
-        """Return the stored form. ``is_new`` means that the entry being encoded is the one that admits this member."""
+        """Return the record as a list for CBOR encoding.
+
+        ``is_new`` means that the log entry being encoded is the one that admits this member. An entry cannot contain
+        its own index, so None stands for it. A voter without addresses uses the short form that older versions can
+        read.
+        """
         row: list[Any] = [self.incarnation, None if is_new else self.index]
         if self.state is MemberState.VOTER and not self.addresses:
             return row
@@ -140,6 +145,7 @@ def unpack(data: bytes) -> MembershipList:
 
 
 def _parse_list(body: object, index: int) -> MembershipList:
+    """Build the membership list of log entry ``index`` from decoded CBOR: [voter ids, records], or only the voter ids."""
     match body:
         case [list(ids), dict(rows)]:
             return MembershipList(
@@ -151,13 +157,18 @@ def _parse_list(body: object, index: int) -> MembershipList:
 
 
 def _parse_ids(ids: list[object]) -> tuple[str, ...]:
+    """Return the node ids as a tuple. Raises ValueError unless all of them are non-empty strings."""
     if not all(isinstance(id, str) and id for id in ids):
         raise ValueError("the value is not a list of voters")
     return tuple(str(id) for id in ids)
 
 
 def _parse_record(id: object, row: object, index: int) -> MemberRecord:
-    """Parse one member record of the list in entry ``index``. Raises ValueError."""
+    """Parse one member record of the list in entry ``index``. Raises ValueError.
+
+    The row is [data directory id, index of the entry that admitted it], optionally followed by the member's state and
+    addresses. An index of None means that this entry admitted the member.
+    """
     match row:
         case [bytes(incarnation), (int() | None) as stored_index, *optional_fields] if (
             isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (stored_index or 0) <= index
@@ -195,7 +206,11 @@ class MembershipHistory:
         return self.at(None)
 
     def at(self, index: int | None) -> MembershipList | None:
-        """Return the list in effect after entry ``index``, or at the end of the log if ``index`` is None."""
+        """Return the list in effect after entry ``index``, or at the end of the log if ``index`` is None.
+
+        That is the newest applicable list, whether it is in the log or in the members file, which preserves the list
+        from compacted entries. Return None if there is no such list.
+        """
         stored = self._stored
         if stored is not None and index is not None and stored.index > index:
             stored = None

@@ -1,4 +1,4 @@
-"""The identity of a data directory, and the protocol by which empty nodes form a cluster.
+"""The identity of a data directory, and the two-phase protocol by which empty nodes form a cluster.
 
 **Incarnations.** A node that returns with an empty disk has forgotten its votes and acknowledgements. Under its old
 name, it could help to elect a leader that lacks committed entries. Each data directory therefore gets a random
@@ -129,6 +129,11 @@ class IdentityRecord:
     has_log: bool = False
 
     def encode(self) -> bytes:
+        """Return the checksummed contents of the identity file.
+
+        The format number also records whether the directory was restored from a backup or joined an existing cluster.
+        Only those two formats include ``admitted_index``.
+        """
         formed = FORMED_WITH_LOG if self.has_log else self.is_formed
         fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
         format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINED if self.is_joiner else FORMAT
@@ -186,6 +191,11 @@ class Identity:
         self, disk: Disk, random: Random, *, node_id: str, peers: list[str], has_journal: bool,
         may_bootstrap: bool = True, waits_for_contact: bool = False,
     ) -> None:  # fmt: skip
+        """Load the identity file, or create it in an empty data directory, and check it against the configuration.
+
+        A node without peers forms its cluster immediately. Other nodes first exchange identities, each store the
+        resulting cluster id (their "promise"), and form the cluster once all have promised the same id.
+        """
         self._disk = disk
         self._configured_ids = sorted({node_id, *peers})
         self._may_bootstrap = may_bootstrap
@@ -287,12 +297,18 @@ class Identity:
 
     @property
     def initial_members(self) -> dict[str, bytes]:
-        """The members' incarnations at the time when the cluster was formed or this node was admitted."""
+        """The id of each member's data directory, by node id, from when the cluster was formed or this node was
+        admitted.
+        """
         return dict(self._record.members or {})
 
     @property
     def missing_founders(self) -> list[str]:
-        """The nodes that must still make contact, or confirm the promise, before the cluster can form."""
+        """The configured nodes that this node is still waiting for before a new cluster can form.
+
+        This node first needs every node's identity, from which it computes the cluster id. It then needs every node to
+        report the same id. A node that was restored from a backup waits for those reports before it stores the id.
+        """
         if self.is_formed or self.is_waiting_to_join:
             return []
         if self._record.cluster_id is not None:
@@ -302,7 +318,12 @@ class Identity:
 
     @property
     def bootstrap_obstacle(self) -> str | None:
-        """Why this node will not form a cluster with its peers, and what to do. None if waiting is enough."""
+        """Why this node will not form a cluster with its peers, and what to do. None if waiting is enough.
+
+        The obstacle is either a member of an existing cluster that has made contact, or ``cluster.bootstrap`` being
+        false. A restore from a backup is meant to replace the old cluster, so it ignores that setting and contacts from
+        before this process started.
+        """
         record, contact = self._record, self._other_clusters.contact
         if record.cluster_id is not None:
             return None
@@ -321,12 +342,18 @@ class Identity:
         return None if self._may_bootstrap else damage_messages.describe_bootstrap_disabled(record.node_id)
 
     def end_contact_wait(self) -> None:
-        """Allow the promise: members of an existing cluster have had time to connect. Raises StorageFailed."""
+        """Allow a new cluster to form, now that the members of any existing cluster have had time to connect.
+
+        Raises StorageFailed.
+        """
         self._waits_for_contact = False
         self._advance_bootstrap()
 
     def find_peers_to_check(self, members: Collection[str]) -> list[str]:
-        """Return the configured peers outside this node's cluster, if there are enough of them for a conflict.
+        """Return the configured peers that are not members of this node's cluster, if they are at least half of all
+        nodes.
+
+        Fewer cannot make this node reject clients, even if they belong to another cluster, so the result is then empty.
 
         ``members`` are the members according to the log. Former members do not count as outside, because an outdated
         ``cluster.peers`` still lists them after their machines were reused.
@@ -360,12 +387,20 @@ class Identity:
         )
 
     def generate_token(self) -> None:
-        """Generate a rollback token, which older copies of this directory lack. The caller sends it to the peers."""
+        """Store a new random token by which peers can tell this data directory from an older copy of it.
+
+        The caller sends the token to the peers.
+        """
         if self._rollback_detector is not None:
             self._rollback_detector.generate_token()
 
     def validate_peer(self, ident: Ident) -> Rejection | None:
         """Return why the peer is rejected, or None if it is accepted.
+
+        A new cluster forms in two phases. Once all configured nodes have introduced themselves, each computes and
+        stores the cluster id (its "promise"). The cluster is formed when all have reported the same id. Members are
+        checked for the right cluster id and data directory (``incarnation``), and for running on an older copy of that
+        directory.
 
         During bootstrap, this also records the peer's identity, which can make this node promise or form.
         """
@@ -403,11 +438,17 @@ class Identity:
 
     @property
     def _is_restoring(self) -> bool:
-        """Whether this directory, or that of a listed peer, was restored. Only meaningful before the promise."""
+        """Whether this node or a configured peer was restored from a backup. Only meaningful until a cluster id is
+        stored.
+        """
         return self._record.is_restored or bool(self._restored_indexes)
 
     def _record_cluster(self, ident: Ident) -> None:
-        """Store what an introduction reveals about other clusters."""
+        """Store any evidence in a peer's identity that another cluster exists.
+
+        A member of a cluster records whether the peer belongs to a different one. A node that has no cluster yet stores
+        the contact, which keeps it from creating a second cluster by mistake.
+        """
         record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
             self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
@@ -432,7 +473,12 @@ class Identity:
                 self.on_conflict_change()
 
     def _withdraw_promise(self) -> None:
-        """Take back a promise to found a cluster if an unlisted node has shown that another cluster exists."""
+        """Abandon the new cluster that this node has agreed to form, if a node outside ``cluster.peers`` shows that one
+        exists.
+
+        The stored cluster id and members are erased. That is safe because a node does not vote until its cluster is
+        formed.
+        """
         record, contact = self._record, self._other_clusters.contact
         is_founding = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
         if is_founding and contact is not None and contact.node_id not in self._configured_ids:
@@ -440,7 +486,10 @@ class Identity:
             self._store(IdentityRecord(record.node_id, record.incarnation))
 
     def _is_known(self, ident: Ident) -> bool:
-        """Return whether to validate the peer as a member or founder.
+        """Return whether the peer is a member of this node's cluster, or one of the nodes configured to form it.
+
+        A peer that reports the log entry that admitted it counts even if this node's log lacks that entry so far. A
+        removed peer counts until its removal is committed.
 
         A peer with an admission index may be ahead of this node's log. A removal counts only once it is committed.
         """
@@ -454,6 +503,7 @@ class Identity:
         return self.is_member(ident.node_id) or (is_same_cluster and not self._was_removed(ident))
 
     def _was_removed(self, ident: Ident) -> bool:
+        """Return whether the peer's removal from the cluster is committed. This is False until the log is open."""
         return self.is_peer_removed is not None and self.is_peer_removed(ident.node_id, ident.admitted_index)
 
     def _validate_non_member(self, ident: Ident) -> Rejection | None:
@@ -491,7 +541,12 @@ class Identity:
         )
 
     def _validate_founder(self, ident: Ident) -> Rejection | None:
-        """Validate a peer before the promise. At most one node may be restored, and all others must join it."""
+        """Check a configured peer while this node has no cluster id yet. Return why it is rejected, or None.
+
+        Only restores from a backup need checking: at most one node of a new cluster may be restored, and all others
+        must join that node. A restored peer is recognizable because it has a log position (``admitted_index``) but no
+        cluster id. Its position is recorded.
+        """
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
             restored = sorted([record.node_id] if record.is_restored else self._restored_indexes)
@@ -510,7 +565,11 @@ class Identity:
         return None
 
     def _validate_member(self, ident: Ident) -> Rejection | None:
-        """Reject a member that has another cluster id or the wrong data directory."""
+        """Return a rejection if a member has another cluster id or the wrong data directory, or else None.
+
+        ``incarnation`` is the random id of a data directory. It is checked against the Raft log's membership list once
+        the log is open, and before that against the identity file.
+        """
         record = self._record
         assert record.members is not None
         if ident.cluster_id is not None and ident.cluster_id != record.cluster_id:
@@ -537,14 +596,19 @@ class Identity:
         return (ident.cluster_id is not None and self._was_removed(ident)) or self._validate_member(ident) is not None
 
     def _advance_bootstrap(self) -> None:
-        """Promise, and then form the cluster, as soon as no more nodes are missing."""
+        """Take the next steps toward forming a new cluster, as far as the peers' responses allow.
+
+        Once every configured node has introduced itself, this node computes the cluster id from their data directory
+        ids (incarnations) and stores it. That is its promise to form no other cluster. Once every node has reported the
+        same id, the cluster is marked as formed and Raft may start.
+        """
         if self.is_waiting_to_join:
             return
         self._withdraw_promise()  # the process may have stopped right after it stored the contact
         may_promise = not self._waits_for_contact and self.bootstrap_obstacle is None
         if self._record.cluster_id is None and not self.missing_founders and may_promise:
             cluster_id = compute_cluster_id(self._incarnations)
-            # otherwise, they saw other incarnations
+            # A peer that promised another id computed it from different data directories.
             if all(promised_id == cluster_id for promised_id in self._peer_promises.values()):
                 promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._incarnations))
                 for index in self._restored_indexes.values():
@@ -577,6 +641,7 @@ class Identity:
         self._store(attrs.evolve(identity, is_formed=True))
 
     def _store_membership(self, membership: MembershipList) -> None:
+        """Write a membership list to the members file before the Raft log is open. Raises StorageFailed."""
         try:
             self._disk.make_directory(JOURNAL_DIRECTORY)
             self._disk.sync_directory()
@@ -604,6 +669,10 @@ class Identity:
             self.on_change()
 
     def _write(self, record: IdentityRecord) -> None:
+        """Durably replace the identity file. Raises StorageFailed.
+
+        Once the cluster is formed, the stored contact from another cluster no longer matters and is deleted.
+        """
         try:
             _write(self._disk, record)
         except OSError as error:
@@ -624,7 +693,9 @@ def read_identity(disk: Disk) -> IdentityRecord | None:
 
 
 def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> bytes:
-    """Give the directory a new incarnation, and return it. Repeating the call returns the same incarnation.
+    """Give the data directory a new random id (its incarnation), so that it can join a cluster as a new member.
+
+    Return that id. Repeating the call returns the same one.
 
     With a ``cluster_id``, the node waits to be added to that cluster. Without one, no broker can start on the directory
     until ``finish_joining`` is called. Raises OSError.
@@ -665,11 +736,12 @@ def finish_restoring(disk: Disk, index: int) -> None:
 
 
 def compute_cluster_id(members: dict[str, bytes]) -> bytes:
-    """Return the 16-byte cluster id, which depends only on the founders' names and incarnations."""
+    """Return the 16-byte cluster id: a hash of the names and data directory ids of the nodes that form the cluster."""
     return hashlib.sha256(cbor.dumps(sorted(members.items()))).digest()[: limits.ID_BYTES]
 
 
 def _read(disk: Disk) -> IdentityRecord | None:
+    """Return the contents of the identity file, or None if it does not exist. Raises DataDamaged if it is corrupt."""
     data = checksummed_file.read(disk, FILE_NAME)
     if data is None:
         return None

@@ -163,8 +163,11 @@ class Membership:
         return is_eligible and (record is None or record.incarnation == incarnation)
 
     def check_incarnation(self, peer: str, incarnation: bytes, index: int, committed_index: int) -> str | None:
-        """Return why a committed list forbids ``peer`` to connect with this directory, or None. ``index`` is its
-        claimed admission index.
+        """Return why ``peer`` may not connect with the data directory whose id is ``incarnation``, or None if it may.
+
+        ``index`` is the log entry that the peer claims admitted its directory. The peer is rejected only if the
+        committed membership list names another directory for it. It is accepted if an uncommitted list names its
+        directory, or if ``index`` is not committed here yet, because this node may be behind.
         """
         committed = self._get_committed_records(committed_index)
         committed_record = committed.get(peer)
@@ -183,7 +186,9 @@ class Membership:
         return describe_replaced_directory(peer)
 
     def _get_committed_records(self, committed_index: int) -> Mapping[str, MemberRecord]:
-        """Return the member records of the last committed list, or else those of the founders."""
+        """Return the member records of the last committed membership list, or else those of the cluster's original
+        nodes.
+        """
         current_list = self._journal.membership.at(committed_index)
         return self._founders if current_list is None or not current_list.records else current_list.records
 
@@ -197,8 +202,9 @@ class Membership:
         return self._node_id in self.voters and not self.is_removed
 
     def handle_removed(self, index: int) -> None:
-        """Handle the leader's notice that entry ``index`` removed this node. It is ignored if the log shows that it is
-        outdated.
+        """Handle the leader's notice that log entry ``index`` removed this node from the cluster.
+
+        The notice is outdated if this node's log already reaches that entry and still lists the node as a voter.
         """
         self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
 
@@ -381,6 +387,10 @@ class Membership:
         return min(new_voters - old_voters, default=None), min(old_voters - new_voters, default=None)
 
     def _check_no_pending_change(self, committed_index: int, has_queued_change: bool) -> None:
+        """Raise Backpressure while an earlier membership change is unfinished, because Raft allows only one at a time.
+
+        That includes a member that is still waiting to regain its vote after its data directory was replaced.
+        """
         if has_queued_change or self.list_index > committed_index or self.rejoining:
             raise Backpressure(
                 "the previous membership change is not committed yet. The request had no effect. Retry shortly",

@@ -29,7 +29,7 @@ class Contact:
 
 
 class OtherClusters:
-    """The stored facts. Every change is durable when its method returns.
+    """The durable record of other clusters that have contacted this node. Every change is synced before it returns.
 
     Attributes:
         contact: the node that proved that a cluster already exists, if any.
@@ -61,12 +61,15 @@ class OtherClusters:
             ) from error
 
     def set_contact(self, contact: Contact | None) -> None:
+        """Store the node that showed that a cluster already exists, or forget it if ``contact`` is None."""
         self._store(contact, self.foreign_peers)
 
     def set_foreign(self, peer: str, *, is_foreign: bool) -> None:
+        """Store whether the configured ``peer`` belongs to a different cluster."""
         self._store(self.contact, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
 
     def _store(self, contact: Contact | None, foreign_peers: frozenset[str]) -> None:
+        """Durably store both values if either has changed, and delete the file if both are empty. Raises StorageFailed."""
         if (contact, foreign_peers) == (self.contact, self.foreign_peers):
             return
         try:

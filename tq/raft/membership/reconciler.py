@@ -55,6 +55,11 @@ def plan_next_change(
 ) -> MembershipChange | None:
     """Return the next membership change, or None if nothing can be changed now.
 
+    The first applicable step is chosen: restore the vote of a member whose data directory was replaced, remove a
+    leaving non-voter, remove a leaving voter that is unavailable, promote caught-up non-voters, and finally remove a
+    leaving voter that is available. Successors are thus promoted before a working voter leaves. A leader that is
+    leaving must transfer leadership first.
+
     Args:
         is_ready: returns whether a non-voter has been up to date for long enough to be promoted.
         is_unavailable: returns whether a member has stopped responding.
@@ -89,7 +94,11 @@ def plan_next_change(
 
 
 def _can_remove_voter(voters: tuple[str, ...], staying: list[str], candidates: list[str]) -> bool:
-    """Return whether an available voter may leave without waiting for a successor."""
+    """Return whether an available voter may leave without waiting for a successor.
+
+    ``staying`` are the voters that are not leaving, and ``candidates`` are the non-voters that could be promoted. With
+    an odd number of voters, one may leave only if the cluster ends up smaller even after all possible promotions.
+    """
     if len(voters) % 2 == 0:
         return True  # removing one of an even number does not reduce fault tolerance
     # Without this, a single voter would commit entries until its successors are promoted.

@@ -18,7 +18,10 @@ FILE_NAME: Final = "removed"
 
 
 def is_stored(disk: Disk, incarnation: bytes) -> bool:
-    """Return whether the removal of ``incarnation`` is stored. Raises StorageFailed."""
+    """Return whether the marker file records that the data directory with the id ``incarnation`` was removed.
+
+    Raises StorageFailed.
+    """
     try:
         return checksummed_file.read(disk, FILE_NAME) == incarnation
     except OSError as error:

@@ -54,7 +54,9 @@ class PeerTokens:
 
 
 class RollbackDetector:
-    """The rollback tokens of this node and its peers. Creating it generates a new token.
+    """The random tokens that each node stores over time, which reveal a peer that runs on an older copy of its data.
+
+    Creating the detector generates a new token for this node.
 
     Raises:
         DataDamaged, StorageFailed: the token file is corrupt or inaccessible.
@@ -73,7 +75,13 @@ class RollbackDetector:
         self._write()
 
     def validate_peer(self, node_id: str, incarnation: bytes, tokens: RollbackTokens) -> str | None:
-        """Record the peer's tokens. Return the reason to reject it if its directory is an older copy, or else None."""
+        """Record the peer's tokens. Return the reason to reject it if its directory is an older copy, or else None.
+
+        Tokens are numbered. A directory is an older copy if it has not reached the last token that this node saw from
+        it, or has a different token at that number. The copy's newest token is remembered, so that the copy stays
+        rejected after it generates more. A token that the real directory also has is never remembered in that way. A
+        peer with a new directory id (``incarnation``) is accepted without a comparison.
+        """
         peer = self._peers.get(node_id)
         if peer is None or peer.incarnation != incarnation:
             self._record(node_id, PeerTokens(incarnation, tokens))
@@ -90,11 +98,13 @@ class RollbackDetector:
         return None
 
     def _record(self, node_id: str, peer: PeerTokens) -> None:
+        """Store a peer's tokens, writing the file only if they have changed."""
         if self._peers.get(node_id) != peer:
             self._peers[node_id] = peer
             self._write()
 
     def _write(self) -> None:
+        """Durably write this node's tokens and those of its peers to the token file. Raises StorageFailed."""
         peers = {node_id: list(attrs.astuple(peers)) for node_id, peers in self._peers.items()}
         body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), peers])
         try:

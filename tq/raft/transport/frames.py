@@ -105,6 +105,7 @@ class MessageReader:
 
 
 def _parse_channel(body: bytes) -> int:
+    """Return a frame's first byte, which selects the Raft, forwarding or status channel. Raises ProtocolError."""
     if not body or body[0] not in CHANNELS:
         raise ProtocolError("a peer sent a message on an unknown channel")
     return body[0]

@@ -107,6 +107,10 @@ class Handshake:
     # ---- internals --------------------------------------------------------------------------------
 
     def _read_hello(self) -> None:
+        """Validate the peer's first message, and store its nonce. Raises ProtocolError.
+
+        The accepting side then queues its own first message, together with its proof that it has the cluster secret.
+        """
         magic, version, nonce = _HELLO.unpack_from(self._input)
         if magic != MAGIC:
             raise self._build_protocol_error()
@@ -122,6 +126,7 @@ class Handshake:
             )
 
     def _build_protocol_error(self) -> ProtocolError:
+        """Return the error for a peer whose first bytes are not tq's handshake, with a hint if they look like TLS."""
         if self._input[:2] in TLS_PREFIXES:
             return ProtocolError("the peer uses TLS, but this node does not. Configure the [tls] section on both nodes")
         return ProtocolError(
@@ -129,7 +134,10 @@ class Handshake:
         )
 
     def _verify_proof(self) -> None:
-        """Check the peer's proof against each secret, and finish the handshake."""
+        """Check the peer's HMAC proof that it has the cluster secret, and finish the handshake. Raises ProtocolError.
+
+        Two secrets are accepted during a rotation. The connecting side then queues its own proof.
+        """
         peer_side = Side.ACCEPTOR if self._side is Side.INITIATOR else Side.INITIATOR
         proof = self._input[:PROOF_BYTES]
         matching_secrets = [
@@ -144,9 +152,13 @@ class Handshake:
         self._input = b""
         self.is_done = True
         if self._side is Side.INITIATOR:
-            self._output = self._compute_proof(Side.INITIATOR, matching_secrets[0])  # the one it used
+            self._output = self._compute_proof(Side.INITIATOR, matching_secrets[0])  # use the same secret as the peer
 
     def _compute_proof(self, side: Side, secret: bytes) -> bytes:
+        """Return the HMAC of both nonces by which ``side`` proves that it has ``secret``.
+
+        The side's name is included so that a proof cannot be reflected to its sender.
+        """
         assert self._peer_nonce is not None
         is_initiator = self._side is Side.INITIATOR
         initiator_nonce, acceptor_nonce = (

@@ -72,15 +72,17 @@ class Ident:
 
 
 def _is_id(value: object) -> bool:
+    """Return whether ``value`` is a valid cluster id or data directory id, or is None."""
     return value is None or (isinstance(value, bytes) and len(value) == limits.ID_BYTES)
 
 
 def _is_index(rest: list[object]) -> bool:
-    """Return whether the optional fields of an IDENT are absent or are one valid admission index."""
+    """Return whether the trailing fields of a peer's identity are empty, or are a single positive log index."""
     return not rest or (len(rest) == 1 and type(rest[0]) is int and 0 < rest[0] < 1 << 63)
 
 
 def _is_name(value: str) -> bool:
+    """Return whether ``value`` has a valid length for a node id."""
     return 0 < len(value) <= ID_CHARS_MAX
 
 
@@ -159,6 +161,7 @@ class PeerConnection:
             raise
 
     def data_to_send(self) -> bytes:
+        """Remove and return the next bytes to write to the socket. Handshake bytes come before any queued frames."""
         if self._handshake is not None:
             return self._handshake.data_to_send()
         raw, self._handshake_output = self._handshake_output, b""
@@ -175,7 +178,10 @@ class PeerConnection:
         return self._last_received_ms
 
     def send_tokens(self, tokens: RollbackTokens) -> None:
-        """Queue this node's rollback tokens. Only an outbound connection may send them."""
+        """Queue the tokens by which the peer checks that this node's data directory is not an older copy.
+
+        Only an outbound connection may send them.
+        """
         self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + tokens.encode())
 
     @property
@@ -211,6 +217,7 @@ class PeerConnection:
 
     @property
     def next_deadline_ms(self) -> int:
+        """The monotonic time at which ``tick`` must next run, to send a ping or to time out the connection."""
         if self.peer is None:
             return self._opened_ms + limits.PEER_HANDSHAKE_MS
         wait_ms = limits.PEER_PING_MS if self._ping_sent_ms is None else limits.PEER_SILENCE_MS
@@ -259,11 +266,17 @@ class PeerConnection:
         return messages
 
     def _handle_bye(self, body: bytes) -> None:
+        """Close the connection at the peer's request, and keep the reason and the optional code that follows a zero
+        byte.
+        """
         text, _, self.bye_code = body.partition(b"\0")
         self.bye_reason = text.decode(errors="replace")
         self.is_closed = True
 
     def _handle_tokens(self, peer: Ident, tokens: RollbackTokens) -> None:
+        """Validate the peer again with the tokens that it sent, which reveal whether its data directory is an older
+        copy.
+        """
         self._validate(attrs.evolve(peer, rollback_tokens=tokens))
 
     def _validate(self, ident: Ident) -> None:

@@ -154,7 +154,9 @@ class PeerTable:
             connection.close()
 
     def broadcast_tokens(self) -> None:
-        """Send this node's current rollback tokens to all reachable peers."""
+        """Send all reachable peers the current tokens by which they can detect an older copy of this node's data
+        directory.
+        """
         tokens = self._get_ident().rollback_tokens
         for connection in map(self._get_usable, self._outbound):
             if connection is not None and tokens is not None:
@@ -226,6 +228,9 @@ class PeerTable:
     def on_outbound_closed(self, peer: str, reason: str | None, *, is_refused: bool = False) -> bool:
         """Record that an outbound connection or attempt has ended, and return whether to log that.
 
+        The next attempt is scheduled, and the callbacks are notified if the peer has rejected this node, become
+        unreachable or exited. An attempt that fails for the same reason as the previous one should not be logged.
+
         Args:
             reason: why it ended, or None if this node ended it.
             is_refused: the peer's address refused the connection.
@@ -253,6 +258,9 @@ class PeerTable:
     def on_accepted(self, stop: Callable[[], None]) -> ConnectionHandle:
         """Create the state for a new inbound connection, evicting an unidentified one at the limit.
         ``on_inbound_closed`` must follow.
+
+        The oldest connection that has not started the handshake is evicted first, so that idle connections cannot keep
+        a real peer out.
         """
         if len(self._unidentified) >= limits.PEER_UNAUTHENTICATED_MAX:
             silent = (candidate for candidate in self._unidentified if not candidate.protocol.has_peer_hello)
@@ -306,7 +314,11 @@ class PeerTable:
         return rejection
 
     def _get_duplicate_activity_ms(self, ident: Ident) -> int | None:
-        """Return when data last arrived from another data directory that is connected under the same name."""
+        """Return when data last arrived from a second broker that is connected under the same node id as ``ident``.
+
+        A second broker is recognized by its different data directory id (``incarnation``). Return None if there is
+        none.
+        """
         rival = self._inbound.get(ident.node_id)
         if rival is None or rival.protocol.peer is None or rival.protocol.peer.incarnation == ident.incarnation:
             return None
@@ -320,7 +332,11 @@ class PeerTable:
         return outbound.connection
 
     def _register_inbound(self, peer: str, connection: ConnectionHandle) -> None:
-        """Register a node's identified inbound connection. The node is evidently running, so end any backoff for it."""
+        """Register a node's identified inbound connection. The node is evidently running, so end any backoff for it.
+
+        The connection replaces any older one from the same node. If too many nodes that are not peers are connected,
+        the oldest of those connections is closed.
+        """
         self._unidentified.pop(connection, None)
         older = self._inbound.get(peer)
         self._inbound[peer] = connection

@@ -78,7 +78,9 @@ class PreauthBudget:
             raise Backpressure("too many connections are arriving that do not authenticate", retry_after=1)
 
     async def _dispatch_turns(self) -> None:
-        """Wake the waiters, newest first, as the budget allows.
+        """Let the waiting connections proceed, newest first, as the CPU budget allows.
+
+        The newest goes first because the client of the oldest has probably given up.
 
         Waiters that have timed out are woken without a turn.
         """
@@ -111,13 +113,20 @@ class PreauthBudget:
     # ---- passes ------------------------------------------------------------------------------------------
 
     def add_pass(self, address: str) -> None:
-        """Let one later connection from ``address`` skip the wait."""
+        """Let one later connection from ``address`` proceed without waiting for CPU budget.
+
+        The number of addresses is limited, and the oldest is forgotten first.
+        """
         self._passes[address] += 1
         if len(self._passes) > limits.CONNECTIONS_MAX:
             del self._passes[next(iter(self._passes))]
 
     def use_pass(self, address: str) -> bool:
-        """Use one of the address's passes, and return whether it had one."""
+        """Return whether a connection from ``address`` may skip the wait for CPU budget, and use up that permission if
+        so.
+
+        An address earns one such pass each time that it authenticates.
+        """
         passes = self._passes.pop(address, 0)
         if passes > 1:
             self._passes[address] = passes - 1
@@ -128,7 +137,7 @@ class PreauthTicket:
     """The CPU account of one connection, until it authenticates or closes."""
 
     def __init__(self, budget: PreauthBudget, address: str, *, has_pass: bool = False) -> None:
-        """Open an account. ``has_pass`` means that a pass was already used for this connection."""
+        """Open the account. ``has_pass`` means that this connection is already exempt from waiting for CPU budget."""
         self._budget = budget
         self._address = address
         self._has_pass = has_pass
@@ -138,7 +147,12 @@ class PreauthTicket:
         self._step_start_cpu_s = 0.0  # the thread's CPU time when the current step started
 
     async def wait_for_turn(self) -> None:
-        """Wait for permission to read the connection's first bytes. Raises Backpressure on a timeout."""
+        """Wait until the shared CPU budget allows reading the connection's first bytes, and start metering the
+        connection.
+
+        A connection whose address has a pass from an earlier authentication neither waits nor is metered. Raises
+        Backpressure on a timeout.
+        """
         if not self._has_pass and not self._budget.use_pass(self._address):
             self._step_start_cpu_s = self._budget.cpu_time_s()  # waiting ends the current step, which measure charges
             self._is_metered = True
@@ -146,7 +160,10 @@ class PreauthTicket:
             self._charged_s += ESTIMATED_COST_S
 
     def spend(self, seconds: float) -> None:
-        """Record CPU time that was used for this connection, and charge whatever exceeds the advance."""
+        """Record CPU time used for this connection, and charge the shared budget for any that was not already charged.
+
+        An estimated cost was charged in advance when the connection was allowed to proceed.
+        """
         if self._is_metered:
             self._spent_s += seconds
             if self._spent_s > self._charged_s:
@@ -154,13 +171,17 @@ class PreauthTicket:
                 self._charged_s = self._spent_s
 
     def on_authenticated(self) -> None:
-        """Refund the connection's CPU time and give its address a pass, because it has authenticated."""
+        """Refund the CPU time of a connection that has authenticated, and let one later connection from its address
+        skip the wait.
+        """
         self._budget.add_pass(self._address)
         self._spent_s = 0.0
         self.close()
 
     def close(self) -> None:
-        """Stop metering, and refund any unused advance. This may be called more than once."""
+        """Stop metering, and refund the part of the advance charge that was not used. This may be called more than
+        once.
+        """
         if self._is_metered:
             self._is_metered = False
             self._budget.charge(self._spent_s - self._charged_s)
@@ -212,7 +233,11 @@ class AcceptLimiter:
         self._window_start_s = now_s
 
     def admit(self, address: str, now_s: float) -> PreauthTicket | None:
-        """Return a ticket for a new connection, or None if it exceeds the limit and must be closed."""
+        """Return the CPU account for a new connection, or None if it exceeds the rate limit and must be closed.
+
+        The last ``HANDSHAKES_PER_S`` tokens are reserved for addresses that have not connected in the current second.
+        An address that has a pass from an earlier authentication is admitted even above the limit.
+        """
         self._tokens = min(limits.HANDSHAKES_MAX, self._tokens + (now_s - self._refilled_s) * limits.HANDSHAKES_PER_S)
         self._refilled_s = now_s
         if now_s - self._window_start_s >= 1:

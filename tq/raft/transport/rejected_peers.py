@@ -43,13 +43,20 @@ class RejectedPeer:
 
     @property
     def kind(self) -> RejectionKind:
+        """The category of the rejection: an empty data directory, an empty second broker under a member's name, or
+        other.
+        """
         if not self.is_empty:
             return RejectionKind.OTHER
         return RejectionKind.DUPLICATE if self.is_duplicate else RejectionKind.EMPTY
 
     @property
     def text(self) -> str:
-        """The reason to show. For a duplicate it omits the usual advice to give up the member's directory."""
+        """The reason to show to operators.
+
+        If a second broker is using a running member's name, the stored reason is replaced, because it would advise
+        giving up the real member's data directory.
+        """
         if self.kind is not RejectionKind.DUPLICATE:
             return self.reason
         name = self.ident.node_id
@@ -72,7 +79,11 @@ class RejectedPeers:
         return self._by_node
 
     def get_last_reason(self, name: str) -> str | None:
-        """Return why the node's latest connection was rejected, however long ago. Never base a change on this."""
+        """Return why the node's latest connection was rejected, or None if it was not.
+
+        The reason never expires and may be outdated, so use it only for display and never to decide on a membership
+        change.
+        """
         return self._last_reasons.get(name)
 
     def is_new(self, name: str, reason: str) -> bool:

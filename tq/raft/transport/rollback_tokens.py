@@ -31,6 +31,9 @@ class RollbackTokens:
         return self.recent[position] if 0 <= position < len(self.recent) else None
 
     def encode(self) -> bytes:
+        """Encode the tokens as a response to status request 0, which nodes of the first release ignore instead of
+        rejecting.
+        """
         return cbor.dumps([1, 0, {"number": self.number, "marks": list(self.recent)}])
 
     @staticmethod
