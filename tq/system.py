@@ -205,8 +205,10 @@ class RealDisk:
     """
 
     def __init__(self, root: str, *, may_be_remote: bool = False) -> None:
-        """``may_be_remote`` allows ``lock`` on a remote file system. A directory that already has data is always
-        allowed.
+        """Create the directory if necessary, and detect its file system.
+
+        ``lock`` later rejects an empty directory on a network or FUSE file system, unless ``may_be_remote`` is true. A
+        directory that already has data is always allowed.
         """
         self.root = os.path.abspath(root)
         self._lock_descriptor = -1
@@ -263,6 +265,10 @@ class RealDisk:
         return stats.f_bavail * stats.f_frsize
 
     def lock(self) -> None:
+        """Take an exclusive lock on the data directory.
+
+        Raises OSError if it is already locked, or if it is on a remote file system that was not explicitly allowed.
+        """
         if self._lock_descriptor >= 0:
             raise BlockingIOError(errno.EAGAIN, "this process has already locked the data directory", self.root)
         if self._is_rejected:
@@ -295,7 +301,10 @@ class RealDisk:
         return os.fstat(self._lock_descriptor).st_size
 
     def reserve(self, count: int) -> None:
-        """Allocate exactly ``count`` bytes for the lock file. If that raises OSError, nothing stays allocated."""
+        """Set aside exactly ``count`` bytes of disk space, by allocating them to the lock file. 0 releases the space.
+
+        If this raises OSError, nothing stays allocated.
+        """
         os.ftruncate(self._lock_descriptor, 0)
         if count:
             try:
@@ -322,7 +331,11 @@ def is_remote(mounts: str, real_path: str) -> bool:
 
 
 def find_file_system(mounts: str, real_path: str) -> str | None:
-    """Return the type of the file system that contains the path. ``mounts`` has the mountinfo format of proc(5)."""
+    """Return the type of the file system that contains the path. ``mounts`` has the mountinfo format of proc(5).
+
+    The longest mount point that contains the path wins. The fifth field of a line is the mount point, in which special
+    characters are octal escapes, and the type follows the " - " separator.
+    """
     file_system, longest = None, 0
     for line in mounts.splitlines():
         mount, _, rest = line.partition(" - ")

@@ -48,7 +48,10 @@ def names_of(permissions: Permission) -> list[str]:
 
 
 def note_prefix(key_name: str) -> str:
-    """Return the prefix of the notes that belong to the API keys with this name, whichever queues they are bound to.
+    """Return the prefix of the key-value entries that belong to the API keys with this name.
+
+    The HTTP API uses these entries ("notes") to record requests that have an ``Idempotency-Key``. They do not depend on
+    the queues to which a key is restricted.
 
     The HTTP API records requests that have an ``Idempotency-Key`` in these notes.
     """
@@ -73,6 +76,9 @@ class QueueScope:
 
     @_prefixes.default
     def _default_prefixes(self) -> tuple[str, ...]:
+        """Return the prefixes of the patterns that end in ``*``. Without patterns, the empty prefix matches every
+        queue.
+        """
         return tuple([pattern[:-1] for pattern in self.patterns if pattern.endswith("*")]) if self.patterns else ("",)
 
     @is_unrestricted.default

@@ -91,7 +91,10 @@ def connect_steps(access: ConnectionOptions, address: Address, address_infos: Se
 
 
 def _connect_first(address_infos: Sequence[AddressInfo]) -> Generator[Wait, list[socket.socket], socket.socket]:
-    """Start staggered connection attempts, and return the first socket that connects. All others are closed."""
+    """Start staggered connection attempts, and return the first socket that connects. All others are closed.
+
+    This is a generator without blocking I/O: it yields the sockets to wait for, and is sent those that are ready.
+    """
     remaining = _interleave_families(address_infos)
     connecting: list[socket.socket] = []
     last_error = OSError("the host name resolves to no address")

@@ -80,7 +80,10 @@ class ConnectionOptions:
             self.tls = ClientTls(None if ca_file is None else os.fspath(ca_file))
 
     def read_auth(self) -> list[str] | None:
-        """Return the credentials for HELLO, or None if there is no key. Raises InvalidRequest or ConfigError."""
+        """Return the credentials to send when connecting, as ``["key", secret]``, or None if no API key is configured.
+
+        A key file is read on every call, so that a rotated key takes effect. Raises InvalidRequest or ConfigError.
+        """
         key = self._key
         if key is None:
             return None
@@ -107,6 +110,7 @@ class ConnectionOptions:
 
 
 def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
+    """Warn that the configured broker addresses now lead to a different cluster than they did at first."""
     logging.getLogger("tq.client").warning(
         "Switched to cluster %s at %s, because no node of cluster %s can be reached. This is expected after "
         "`tq restore` or a restart of `tq dev`. Otherwise, check the broker addresses and restart this program.",
@@ -117,8 +121,9 @@ def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
 
 
 def _is_exposed(file: os.PathLike[str]) -> bool:
-    """Return whether all users can access the file and its mode can be changed, which it cannot on a Kubernetes secret
-    mount.
+    """Return whether to warn that a key file is accessible to all users.
+
+    A file on a read-only file system, such as a Kubernetes secret mount, is exempt because its mode cannot be changed.
     """
     return bool(os.stat(file).st_mode & 0o007) and not os.statvfs(file).f_flag & os.ST_RDONLY
 

@@ -91,6 +91,9 @@ def _read_ca_file(ca_file: str) -> bytes:
 
 
 def _create_context(ca_file: str | None, ca_data: bytes | None) -> ssl.SSLContext:
+    """Return a TLS context that trusts the CAs in ``ca_data``, or the system's CAs if that is None. Raises
+    ConfigError.
+    """
     certificates = None if ca_data is None else user_files.to_cadata(ca_data)
     try:
         if certificates is not None and not certificates:

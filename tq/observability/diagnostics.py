@@ -181,7 +181,11 @@ def scan_problems(
 
 
 def _check_failure_group(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
-    """Return the problem for a failure group that has dead tasks or a high failure rate, and otherwise None.
+    """Return the problem for a group of tasks that failed with the same error, or None if it needs no attention.
+
+    The group is a problem if it has dead tasks. It is an urgent one if it has many recent failures and a large share of
+    its queue's attempts fail. Tasks whose steps were compensated (undone) cannot be retried, so the advice differs for
+    them.
 
     ``rates`` holds the queue's submitted, completed and failed tasks per second, or None if the queue is not busy.
     """
@@ -240,6 +244,9 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
     problems: list[Problem] = []
 
     def report(code: str, urgency: Urgency, text: str, action: str, command: str, since: float | None = None) -> None:
+        """Add a problem for this queue. It counts as affecting all of the queue's tasks, unless the queue is only
+        paused.
+        """
         affected = 0 if code == "paused" else queue.length
         problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
@@ -303,6 +310,8 @@ def _merge_no_worker_problems(queues: Sequence[Queue]) -> Problem:
 def _find_unserved_types(queue: Queue, workers: Sequence[Worker]) -> list[str]:
     """Return the pending task types that none of the queue's workers can run.
 
+    The list is empty if any worker's type list was truncated (``left_out``), because that worker may run any type.
+
     Returns none if a worker's type list was truncated, because the answer is then unknown.
     """
     if any("left_out" in worker.more for worker in workers):
@@ -311,6 +320,7 @@ def _find_unserved_types(queue: Queue, workers: Sequence[Worker]) -> list[str]:
 
 
 def _check_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
+    """Yield a problem for each worker that has tasks that it could not stop."""
     for worker in workers:
         stuck = worker.stats.get("stuck")
         if stuck:

@@ -85,7 +85,10 @@ def parse_json_line(line: str) -> Values | None:
 
 
 def rename_clashing_keys(values: Mapping[Any, Any], taken: Container[str]) -> Values:
-    """Return ``values`` with string keys, and with the prefix EXTRA on each name that is ``taken``."""
+    """Return ``values`` with string keys, adding the prefix ``extra_`` to each name that is in ``taken``.
+
+    The prefix is repeated until the name collides with no other key, so no value is lost.
+    """
     result: Values = {}
     for key, value in values.items():
         name = key if isinstance(key, str) else safe_str(key)
@@ -152,6 +155,9 @@ class JsonRenderer:
         self._frames = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
 
     def __call__(self, values: Mapping[str, Any]) -> str:
+        """Render the values as JSON, with any exception as a structured traceback. Unencodable values become
+        strings.
+        """
         error = error_of(values)
         line = rename_clashing_keys(values, () if error is None else ("exception",))
         line.pop("exc_info", None)
@@ -163,6 +169,7 @@ class JsonRenderer:
             return json.dumps({name: _make_encodable(value, ()) for name, value in line.items()})
 
     def _describe_error(self, error: BaseException) -> object:
+        """Return the exception's traceback as JSON-compatible data, or its ``repr`` if that fails."""
         try:
             return self._frames((type(error), error, error.__traceback__))
         except Exception:  # noqa: BLE001 - an exception with unusual attributes
@@ -175,7 +182,10 @@ def _substitute(value: Any) -> object:
 
 
 def _make_encodable(value: Any, parents: tuple[int, ...]) -> object:
-    """Return ``value`` with every part that JSON cannot encode replaced by a string."""
+    """Return ``value`` with every part that JSON cannot encode replaced by a string.
+
+    ``parents`` holds the ids of the enclosing containers, to detect cycles and excessive nesting.
+    """
     try:
         if isinstance(value, (dict, list, tuple)):
             if id(value) in parents or len(parents) >= DEPTH_MAX:
@@ -200,6 +210,7 @@ class TextRenderer:
         self._console = structlog.dev.ConsoleRenderer(colors=colours)
 
     def __call__(self, values: Mapping[str, Any]) -> str:
+        """Render the values as one line, with any stack or traceback below it. Control characters are escaped."""
         error = error_of(values)
         rest = {name: value for name, value in values.items() if name != "exc_info"}
         # The console renderer never gets an exception: with rich installed, it would print each frame's variables.
@@ -228,4 +239,5 @@ class _Verbatim:
 
 
 def _indent(text: str) -> str:
+    """Escape control characters and indent continuation lines, so that a value cannot imitate a new log entry."""
     return escape_controls(text, keep_colours=isinstance(text, Coloured)).replace("\n", _INDENTED)

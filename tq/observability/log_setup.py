@@ -132,6 +132,7 @@ def render_line(values: Mapping[str, Any]) -> Line:
 
 
 def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
+    """Add the level and the timestamp to a structlog event. An application's values with those names are renamed."""
     return _STAMP(
         logger,
         method,
@@ -140,6 +141,7 @@ def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
 
 
 def _render(_logger: Any, _method: str, values: Values) -> Line:
+    """Render a structlog event in this process's log format, with tq's own fields added. This is the last processor."""
     return Line.of(_Settings.render(with_fields(values, _Settings.fields())), values)
 
 
@@ -342,6 +344,10 @@ class JsonStream(io.TextIOBase):
         """Do nothing, so that a task that closes the stream does not affect other tasks."""
 
     def write(self, text: str, /) -> int:
+        """Buffer printed text for this thread, and log it once a line is complete or too long.
+
+        A traceback is buffered until its end, so that it becomes a single log entry.
+        """
         partial, fields = self._partial, _Settings.fields()
         if partial.text and partial.fields != fields:  # Another task on this thread left its line unfinished.
             self.flush()
@@ -355,11 +361,13 @@ class JsonStream(io.TextIOBase):
         return len(text)
 
     def flush(self) -> None:
+        """Log this thread's buffered text, with the context variables of the task that printed it."""
         text, self._partial.text = self._partial.text.strip("\r\n"), ""
         if text:
             self._partial.context.run(self._log, text)
 
     def _log(self, text: str) -> None:
+        """Write printed text to the log: as it is if every line is already a JSON object, or else wrapped in one."""
         if None not in map(parse_json_line, text.split("\n")):
             self._lines.write(f"{escape_json_controls(text)}\n")
         else:

@@ -115,7 +115,9 @@ def format_reason(reason: object) -> str:
 
 
 def describe_membership(node: NodeStatus) -> str:
-    """Describe a node's membership status and copy progress. Returns an empty string for an up-to-date voter."""
+    """Describe a node's membership status and its progress in catching up. The result is empty for an up-to-date
+    voter.
+    """
     return ": ".join(filter(None, [MEMBERSHIP_LABELS.get(str(node.get("standing")), ""), describe_copy_progress(node)]))
 
 
@@ -131,7 +133,11 @@ def find_rejection(status: ClusterStatus, name: str) -> str | None:
 
 
 def is_down(node: NodeStatus) -> bool:
-    """Return whether a node is unavailable. A node that is receiving a copy may only be too busy to respond."""
+    """Return whether a node is unavailable.
+
+    An unreachable node that is catching up on the leader's data (``copy``) does not count, because it may only be too
+    busy to respond.
+    """
     return not node.get("reachable") and not node.get("copy")
 
 
@@ -177,12 +183,16 @@ def get_removed_responder(status: ClusterStatus) -> str | None:
 
 
 def _count_voters(status: ClusterStatus) -> tuple[int, int]:
-    """Return the number of reachable voters and the total number of voters."""
+    """Return the number of reachable voters and the total number of voters.
+
+    Non-voters are marked with ``joining`` in the status.
+    """
     voters = [node for node in status.get("nodes", []) if not node.get("joining")]
     return sum(1 for node in voters if node.get("reachable")), len(voters)
 
 
 def _has_status(node: NodeStatus, status: str) -> bool:
+    """Return whether the node has this membership status: "votes", "joins", "spare", "leaves" or "removed"."""
     return bool(node.get("standing") == status)
 
 
@@ -263,7 +273,9 @@ class _ClusterView:
         return [node["id"] for node in self.nodes if ((node.get("peers") or {}).get(name) or {}).get("reachable")]
 
     def get_rejection_kind(self, node: NodeStatus) -> str | None:
-        """Return the ``RefusalKind`` behind the ``reason`` of an unreachable node, or None."""
+        """Return the ``RejectionKind`` that explains why the responding node rejects this node, or None if it does
+        not.
+        """
         connection = self.connections.get(node["id"]) or {}
         if "refused_kind" in connection:
             return None if connection["refused_kind"] is None else str(connection["refused_kind"])
@@ -359,6 +371,9 @@ def _format_union(names: Mapping[str, set[str]]) -> str:
 
 
 def _check_newcomers(status: ClusterStatus) -> Iterator[Problem]:
+    """Yield the problems for nodes that are waiting to be added: one for all reachable nodes, and one for each other
+    node.
+    """
     ready = [str(node["id"]) for node in list_newcomers(status) if node["reachable"]]
     if ready:
         text = f"{join_names(ready)} {'is' if len(ready) == 1 else 'are'} waiting to be added to the cluster"
@@ -419,6 +434,7 @@ def describe_vote_condition(status: ClusterStatus, node: NodeStatus) -> str:
 
 
 def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
+    """Return what a joining node is waiting for before it becomes a voter, as a clause that follows "when"."""
     if cluster.unreachable_voters:
         return f"{join_names(cluster.unreachable_voters)} can be reached again or has been removed"
     if node.get("copy"):
@@ -432,7 +448,10 @@ def _describe_vote_condition(node: NodeStatus, cluster: _ClusterView) -> str:
 
 
 def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
-    """Return one node's problems. For a node that is down, only that is reported."""
+    """Return one node's problems: with catching up, voting, its disk, its clock and its connections to peers.
+
+    For a node that is down, only that is reported.
+    """
     problems: list[Problem] = []
 
     def report(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:

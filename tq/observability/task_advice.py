@@ -54,6 +54,10 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
 
 
 def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list[Suggestion]:
+    """Return advice for the first reason why a pending task has not started.
+
+    The reasons are checked in this order: a paused queue, no suitable worker, a limit, and other tasks ahead of it.
+    """
     queue, type_ = facts["queue"], facts["type"]
     if facts.get("paused"):
         return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
@@ -73,7 +77,7 @@ def _suggest_for_pending(facts: ExplainFacts, workers: Iterable[Worker]) -> list
 
 
 def _describe_blocking_limit(facts: ExplainFacts) -> Suggestion | None:
-    """Return when a task that a limit blocks can start, or None if no limit blocks it."""
+    """Return a clause such as "when the rate limit of its key allows" for a task that a limit blocks, or else None."""
     limit, queue = facts.get("limit") or {}, facts["queue"]
     explain_holder = next((command("tq explain {}", id) for id in limit.get("held_by", ())), "")
     match limit.get("name"):

@@ -7,7 +7,7 @@
   index that is **synced on the leader**, and the rest after the leader's sync. PySyncObj resets the next index on each
   acknowledgement, so this module restores it to avoid sending entries twice.
 - A heartbeat is an empty append at the next index. It is sent after a heartbeat interval without messages, when a read
-  is waiting, and ``COMMIT_TELL_MS`` after the commit index advances. Under load, the next append carries the commit
+  is waiting, and ``COMMIT_NOTIFY_MS`` after the commit index advances. Under load, the next append carries the commit
   index before that delay ends. Sending it immediately took a third of the cost of a single request. If an append is
   lost, the peer rejects the next heartbeat.
 - A rejection resets the next index once. Rejections of appends that were sent before the reset are ignored.

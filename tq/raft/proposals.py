@@ -77,7 +77,9 @@ class ProposalQueue:
         return term, index
 
     def take_queued(self) -> list[bytes]:
-        """Remove and return the payloads to append to the log. They count against the limits until they are committed."""
+        """Remove and return the payloads to append to the log. They count against the limits until they are
+        committed.
+        """
         payloads, self.queued = self.queued, []
         return payloads
 

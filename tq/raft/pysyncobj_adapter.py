@@ -457,7 +457,6 @@ class SyncObjLog:
 
     def onOneSecondTimer(self) -> None:
         """Do nothing. PySyncObj calls this on its journal every second."""
-        pass
 
     def _destroy(self) -> None:
         pass  # the node closes the journal

@@ -109,14 +109,17 @@ def hash_key(key: str) -> bytes:
 
 
 def idempotency(key: str) -> bytes:
+    """Return the key that maps an idempotency key to the id of its task."""
     return b"i" + hash_key(key)
 
 
 def unique_prefix(key_hash: bytes) -> bytes:
+    """Return the prefix of the keys of all tasks that hold the uniqueness key with this hash."""
     return b"u" + key_hash
 
 
 def unique(key_hash: bytes, id: bytes) -> bytes:
+    """Return the key that records that task ``id`` holds the uniqueness key with this hash."""
     return b"u" + key_hash + id
 
 
@@ -185,6 +188,7 @@ SIGNAL_NUMBER_END: Final = (1 << 64) - 1
 
 
 def signal(id: bytes, name: str, number: int) -> bytes:
+    """Return the key of an unread signal to task ``id``. Signals with the same name sort by ``number``."""
     return signals(id) + hash_key(name) + U64.pack(number)
 
 
@@ -296,6 +300,7 @@ def fair_last(queue: int, priority: int | None = None, key: str | None = None) -
 
 
 def queue_rate(queue: int) -> bytes:
+    """Return the key that stores the state of a queue's rate limit."""
     return b"r" + U32.pack(queue)
 
 
@@ -310,6 +315,7 @@ def cron_id(name: str) -> bytes:
 
 
 def cron(id: bytes) -> bytes:
+    """Return the key that stores the schedule with this id."""
     return CRONS + id
 
 
@@ -323,6 +329,7 @@ def declared(cron: bytes, plan: bytes = b"") -> bytes:
 
 
 def group(id: bytes) -> bytes:
+    """Return the key that stores the task group with this id."""
     return b"g" + id
 
 
@@ -336,10 +343,18 @@ def group_work(position: bytes) -> bytes:
 
 
 def name_by_number(kind: bytes, number: int) -> bytes:
+    """Return the key that maps a number to the queue name or task type name that it stands for. ``kind`` selects
+    which.
+    """
     return kind + U32.pack(number)
 
 
 def number_by_name(kind: bytes, name: str) -> bytes:
+    """Return the key that maps a queue name or task type name to the number that stands for it in other keys.
+
+    A long name is replaced with its hash, because LMDB limits the key size. The hash is marked with the byte 0xFF,
+    which never occurs in UTF-8.
+    """
     raw = name.encode()
     if len(raw) > NAME_PLAIN_BYTES_MAX:
         raw = b"\xff" + blake2b(raw, digest_size=HASH_BYTES).digest()
@@ -352,15 +367,22 @@ def unpack_name_number(key: bytes) -> int:
 
 
 def pack_number(number: int, sweep: int) -> bytes:
+    """Encode the number that stands for a queue or task type name.
+
+    ``sweep`` is the last garbage collection of names that found this one in use. It is omitted if it is 0.
+    """
     return U32.pack(number) + U64.pack(sweep) if sweep else U32.pack(number)
 
 
 def unpack_number(value: bytes) -> tuple[int, int]:
-    """Return an interned name's number, and the last sweep that retained the name or 0."""
+    """Decode a row into the number that stands for a name, and the last garbage collection that kept the name (or
+    0).
+    """
     return int.from_bytes(value[:4], "big"), int.from_bytes(value[4:], "big")
 
 
 def timer(kind: int, time_ms: int, id: bytes) -> bytes:
+    """Return the key of the timer for ``id`` that is due at ``time_ms``. Timers of one kind sort by their due time."""
     return TIMER.pack(kind, time_ms, id)
 
 
@@ -370,26 +392,35 @@ def timers_until(kind: int, time_ms: int) -> tuple[bytes, bytes]:
 
 
 def job_ended(time_ms: int, operation: bytes) -> bytes:
+    """Return the key that lists a finished bulk operation, ordered by ``time_ms``."""
     return JOB_ENDS + U64.pack(time_ms) + operation
 
 
 def key_value_expiry(time_ms: int, name: bytes) -> bytes:
+    """Return the key that schedules the expiry of the key-value entry ``name`` at ``time_ms``."""
     return KEY_VALUE_EXPIRIES + U64.pack(time_ms) + name
 
 
 def history(id: bytes, number: int) -> bytes:
+    """Return the key of row ``number`` in the attempt history of task ``id``."""
     return id + U32.pack(number)
 
 
 def checkpoint(id: bytes) -> bytes:
+    """Return the key of the progress checkpoint that the handler of task ``id`` has saved."""
     return id + b"\xff\xff\xff\xff"
 
 
 def step_log_head(id: bytes) -> bytes:
+    """Return the key of the header row of a durable task's step history."""
     return id + b"\xff\xff\xff\xfe"
 
 
 def step_log_row(id: bytes, number: int) -> bytes:
+    """Return the key of row ``number`` in a durable task's step history.
+
+    The high bit separates these rows from the task's attempt history, which is in the same table.
+    """
     return id + U32.pack(_STEP_LOG_BASE | number)
 
 
@@ -413,6 +444,7 @@ SUSPENDED_BAND: Final = 3
 
 
 def count_state(queue: int, state: int, band: int) -> bytes:
+    """Return the key of the counter of a queue's tasks in one state and priority range (``band``)."""
     return COUNT_STATE.pack(b"s", queue, state, band)
 
 
@@ -421,4 +453,5 @@ def count_paused(queue: int) -> bytes:
 
 
 def count_ready(queue: int, type_: int) -> bytes:
+    """Return the key of the counter of a queue's ready tasks of one task type."""
     return COUNT_READY.pack(b"r", queue, type_)

@@ -37,8 +37,9 @@ UNSUPPORTED_BUILD = (
 
 
 class LmdbCopy:
-    """The LMDB implementation of ``StoreCopy``. The store's thread creates and aborts it, and one other thread may read
-    it.
+    """A byte stream of the store's last checkpoint, which LMDB writes to a pipe on a background thread.
+
+    This implements ``StoreCopy``. The store's thread creates and aborts it, and one other thread may read it.
 
     Attributes:
         applied_index: the index of the checkpoint being copied.
@@ -64,6 +65,11 @@ class LmdbCopy:
         self._is_complete = False
 
     def read(self) -> bytes:
+        """Return the next bytes of the copy, or no bytes at its end. The first call starts the copying thread.
+
+        At the end of the pipe, any error of that thread is raised: CopyFailed if only the copy failed, or the store's
+        own error if the store is damaged. Raises CopyAborted after ``abort``.
+        """
         with self._lock:
             if self._is_aborted:
                 raise CopyAborted
@@ -97,6 +103,7 @@ class LmdbCopy:
             self._txn.abort()
 
     def close(self) -> None:
+        """Stop the copy, and remove it from the store's list of open copies."""
         self.abort()
         self._on_close(self)
 
@@ -117,6 +124,9 @@ class LmdbCopy:
         self._pipe, self._thread = pipe, thread
 
     def _copy(self, write_end: int) -> None:
+        """Write a compacted copy of the database to the pipe. This runs on the copying thread, and ``read`` reports
+        errors.
+        """
         try:
             self._environment.copyfd(write_end, compact=True, txn=self._txn)
             self._is_complete = True

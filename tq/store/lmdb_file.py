@@ -43,6 +43,7 @@ def table_name(table: Table) -> bytes:
 
 
 def open_environment(real_directory: str, map_bytes: int) -> lmdb.Environment:
+    """Open the LMDB database in a directory, with the sync settings that keep commits intact after a power loss."""
     return lmdb.open(
         real_directory,
         mode=0o600,
@@ -79,6 +80,7 @@ def create_store(disk: RealDisk, directory: str, map_bytes: int) -> None:
 
 
 def open_file(disk: RealDisk, path: str) -> RealFile:
+    """Open the store's data file. Raises DataDamaged if it is missing."""
     try:
         return disk.open(path)
     except FileNotFoundError as error:

@@ -1,4 +1,4 @@
-"""Receives a snapshot as an LMDB file, until the store adopts it.
+"""Receives a snapshot into a staging LMDB file, which then replaces the store's own file.
 
 The file is the output of ``LmdbCopy``. Its length, format and index are validated, and the sender's node-local rows are
 replaced with this node's.
@@ -20,7 +20,10 @@ SYNC_BYTES = 16 * limits.MIB  # sync this often, so that the final sync is short
 
 
 class LmdbIntake:
-    """The LMDB implementation of ``StoreIntake``. ``local_rows`` are the META rows that this node keeps."""
+    """The staging file for an incoming snapshot, which implements ``StoreIntake`` for LMDB.
+
+    ``local_rows`` are the META rows that belong to this node and survive the snapshot's installation.
+    """
 
     def __init__(self, disk: RealDisk, directory: str, map_bytes: int, local_rows: list[Pair]) -> None:
         self._disk = disk
@@ -32,6 +35,7 @@ class LmdbIntake:
         self._unsynced_bytes = 0
 
     def write(self, data: bytes) -> None:
+        """Append the next bytes of the snapshot. The file is synced periodically, so that the final sync is short."""
         if self._file is None:
             self._file = self._create()
         self._file.append(data)
@@ -41,6 +45,9 @@ class LmdbIntake:
             self._file.sync()
 
     def finish(self, applied_index: int) -> None:
+        """Sync the complete snapshot, check that it holds the state at ``applied_index``, and add this node's own
+        rows.
+        """
         file = self._file if self._file is not None else self._create()
         real_path = self._disk.real_path(self._path)
         lmdb_file.extend_file(file, real_path)
@@ -80,6 +87,7 @@ class LmdbIntake:
                 txn.put(key, value, db=meta)
 
     def drop(self) -> None:
+        """Close and delete the staging file and its directory."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -99,6 +107,7 @@ class LmdbIntake:
         self.drop()
 
     def _create(self) -> RealFile:
+        """Create an empty staging file, and return it open."""
         self.drop()  # remove the leftovers of an interrupted intake
         self._disk.make_directory(self._directory)
         return self._disk.open(self._path, create=True)

@@ -98,6 +98,7 @@ class LmdbTxn:
             self._fail(error, table, b"")
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
+        """Return the first (key, value) with ``start <= key < stop``, or None."""
         cursor = self._cursors[table]
         try:
             if cursor.set_range(start):
@@ -109,6 +110,12 @@ class LmdbTxn:
             self._fail(error, table, start)
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop=None`` means no upper
+        limit.
+
+        A key below ``start`` can only come from a corrupt file. It fails the store, so that a caller's loop cannot run
+        forever.
+        """
         cursor = self._cursors[table]
         rows: list[Pair] = []
         try:
@@ -127,6 +134,11 @@ class LmdbTxn:
         return rows
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop=None`` means no upper
+        limit.
+
+        A key at or above ``stop`` can only come from a corrupt file, and fails the store.
+        """
         cursor = self._cursors[table]
         rows: list[Pair] = []
         try:
@@ -149,6 +161,7 @@ class LmdbTxn:
         return rows
 
     def count(self, table: Table) -> int:
+        """Return the number of rows in a table. The key ``?`` is only a placeholder for error reporting."""
         try:
             entries: int = self._inner.stat(self._databases[table])["entries"]
             return entries
@@ -156,11 +169,13 @@ class LmdbTxn:
             self._fail(error, table, b"?")
 
     def _fail(self, error: lmdb.Error, table: Table, key: bytes) -> NoReturn:
+        """Raise BadKey if LMDB rejected the key's length. The store translates and raises any other error."""
         if isinstance(error, lmdb.BadValsizeError):
             raise BadKey(table, key) from error
         self._owner.fail(error)
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
+        """Write a row, and add its size to the estimate of how much the next commit must write."""
         try:
             self._puts[table](key, value)
         except lmdb.Error as error:
@@ -176,6 +191,7 @@ class LmdbTxn:
         self.dirty_bytes += sum(map(len, map(_value_of, pairs))) + len(pairs) * ROW_OVERHEAD_BYTES
 
     def delete(self, table: Table, key: bytes) -> bool:
+        """Delete a row, and return whether it existed."""
         cursor = self._cursors[table]
         try:
             if not cursor.set_key(key):
@@ -187,6 +203,7 @@ class LmdbTxn:
         return True
 
     def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
+        """Delete the rows with these keys, and return how many existed."""
         cursor = self._cursors[table]
         current_key, set_key, delete = cursor.key, cursor.set_key, cursor.delete
         deleted = 0
@@ -204,7 +221,10 @@ class LmdbTxn:
 
 
 class LmdbStore:
-    """The LMDB implementation of ``Store``. Create it with ``open``, after locking the data directory."""
+    """The state machine's on-disk tables in LMDB, with one long-lived write transaction that checkpoints commit.
+
+    This implements ``Store``. Create it with ``open``, after locking the data directory.
+    """
 
     def __init__(self, disk: RealDisk, directory: str, clock: Clock, map_bytes: int) -> None:
         self._disk = disk
@@ -247,6 +267,11 @@ class LmdbStore:
         return LmdbStore(disk, directory, clock, map_bytes)
 
     def _open(self) -> None:
+        """Open the database, creating it if necessary, validate it, and begin the write transaction.
+
+        The file and its directory are synced first, because the previous process may have died before its own sync. On
+        an error, everything is closed again.
+        """
         disk, directory, path = self._disk, self._directory, self._path
         file: RealFile | None = None
         environment: lmdb.Environment | None = None
@@ -290,6 +315,12 @@ class LmdbStore:
         return self._txn.dirty_bytes
 
     def checkpoint(self, applied_index: int) -> None:
+        """Durably commit all changes together with ``applied_index``, the last applied log entry, and begin a new
+        transaction.
+
+        Snapshot copies that have exceeded their time limit are aborted first. Raises StoreFull if the memory map must
+        grow, and StorageFailed if the disk is full or broken.
+        """
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
         self._check_open()
@@ -318,12 +349,14 @@ class LmdbStore:
         self._ensure_capacity()
 
     def rollback(self) -> None:
+        """Discard all changes since the last checkpoint. Snapshot copies in progress are aborted."""
         self._check_open()
         self._abort_readers(until_ms=None)  # otherwise, the abort would wait for running copies
         self._inner.abort()
         self._begin()
 
     def grow(self) -> None:
+        """Double the memory map, by at most ``MAP_GROWTH_BYTES_MAX``. There must be no uncommitted changes."""
         self._check_open()
         if self._txn.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
@@ -331,6 +364,11 @@ class LmdbStore:
         self._resize(map_bytes + min(map_bytes, MAP_GROWTH_BYTES_MAX))
 
     def copy(self, limit_ms: int) -> LmdbCopy:
+        """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads and closes it.
+
+        The copy holds a read transaction, which keeps LMDB from reusing pages. The first checkpoint after ``limit_ms``
+        therefore aborts it. Raises Backpressure if too many copies are open.
+        """
         txn = self._begin_reading()
         deadline_ms = self._clock.monotonic_ms() + limit_ms
         copy = LmdbCopy(self._environment, txn, self._index, deadline_ms, self._path, self.fail, self._remove_reader)
@@ -352,15 +390,23 @@ class LmdbStore:
             ) from error
 
     def _remove_reader(self, reader: LmdbCopy) -> None:
+        """Forget a snapshot copy that was closed, unless the store has already aborted and forgotten it."""
         if reader in self._readers:
             self._readers.remove(reader)
 
     def intake(self) -> LmdbIntake:
+        """Create the staging file for a snapshot that will replace this store. Rows that belong to this node are
+        carried over.
+        """
         self._check_open()
         local_rows = self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX)
         return LmdbIntake(self._disk, self._directory + lmdb_file.INTAKE_SUFFIX, self._map_bytes, local_rows)
 
     def adopt(self, intake: StoreIntake) -> None:
+        """Replace the store's file with the fully received snapshot in ``intake``, and reopen the store.
+
+        Uncommitted changes are discarded, and copies in progress are aborted.
+        """
         assert isinstance(intake, LmdbIntake)
         self._check_open()
         self._abort_readers(until_ms=None)
@@ -395,6 +441,9 @@ class LmdbStore:
         )
 
     def close(self) -> None:
+        """Discard the changes since the last checkpoint, abort any copies, and close the database. This may be called
+        twice.
+        """
         if self._closed:
             return
         self._closed = True
@@ -426,6 +475,7 @@ class LmdbStore:
         return failure
 
     def _begin(self) -> None:
+        """Begin a new LMDB write transaction, and attach the long-lived ``txn`` object to it."""
         try:
             self._inner = self._environment.begin(write=True)
             self._txn.rebind(self._inner, self._databases)
@@ -434,6 +484,7 @@ class LmdbStore:
         self._is_map_full = False
 
     def _check_format(self) -> None:
+        """Raise Unsupported if the file has another format version, or DataDamaged if it has none."""
         stored_format = self._txn.get(Table.META, STORE_FORMAT_KEY)
         if stored_format is None:
             raise lmdb_file.build_corruption_error(self._path, "the format number is missing")
@@ -461,6 +512,9 @@ class LmdbStore:
             self.grow()
 
     def _resize(self, map_bytes: int) -> None:
+        """Set the size of the memory map. LMDB allows that only with no open transaction, so all of them are aborted
+        first.
+        """
         self._abort_readers(until_ms=None)
         self._inner.abort()
         try:

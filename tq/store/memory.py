@@ -43,7 +43,9 @@ _ROW = Struct(">BHI")
 
 
 class _Rows:
-    """One table. ``order`` holds the keys of ``data``, without the ``fresh`` keys and with the ``stale`` (deleted)
+    """One table: a dictionary of rows, a lazily sorted list of their keys, and an undo log back to the last checkpoint.
+
+    ``order`` holds the keys of ``data``, without the newly added (``fresh``) keys and with the deleted (``stale``)
     ones.
     """
 
@@ -57,7 +59,11 @@ class _Rows:
         self.undo: dict[bytes, bytes | None] = {}
 
     def sorted_keys(self) -> SortedList:
-        """Bring the sorted key list up to date, and return it."""
+        """Bring the sorted key list up to date, and return it.
+
+        ``fresh`` keys were added since the last call, and ``stale`` keys were deleted. If more than an eighth of the
+        list is stale, it is rebuilt instead of being edited key by key.
+        """
         if self.stale:
             if len(self.stale) * 8 > len(self.order):
                 self.order = SortedList(self.data)
@@ -102,6 +108,7 @@ class _Rows:
             self.fresh.add(key)
 
     def remove(self, key: bytes) -> None:
+        """Delete a row, and record that its key must leave the sorted list if it has already entered it."""
         del self.data[key]
         if key in self.fresh:
             self.fresh.remove(key)
@@ -117,6 +124,8 @@ class _FailedTables(list[_Rows]):
 
 
 class _MemoryReads:
+    """The read operations of a transaction on in-memory tables. An empty key raises BadKey, as it does with LMDB."""
+
     def __init__(self, tables: list[_Rows]) -> None:
         self._tables = tables
 
@@ -138,6 +147,7 @@ class _MemoryReads:
         return rows
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
+        """Return the first (key, value) with ``start <= key < stop``, or None."""
         rows = self._tables[table]
         order = rows.sorted_keys()
         position = order.bisect_left(start)
@@ -147,6 +157,9 @@ class _MemoryReads:
         return (key, rows.data[key]) if key < stop else None
 
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in ascending order. ``stop=None`` means no upper
+        limit.
+        """
         rows = self._tables[table]
         data = rows.data
         order = rows.sorted_keys()
@@ -155,6 +168,9 @@ class _MemoryReads:
         return [(key, data[key]) for key in order.islice(begin, end)] if begin < end else []
 
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
+        """Return up to ``limit`` rows with ``start <= key < stop`` in descending order. ``stop=None`` means no upper
+        limit.
+        """
         rows = self._tables[table]
         data = rows.data
         order = rows.sorted_keys()
@@ -178,6 +194,7 @@ class MemoryTxn(_MemoryReads):
         self._tables = tables
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
+        """Write a row. The first change to a key since the last checkpoint saves its old value for a rollback."""
         if not 0 < len(key) <= KEY_BYTES_MAX:
             raise BadKey(table, key)
         if self.puts_until_full is not None:
@@ -197,6 +214,7 @@ class MemoryTxn(_MemoryReads):
             put(table, key, value)
 
     def delete(self, table: Table, key: bytes) -> bool:
+        """Delete a row, and return whether it existed. Its value at the last checkpoint is kept for a rollback."""
         rows = self._tables[table]
         old = rows.data.get(key)
         if old is None:
@@ -221,7 +239,7 @@ class MemoryTxn(_MemoryReads):
 
 
 class MemoryCopy:
-    """The in-memory implementation of ``StoreCopy``. It streams a checksum, the index and all replicated rows."""
+    """A byte stream of an in-memory store's last checkpoint: a checksum, the log index and all replicated rows."""
 
     def __init__(
         self, tables: list[_Rows], applied_index: int, deadline_ms: int | None, on_close: Callable[[MemoryCopy], None]
@@ -234,6 +252,7 @@ class MemoryCopy:
         self._chunks: list[bytes] | None = None
 
     def read(self) -> bytes:
+        """Return the next chunk of the copy, or no bytes at its end. Raises CopyAborted if the copy was aborted."""
         if self.is_aborted:
             raise CopyAborted
         if self._chunks is None:
@@ -256,7 +275,7 @@ class MemoryCopy:
 
 
 class MemoryIntake:
-    """The in-memory implementation of ``StoreIntake``."""
+    """The buffer for an incoming snapshot, which implements ``StoreIntake`` for the in-memory store."""
 
     def __init__(self, local_rows: list[Pair]) -> None:
         self._chunks: list[bytes] = []
@@ -267,6 +286,11 @@ class MemoryIntake:
         self._chunks.append(data)
 
     def finish(self, applied_index: int) -> None:
+        """Verify the received snapshot, and load it into a new store, ``state``, together with this node's own rows.
+
+        The snapshot is a checksum, the 8-byte log index, and the rows. Raises DataDamaged if the checksum is wrong or
+        the index is not ``applied_index``.
+        """
         data = b"".join(self._chunks)
         checksum, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
         if checksum != blake2b(body, digest_size=_CHECKSUM_BYTES).digest() or unpack_index(body[:8]) != applied_index:
@@ -329,6 +353,11 @@ class MemoryStore:
         return self._txn.dirty_bytes
 
     def checkpoint(self, applied_index: int) -> None:
+        """Make the current state, at log entry ``applied_index``, the one that survives a rollback or a simulated power
+        loss.
+
+        Tests can inject a crash just before or after the commit, or make the checkpoint fail.
+        """
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
         self._check_open()
@@ -364,6 +393,9 @@ class MemoryStore:
         self._txn.dirty_bytes = 0
 
     def grow(self) -> None:
+        """Remove the capacity limit that a test injected. Like growing an LMDB store, this aborts copies in
+        progress.
+        """
         self._check_open()
         if self._txn.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
@@ -371,6 +403,11 @@ class MemoryStore:
         self._abort_all_readers()
 
     def copy(self, limit_ms: int) -> MemoryCopy:
+        """Start a copy of the last checkpoint, for a snapshot or a backup. The caller reads and closes it.
+
+        If the store has a clock, the first checkpoint after ``limit_ms`` aborts the copy. Raises Backpressure if too
+        many copies are open.
+        """
         self._check_open()
         if len(self._readers) >= READERS_MAX:
             raise Backpressure(
@@ -384,14 +421,21 @@ class MemoryStore:
         return copy
 
     def _remove_reader(self, copy: MemoryCopy) -> None:
+        """Forget a snapshot copy that was closed, unless the store has already aborted and forgotten it."""
         if copy in self._readers:
             self._readers.remove(copy)
 
     def intake(self) -> MemoryIntake:
+        """Create the buffer for a snapshot that will replace this store. Rows that belong to this node are carried
+        over.
+        """
         self._check_open()
         return MemoryIntake(self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX))
 
     def adopt(self, intake: StoreIntake) -> None:
+        """Replace the store's state with the fully received snapshot in ``intake``. Tests can crash just before or
+        after.
+        """
         assert isinstance(intake, MemoryIntake)
         assert intake.state is not None, "the snapshot must be finished before it is installed"
         self._check_open()
@@ -406,12 +450,14 @@ class MemoryStore:
             self._crash_point()
 
     def _abort_all_readers(self) -> None:
+        """Abort all snapshot copies in progress, so that their next read raises CopyAborted."""
         for reader in self._readers:
             reader.is_aborted = True
         self._readers_ended += len(self._readers)
         self._readers.clear()
 
     def _abort_expired_readers(self) -> None:
+        """Abort the snapshot copies that have exceeded their time limit."""
         if self._clock is None or not self._readers:
             return
         now_ms = self._clock.monotonic_ms()

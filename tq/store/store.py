@@ -156,7 +156,8 @@ class Store(Protocol):
         ...
 
     def adopt(self, intake: StoreIntake) -> None:
-        """Atomically and durably replace the state with a finished intake. Raises StorageFailed.
+        """Atomically and durably replace the state with the fully received snapshot in ``intake``. Raises
+        StorageFailed.
 
         Running copies are aborted, ``txn`` remains the same object, and node-local rows (``LOCAL_PREFIX``) are kept.
         """

@@ -21,6 +21,8 @@ READ_ONLY_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
 def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[bytes]]:
     """Open a stream whose content atomically replaces the file at ``path`` when the block ends without an error.
 
+    The content goes to a draft file next to the target, which is then renamed over it.
+
     The owner, group, mode and access control list are preserved, and so is a symlink to the file.
 
     Args:
@@ -71,7 +73,9 @@ def replace(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> Non
 
 
 def _open_draft(path: str) -> IO[bytes]:
-    """Open and lock an empty file that only its owner can read. Raises OSError if another process is writing it.
+    """Open and lock an empty temporary file ("draft") that only its owner can read.
+
+    Raises OSError if another process is writing it.
 
     A draft that a killed process left behind is reused, so that drafts do not accumulate.
     """
@@ -82,7 +86,7 @@ def _open_draft(path: str) -> IO[bytes]:
             file_stat = os.fstat(file.fileno())
             if file_stat.st_uid != os.geteuid():  # Its owner could read what we write.
                 os.unlink(path)
-            # Otherwise its writer has just renamed it.
+            # Use the file only if it is still at this path. Its previous writer may have just renamed it.
             elif os.path.exists(path) and os.path.samestat(os.stat(path), file_stat):
                 os.fchmod(file.fileno(), 0o600)
                 file.truncate(0)

@@ -96,7 +96,10 @@ class ReceiveBudget:
         return sum(self._sizes)
 
     def next_read_size(self, sender: Hashable) -> int:
-        """Return how many bytes to read from the sender next."""
+        """Return how many bytes to read from the sender next.
+
+        While the budget is exhausted, a new message is read only far enough to learn its size.
+        """
         is_full = self.size >= self._limit and sender not in self._uploads
         return PEEK_BYTES if is_full else limits.SOCKET_READ_BYTES
 
@@ -146,6 +149,9 @@ class ReceiveBudget:
                 self._has_waiters = self._new_event()
 
     def abort_stalled(self) -> None:
+        """Disconnect the senders whose uploads have made too little progress for ``STALLED_S``. Paused uploads are
+        exempt.
+        """
         cutoff_s = self._now_s() - STALLED_S
         for upload in [
             candidate
@@ -155,10 +161,16 @@ class ReceiveBudget:
             upload.abort()
 
     def _charge(self, upload: Upload, size: int) -> None:
+        """Set the upload's share of the budget to ``size`` bytes, and update the total for its size class."""
         self._sizes[upload.is_large] += size - upload.charged_bytes
         upload.charged_bytes = size
 
     def _can_continue(self, sender: Hashable, upload: Upload) -> bool:
+        """Return whether the budget allows one more read of this upload.
+
+        Large uploads must leave a reserve free, which the other uploads (counted in ``_sizes[0]``) can always use. The
+        oldest upload may always continue, so that at least one finishes.
+        """
         size, next_bytes = self.size, limits.SOCKET_READ_BYTES
         if upload.is_large:
             fits = size + next_bytes <= self._limit - self._reserved

@@ -44,12 +44,16 @@ def escape_controls(text: str, *, keep_colours: bool = False) -> str:
 
 
 def escape_json_controls(text: str) -> str:
-    """Escape the same characters in a JSON document. Apart from whitespace, they can only appear inside strings."""
+    """Replace control characters and invisible characters in a JSON document with Unicode escapes.
+
+    The document stays valid, because apart from whitespace, such characters can only appear inside its strings.
+    """
     return INVISIBLE.sub(
         lambda match: match[0] if match[0] in "\n\t" else f"\\u{ord(match[0]):04x}", text.replace("\r", " ")
     )
 
 
 def _shell_escape(match: re.Match[str]) -> str:
+    """Return the escape sequence for the matched character inside a shell's ``$'...'`` quotes."""
     code = ord(match[0])
     return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}"

@@ -29,7 +29,11 @@ _thread: Final = _Thread()
 
 
 def guarded(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a log call so that it reports a failure and returns None instead of raising."""
+    """Wrap a log call so that it reports a failure and returns None instead of raising.
+
+    Nesting is limited to ``DEPTH_MAX`` log calls, in case a handler or ``__repr__`` logs without end. An exception that
+    a signal handler raised during the call is raised again when the outermost call returns.
+    """
 
     def guard(*args: Any, **kwargs: Any) -> Any:
         depth = _thread.depth
@@ -55,7 +59,10 @@ def guarded(call: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def interrupt(error: Exception) -> NoReturn:
-    """Raise ``error`` from a signal handler. Log handlers catch every exception, so a log call raises it again."""
+    """Raise ``error`` from a signal handler, in a way that a log call in progress cannot swallow.
+
+    Log handlers catch every exception, so the error is also saved and raised again when the log call returns.
+    """
     if _thread.depth:
         _thread.interruption = error
     raise error
@@ -75,5 +82,6 @@ def report_failure(error: Exception) -> None:
 
 
 def _is_from_signal_handler(error: Exception) -> bool:
+    """Return whether the traceback passes through one of the installed signal handlers."""
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     return any(frame.f_code in handlers for frame, _line in traceback.walk_tb(error.__traceback__))

@@ -1,4 +1,5 @@
-"""Hooks for the ``logging`` module.
+"""Hooks in the ``logging`` module that route an application's records to the worker's log and capture them for task
+errors.
 
 Every record passes ``Logger.callHandlers``. The hook there wraps ``emit`` and ``format`` of each handler, which a
 record reaches only after the handler's level and filters have accepted it.
@@ -86,6 +87,9 @@ _thread: Final = _Thread()
 
 
 def install() -> None:
+    """Patch the ``logging`` module, and stop its last-resort handler from duplicating the records that tq writes
+    itself.
+    """
     assert logging.lastResort is not None, "log_setup.configure must be called first"
     logging.lastResort.addFilter(_is_not_being_delivered)
     _patch()
@@ -98,6 +102,7 @@ def _is_not_being_delivered(record: logging.LogRecord) -> bool:
 
 @cache
 def _patch() -> None:
+    """Replace the functions of ``logging`` that tq hooks with their wrappers. The cache makes this happen only once."""
     for owner, name, hook in (
         (logging.Logger, "makeRecord", _wrap_make_record),
         (logging.Logger, "handle", guarded),
@@ -129,7 +134,19 @@ def _wrap_make_record(make_record: Callable[..., logging.LogRecord]) -> Callable
 
 
 def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any]:
+    """Wrap ``Logger.callHandlers`` to observe how the application's handlers treat each record.
+
+    Afterwards, the record is written to the worker's log if no handler is responsible for that. It is also captured
+    (``Listener.keep``), to be stored with the task's error if the attempt fails. A logger that has only a NullHandler
+    and does not propagate stays silent.
+    """
+
     def call(logger: logging.Logger, record: logging.LogRecord) -> None:
+        """Pass the record to the logger's handlers, write it to the worker's log if necessary, and capture it.
+
+        A copy of the record is taken first, to detect later whether a filter redacted it. Captured lines
+        (``Listener.keep``) are stored with the task's error if the attempt fails.
+        """
         chain = list(_chain(logger))
         attached = [handler for ancestor in chain for handler in ancestor.handlers]
         handlers = [handler for handler in attached if not isinstance(handler, logging.NullHandler)]
@@ -161,7 +178,13 @@ def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
 
 
 def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
-    """Write the record to the worker's log if no handler is responsible for that. Return the values to keep."""
+    """Write a record to the worker's log if none of its handlers writes to the console, and return the values to
+    capture.
+
+    Captured values are stored with the task's error if the attempt fails, so they must not reveal anything that the
+    application redacted. A handler's version that differs from ``original``, the record as it was logged, is therefore
+    preferred. Return None if the record was filtered out, or if its final form cannot be observed.
+    """
     redacted = None
     if delivery.others and (logged := _try_values(original)) is not None:
         versions = [_as_written(accepted) for accepted in delivery.others]
@@ -194,6 +217,7 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
 
 
 def _try_values(record: logging.LogRecord) -> Values | None:
+    """Return the record's message and fields as a dictionary, or None if its message cannot be formatted."""
     try:
         return values_of(record)
     except Exception:  # noqa: BLE001 - the message does not fit its arguments, which the handler reports
@@ -201,7 +225,11 @@ def _try_values(record: logging.LogRecord) -> Values | None:
 
 
 def _as_written(accepted: _Accepted) -> Values | None:
-    """Return the record's values, or only the formatted text if the formatter appears to have redacted something."""
+    """Return the message and fields of a record as one handler wrote them, or None if its message cannot be formatted.
+
+    If a custom formatter's output lacks one of the values, the formatter has probably redacted it. Only the formatted
+    text, the level and the logger are returned then, so that the value does not leak.
+    """
     values, text = _try_values(accepted.record), accepted.text
     if values is None or text is None or type(accepted.handler.formatter) in (type(None), logging.Formatter):
         return values
@@ -229,6 +257,10 @@ def _differs(written: Values, logged: Values) -> bool:
 
 
 def _wrap_handler(handler: logging.Handler) -> None:
+    """Wrap a handler's ``emit`` and ``format`` once, so that tq observes the records that pass its level and filters.
+
+    Console handlers to which it forwards records, for example through a queue, are wrapped too.
+    """
     if getattr(handler.format, "func", None) is not _format:
         handler.emit = partial(_emit, handler, handler.emit)  # type: ignore[method-assign]
         handler.format = partial(_format, handler, handler.format)  # type: ignore[method-assign]
@@ -238,6 +270,11 @@ def _wrap_handler(handler: logging.Handler) -> None:
 
 
 def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
+    """Call a handler's original ``emit``, and note that the handler accepted the record being delivered.
+
+    Of the handlers that write to standard output or error, only the first writes the record, so that it appears in the
+    worker's log once. The worker's rate limit (``Listener.admit``) applies to that handler.
+    """
     delivery = _thread.delivery
     if delivery is None or delivery.emitting is not None or handler not in delivery.handlers:
         emit(record)
@@ -263,6 +300,11 @@ def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], r
 
 
 def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str], record: logging.LogRecord) -> str:
+    """Format a record for a handler, and note the resulting text. ``format_`` is the handler's original method.
+
+    Output for standard output or error is escaped, and tq's secrets in it are masked. It is rendered in tq's own format
+    if the handler has no format of its own, or if the log is JSON and the handler's output is not.
+    """
     accepted = None if _thread.delivery is None else _thread.delivery.emitting
     is_direct = accepted is not None and accepted.handler is handler
     if accepted is None or not is_direct:
@@ -288,6 +330,7 @@ def _has_own_colours(record: logging.LogRecord) -> bool:
 
 
 def _has_default_format(handler: logging.Handler) -> bool:
+    """Return whether the application has left the handler's format at one of the defaults of ``logging``."""
     formatter = handler.formatter
     is_default = formatter is None or (
         type(formatter) is logging.Formatter and getattr(formatter, "_fmt", None) in DEFAULT_FORMATS
@@ -299,12 +342,16 @@ def _has_default_format(handler: logging.Handler) -> bool:
 
 
 def _is_console(handler: logging.Handler) -> bool:
+    """Return whether the handler writes directly to standard output or error. A rich handler counts only in a text
+    log.
+    """
     if isinstance(handler, logging.StreamHandler):
         return is_standard_stream(handler.stream)
     return not log_setup.is_json() and _is_rich(handler)
 
 
 def _is_rich(handler: logging.Handler) -> bool:
+    """Return whether this is a handler of the ``rich`` library whose console is standard output or error."""
     return is_standard_stream(getattr(getattr(handler, "console", None), "file", None))
 
 
@@ -337,13 +384,19 @@ def _may_redact_later(handler: logging.Handler) -> bool:
 
 
 def _is_observable(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    """Return whether a record that ``handler`` accepted also passes the level of a handler behind it."""
+    """Return whether a record that ``handler`` accepted will actually be written.
+
+    That is not so if ``handler`` only forwards records, and the levels of all its targets reject this one.
+    """
     targets = _targets(handler)
     return not targets or any(record.levelno >= target.level for target in targets)
 
 
 def _may_reach_console(handler: logging.Handler) -> bool:
-    """Return whether tq must leave the record to the handlers behind ``handler``."""
+    """Return whether ``handler`` may forward a record to the console, or to a handler that may redact it.
+
+    tq must then not write the record itself, which could duplicate it or reveal the redacted values.
+    """
     return _may_redact_later(handler) or any(map(_is_console, _targets(handler) or ()))
 
 
@@ -351,6 +404,8 @@ def _may_reach_console(handler: logging.Handler) -> bool:
 
 
 def _wrap_listener_start(start: Callable[..., None]) -> Callable[..., Any]:
+    """Wrap ``QueueListener.start`` to record each listener, so that the targets of a ``QueueHandler`` can be found."""
+
     def run(listener: logging.handlers.QueueListener) -> None:
         _queue_listeners.add(listener)
         start(listener)
@@ -359,9 +414,16 @@ def _wrap_listener_start(start: Callable[..., None]) -> Callable[..., Any]:
 
 
 def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
-    """Keep existing loggers enabled across ``dictConfig`` or ``fileConfig``."""
+    """Keep existing loggers enabled across ``dictConfig`` or ``fileConfig``.
+
+    Both disable existing loggers by default, which often silences an application by accident. If the application
+    explicitly asked for that, the loggers' records are still written, but are not stored with task errors.
+    """
 
     def run(*args: Any, **kwargs: Any) -> None:
+        """Apply the configuration, re-enable the loggers that it disabled, and remember those that were disabled on
+        purpose.
+        """
         loggers = [
             candidate for candidate in logging.root.manager.loggerDict.values() if isinstance(candidate, logging.Logger)
         ]

@@ -1,4 +1,4 @@
-"""Hooks for structlog.
+"""Hooks in structlog that route an application's log lines to the worker's log and capture them for task errors.
 
 Every bound logger runs its processors in ``_process_event``, whatever the application has configured. The hook looks
 only at the result, so it never sees a line that a processor dropped or a value that a processor masked.
@@ -27,6 +27,7 @@ _METHODS: Final = ("debug", "info", "msg", "warn", "warning", "error", "exceptio
 
 @cache
 def install() -> None:
+    """Patch structlog once, so that tq observes every rendered line and a failing log call cannot fail a task."""
     base = structlog.BoundLoggerBase
     setattr(base, _PROCESS_EVENT, _wrap_process_event(getattr(base, _PROCESS_EVENT)))
     for level in (logging.NOTSET, *log_setup.LEVELS.values(), logging.CRITICAL):
@@ -46,6 +47,8 @@ def _hide_frame(hook: Callable[..., Any], original: Callable[..., Any]) -> Calla
 
 
 def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap an async log method so that it reports a failure and returns None instead of raising."""
+
     async def log(*args: Any, **kwargs: Any) -> Any:
         try:
             return await method(*args, **kwargs)
@@ -57,7 +60,17 @@ def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap structlog's ``_process_event``, which runs the processors, to intercept the line that they render.
+
+    A line for standard output or error is rate-limited, captured and escaped. If a processor raises, the failure is
+    reported and the line is dropped.
+    """
+
     def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
+        """Run the processors, and pass the rendered line through ``_admit`` if it is going to standard output or error.
+
+        Terminal colours are preserved only if they come from the renderer and not from a logged value.
+        """
         args, kwargs = process(bound, method, event, values)
         if len(args) != 1 or not isinstance(args[0], (str, bytes)):
             return args, kwargs
@@ -75,6 +88,7 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
     observe_safely = _hide_frame(guarded(_hide_frame(observe, process)), process)
 
     def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
+        """Process one log event. The guarded call returns None after a failure, and the line is then dropped."""
         result = observe_safely(bound, method, event, values)
         if result is None:
             raise structlog.DropEvent
@@ -84,7 +98,11 @@ def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _admit(text: str, method: str) -> str:
-    """Count, keep and escape a line that is on its way to the worker's log. Raises DropEvent at the rate limit."""
+    """Return a rendered line in the form that may be written to the worker's log: escaped, and with secrets masked.
+
+    The line is also captured, to be stored with the task's error if the attempt fails. Raises DropEvent if it exceeds
+    the worker's rate limit. A ``Line`` was rendered by tq and needs no escaping.
+    """
     if isinstance(text, Line):
         values = text.values
     else:

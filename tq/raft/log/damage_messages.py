@@ -91,7 +91,9 @@ def is_other_cluster(node_id: str, peer: str, reason: str) -> bool:
 
 
 def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
-    """Return the error message for a node that rejects tasks because its configured ``peers`` are in another cluster."""
+    """Return the error message for a node that rejects tasks because its configured ``peers`` are in another
+    cluster.
+    """
     return (
         f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: {', '.join(peers)}. Each "
         "cluster may hold the only copy of its tasks, so delete no data directory. To keep both clusters, remove those "

@@ -158,7 +158,9 @@ class Journal:
 
     @property
     def last_term_start_index(self) -> int:
-        """The index of the first entry of the log's last term, or ``base_index`` if compaction has removed that entry."""
+        """The index of the first entry of the log's last term, or ``base_index`` if compaction has removed that
+        entry.
+        """
         return self._term_runs[-1][0]
 
     def get_cached(self, index: int) -> RawEntry | None:

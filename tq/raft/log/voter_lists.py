@@ -145,7 +145,9 @@ def unpack(data: bytes) -> MembershipList:
 
 
 def _parse_list(body: object, index: int) -> MembershipList:
-    """Build the membership list of log entry ``index`` from decoded CBOR: [voter ids, records], or only the voter ids."""
+    """Build the membership list of log entry ``index`` from decoded CBOR: [voter ids, records], or only the voter
+    ids.
+    """
     match body:
         case [list(ids), dict(rows)]:
             return MembershipList(

@@ -69,7 +69,9 @@ class OtherClusters:
         self._store(self.contact, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
 
     def _store(self, contact: Contact | None, foreign_peers: frozenset[str]) -> None:
-        """Durably store both values if either has changed, and delete the file if both are empty. Raises StorageFailed."""
+        """Durably store both values if either has changed, and delete the file if both are empty. Raises
+        StorageFailed.
+        """
         if (contact, foreign_peers) == (self.contact, self.foreign_peers):
             return
         try:

@@ -221,7 +221,7 @@ class AcceptLimiter:
     Connections above the limit are accepted and closed immediately, which costs a tenth as much. Leaving them in the
     kernel's backlog would fill it and block all clients.
 
-    The last ``KNOCKS_PER_S`` tokens are reserved for addresses that have not connected in the current second, so a
+    The last ``HANDSHAKES_PER_S`` tokens are reserved for addresses that have not connected in the current second, so a
     flood from a few addresses does not block the others.
     """
 

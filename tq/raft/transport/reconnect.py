@@ -1,7 +1,7 @@
 """Decides when to reconnect to a peer. The TCP transport and the simulator do the waiting.
 
 - A connection that was stable is reopened immediately, because a restarted peer may already be listening.
-- Failed attempts back off exponentially, up to ``PEER_DIAL_MS_MAX``. Jitter keeps the nodes from retrying in step.
+- Failed attempts back off exponentially, up to ``PEER_RECONNECT_MS_MAX``. Jitter keeps the nodes from retrying in step.
 - **An inbound connection shows that the peer is running.** It ends the backoff, and restarts a stalled attempt, whose
   packets probably went to a machine that was off. Otherwise, a returning node could send but would receive nothing for
   up to five seconds.

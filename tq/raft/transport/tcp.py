@@ -163,12 +163,17 @@ class PeerTransport:
         del self._connect_scopes[peer], self._failed_attempts[peer]
 
     async def _connect_once(self, peer: str) -> None:
-        """Make one connection attempt, and run the connection until it closes."""
+        """Make one connection attempt, and run the connection until it closes.
+
+        The attempt counts as failed until the peer has identified itself. A refused connection suggests that the peer
+        has exited, so it is reported as such only for the peer's current address.
+        """
         reason, is_refused = None, False
         address, host = self._choose_address(peer), ""
         self._failed_attempts[peer] += 1
 
         def on_identified() -> None:
+            """Stop counting the attempt as failed, and exempt the peer's next inbound connection from throttling."""
             self._failed_attempts[peer] -= 1
             self._budget.add_pass(host)  # the peer will connect from this host too
 
@@ -199,6 +204,7 @@ class PeerTransport:
         """
 
         def on_identified() -> None:
+            """Refund what the connection was charged against the limits for unauthenticated connections."""
             ticket.on_authenticated()
             limiter.on_authenticated()
 
@@ -218,7 +224,10 @@ class PeerTransport:
                 self.table.on_inbound_closed(connection)
 
     async def _admit(self, connection: ConnectionHandle, sock: socket.socket, ticket: PreauthTicket) -> str:
-        """Wait for the first bytes and for a turn, complete TLS, and run the connection. Return why it ended."""
+        """Complete the TLS handshake of an inbound connection, run the connection, and return why it ended.
+
+        No work is done until the first bytes have arrived and the CPU budget for unauthenticated connections allows it.
+        """
         with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
             await trio.lowlevel.wait_readable(sock)
             await ticket.wait_for_turn()
@@ -268,8 +277,9 @@ class PeerTransport:
         )
 
     async def _receive(self, connection: ConnectionHandle, stream: PeerStream) -> None:
-        """Read until the connection closes or its deadline may have passed. Raises ProtocolError, or EOFError at the
-        end.
+        """Process incoming data until the connection closes or its handshake or keepalive deadline may have passed.
+
+        Raises ProtocolError for invalid data, and EOFError if the peer closes the stream.
 
         One cancel scope covers many reads. Incoming data usually moves the deadline later, and one spurious wakeup per
         second is cheaper than a scope per message. The deadline moves earlier only on identification and on a response

@@ -143,7 +143,12 @@ class TlsSocket:
         return b"".join(parts), is_eof
 
     def send(self, data: bytes | memoryview) -> int:
-        """Send as much as possible, and return the number of bytes sent. Raises BlockingIOError if that is zero."""
+        """Send as much as possible, and return the number of bytes sent. Raises BlockingIOError if that is zero.
+
+        Encryption cannot be undone, so a chunk whose ciphertext the kernel accepted only in part is not counted yet.
+        The caller passes the same bytes again, and they are counted (``_unreported_bytes``) once the rest has been
+        written.
+        """
         sent_bytes = 0
         view = memoryview(data)
         try:
@@ -186,6 +191,9 @@ class TlsSocket:
             self._incoming.write_eof()
 
     def _encrypt(self, data: memoryview) -> None:
+        """Encrypt ``data`` into the output buffer. ``send`` counts these bytes as sent only after the buffer is
+        written.
+        """
         offset = 0
         while offset < len(data):
             offset += self._tls.write(data[offset:])

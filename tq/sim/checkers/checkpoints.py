@@ -1,4 +1,7 @@
-"""The ``kept`` rule: a grant carries the last checkpoint acknowledged to an earlier attempt, or one sent after it.
+"""Checks that each task lease (grant) carries the last acknowledged progress checkpoint of an earlier attempt, or a
+later one.
+
+This is the ``kept`` rule.
 
 A task's checkpoints are ordered by fencing token and number. A checkpoint with the response *applied* or *already*
 entered the log while its attempt was running, and therefore before every later grant. The checkpoint in a grant must
@@ -19,7 +22,7 @@ Position = tuple[int, int]
 
 
 def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each grant that carries the wrong checkpoint."""
+    """Yield a violation for each task lease (grant) that gave the worker the wrong checkpoint from earlier attempts."""
     if not history.checkpoint_writes:
         return
     by_task: dict[str, list[CheckpointWrite]] = {}
@@ -35,7 +38,13 @@ def check_checkpoints(history: History, tasks: dict[str, TaskHistory]) -> Iterat
 
 
 def _find_problem(received: str | None, end: int, earlier: list[CheckpointWrite], *, is_retried: bool) -> str | None:
-    """Describe what is wrong with the checkpoint of a grant received at time ``end``, or return None if it is valid."""
+    """Describe what is wrong with the checkpoint that a worker ``received`` at time ``end``, or return None if it is
+    valid.
+
+    ``earlier`` are the checkpoints that earlier attempts wrote. The received one must be among them, and no older than
+    the last acknowledged one. It may be missing only if none was acknowledged, if it may have been cleared, or if the
+    task was manually retried.
+    """
     acknowledged = max(
         ((write.position, write.data) for write in earlier if write.is_acknowledged),
         default=None,

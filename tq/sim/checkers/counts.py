@@ -1,4 +1,7 @@
-"""The ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique`` rules."""
+"""Checks a simulated run's attempt counters, delays, dependencies and deduplication against what its clients recorded.
+
+These are the ``count``, ``early``, ``skipped``, ``duplicate`` and ``unique`` rules.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +45,9 @@ def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
     """Check that the attempt history matches the reported outcomes, and that the counters match the history.
 
+    Attempts are identified by their fencing token (``fence``). Tasks whose attempt history is incomplete, or that may
+    have been manually retried, are skipped.
+
     The ``attempt`` and ``crashes`` counters restart at the last attempt that made progress.
     """
     final = task.final
@@ -67,6 +73,10 @@ def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterator[Violation]:
+    """Check that the attempt history shows an outcome that a worker reported and the broker applied.
+
+    ``rows`` maps each attempt's fencing token to its stored outcome.
+    """
     row = rows.get(report.fence)
     if row not in HISTORY_OUTCOMES.get(report.outcome, ()):
         yield Violation(
@@ -77,7 +87,7 @@ def _check_history_row(id: str, report: Report, rows: dict[int, str]) -> Iterato
 
 
 def _check_grant_counts(id: str, grant: Grant, earlier: list[str]) -> Iterator[Violation]:
-    """Check a grant's attempt and crash counts against the outcomes of the earlier attempts."""
+    """Check the attempt number and crash count that a worker received with a task against the ``earlier`` outcomes."""
     attempt = 1 + sum(outcome in COUNTED_OUTCOMES for outcome in earlier)
     if grant.attempt != attempt:
         yield Violation(
@@ -120,7 +130,7 @@ def _check_dependencies(id: str, task: TaskHistory, tasks: dict[str, TaskHistory
 
 
 def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a delayed task was not granted before it was due."""
+    """Check that a delayed task was not leased to a worker before it was due."""
     if not task.submits or task.may_have_had("retry"):
         return
     first = min(task.submits, key=lambda submit: submit.start)
@@ -195,7 +205,10 @@ def _check_unique_keys(history: History, tasks: dict[str, TaskHistory]) -> Itera
 
 
 def _is_unfinished_at(task: TaskHistory, index: int | None) -> bool:
-    """Return whether a task accepted before ``index`` was certainly still unfinished at that index.
+    """Return whether a task accepted before log entry ``index`` was certainly still unfinished at that entry.
+
+    A later lease proves this, unless the task or one of its dependencies may have been retried. Dividing a lease's
+    fencing token by ``FENCE_ORDINALS`` gives the log entry that created it.
 
     A later grant proves this, unless the task or one of its dependencies may have been retried.
     """

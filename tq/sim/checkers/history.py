@@ -1,4 +1,4 @@
-"""Checks a recorded history (see ``history_records.py``) against tq's guarantees.
+"""Checks the requests and responses that clients and workers recorded (a history) against tq's guarantees.
 
 The checker does not use the broker's internals. It relies on two orderings only:
 
@@ -199,6 +199,7 @@ def _check_completion(id: str, task: TaskHistory, final: FinalState) -> Iterator
 
 
 def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violation]:
+    """Check that the broker applied at most one outcome for each attempt, which its fencing token identifies."""
     applied: dict[int, Report] = {}
     for report in task.reports:
         if report.answer != "applied":
@@ -212,7 +213,11 @@ def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violati
 
 
 def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -> Iterator[Violation]:
-    """Check that fencing tokens are unique, increase, and run a handler at most once."""
+    """Check that the fencing tokens of task leases (grants) are unique, increase, and each run a handler at most once.
+
+    All tokens must exceed ``floor``, the highest one from an earlier part of the run. A token divided by
+    ``FENCE_ORDINALS`` is the log entry of its lease, so that cannot be above the index of the response.
+    """
     owner: dict[int, Grant] = {}
     ran: set[int] = set()
     for grant in history.grants:
@@ -253,7 +258,12 @@ def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -
 
 
 def _check_fences_increase(history: History) -> Iterator[Violation]:
-    """Check that a claim sent after any grant was received gets a higher token, unless the claim is a repeat."""
+    """Check that a worker's request for tasks gets a higher fencing token than any that was received before it was
+    sent.
+
+    A token that had already been received is exempt, because the request was then a repeat. The loop visits leases in
+    the order of their requests, and ``highest`` is the highest token that was received before the current request.
+    """
     starts = sorted((g for g in history.grants if g.start is not None), key=lambda g: g.start or 0)
     ends = sorted(history.grants, key=lambda g: g.end)
     first_end: dict[int, int] = {}
@@ -273,7 +283,7 @@ def _check_fences_increase(history: History) -> Iterator[Violation]:
 
 
 def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that no outcome was applied after a later attempt had been granted."""
+    """Check that no worker's outcome was applied after the task had been leased again with a higher fencing token."""
     for report in task.reports:
         if report.answer != "applied":
             continue
@@ -330,6 +340,9 @@ def _was_queued_once(task: TaskHistory) -> bool:
 def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
     """Check that if A was accepted before B was sent with the same priority, A was granted before B.
 
+    Fencing tokens increase, so they give the order in which tasks were leased (granted). ``highest`` is the highest
+    token, with its task id, among the tasks that were accepted before the current one was sent.
+
     Each entry is a submission, its task's first fencing token, and whether the task was queued only once.
     """
     by_priority: defaultdict[int, list[tuple[Submit, int, bool]]] = defaultdict(list)
@@ -356,7 +369,11 @@ def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Viola
 
 
 def _check_priority_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
-    """Check that if A has a higher priority and was in the log before B was granted, A was granted before B."""
+    """Check that if A has a higher priority and was in the log before B was granted, A was granted before B.
+
+    Each entry is a submission, its task's first fencing token, and whether the task was queued only once. Tokens give
+    the order in which tasks were leased (granted), and ``fence // FENCE_ORDINALS`` is the log index of the lease.
+    """
     for priority in sorted({member[0].priority for member in entries}):
         high = sorted(
             (submit.index, fence, submit.id)
