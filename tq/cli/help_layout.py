@@ -21,7 +21,7 @@ TOPICS: Final = {
     "Monitoring": ("workers", "failures", "events", "history", "stats"),
     "Cluster": ("cluster-status", "cluster", "doctor", "config", "backup", "restore"),
     "Security": ("keys", "certs", "audit"),
-    "Testing": ("verify", "bench"),
+    "Testing": ("replay", "verify", "bench"),
 }  # fmt: skip
 """The sections of ``tq --help``. Every top-level command belongs to exactly one."""
 CONNECTION_FLAGS: Final = frozenset(

@@ -22,6 +22,7 @@ COMMANDS = {
     "retry_purge": ("retry", "purge"),
     "run_again": ("run-again",),
     "resolve": ("resolve",),
+    "replay": ("replay",),
     "jobs": ("jobs",),
     "explain": ("explain",),
     "failures": ("failures",),

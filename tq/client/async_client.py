@@ -148,6 +148,7 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
     steps = client_method(Operations.steps)
     durable_tasks = client_method(Operations.durable_tasks)
     resolve = client_method(Operations.resolve)
+    export_history = client_method(Operations.export_history)
     run_again = client_method(Operations.run_again)
     streamed = client_method(Operations.streamed)
     group = client_method(Operations.group)

@@ -253,8 +253,10 @@ def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] |
         return None
     while position and steps[position].kind in _WRITTEN_TOGETHER and steps[position - 1].kind in _WRITTEN_TOGETHER:
         position -= 1  # Otherwise the cancelled step would wait forever for the error that cancelled it.
-    # Resolutions refer to row numbers, which change in the copy.
     rows = [(number, step) for number, step in enumerate(steps[:position]) if step.kind is not Kind.RESOLUTION]
     latest_by_key = {step.key: step for _number, step in rows if not (step.key and step.kind is Kind.PASSED)}
     finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind is Kind.BEGUN)}
-    return [number for number, step in rows if (step.part_of or step.key) in finished_keys]
+    numbers = {number for number, step in rows if (step.part_of or step.key) in finished_keys}
+    # A resolution is inherited with the record that it is about. The copy keeps the row numbers.
+    numbers.update([n for n, step in enumerate(steps) if step.kind is Kind.RESOLUTION and step.position in numbers])
+    return sorted(numbers)

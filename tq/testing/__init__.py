@@ -4,6 +4,7 @@
 - ``memory_broker()`` runs a broker in this process, with a virtual clock that the test controls.
 - ``cluster(3)`` simulates several nodes, which the test can kill and partition.
 - ``crash_at_each_step(task, ...)`` checks that a durable task survives a worker crash at every step.
+- ``assert_replays(app, history)`` checks that changed code still matches an exported step history.
 
 The names are imported on first use, so that the pytest plugin does not slow down tests that do not use it.
 """
@@ -17,9 +18,20 @@ if TYPE_CHECKING:
     from tq.testing.clusters import Cluster, cluster
     from tq.testing.crashes import crash_at_each_step
     from tq.testing.in_memory import Inline, MemoryBroker, inline, memory_broker
+    from tq.testing.replay import assert_replays
     from tq.testing.worker import Worker
 
-__all__ = ["Cluster", "Inline", "MemoryBroker", "Worker", "cluster", "crash_at_each_step", "inline", "memory_broker"]
+__all__ = [
+    "Cluster",
+    "Inline",
+    "MemoryBroker",
+    "Worker",
+    "assert_replays",
+    "cluster",
+    "crash_at_each_step",
+    "inline",
+    "memory_broker",
+]
 
 _MODULE_BY_NAME = {
     "Cluster": "tq.testing.clusters",
@@ -29,6 +41,7 @@ _MODULE_BY_NAME = {
     "crash_at_each_step": "tq.testing.crashes",
     "inline": "tq.testing.in_memory",
     "memory_broker": "tq.testing.in_memory",
+    "assert_replays": "tq.testing.replay",
     "Worker": "tq.testing.worker",
 }
 

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal
+from typing import Any, Literal
 
 import attrs
 
+from tq.client.decode import task_info
 from tq.client.effects import Operation
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted, state_name
 from tq.client.operations.base import BaseOperations
 from tq.client.validation import as_bytes, check_text
 from tq.errors import InvalidRequest, NotFound
+from tq.model.exported_history import ExportedHistory
 from tq.model.step_record import Kind, StepRecord, decode, rows_finished_before
 from tq.protocol import messages as m
 
 ListOf = list
 CURSOR_BYTES_MAX = 4
+PART_PAYLOAD = 1
 
 
 @attrs.frozen
@@ -103,6 +106,32 @@ class StepOperations(BaseOperations):
         steps = [step for time_ms, row in reply.rows or () if (step := decode_step_info(time_ms, row)) is not None]
         return StepPage(merge_by_key(steps), reply.cursor, reply.index)
 
+    def export_history(self, id: TaskId, *, timeout: float | None = None) -> Operation[dict[str, Any]]:
+        """Return a task's arguments and step history as a JSON-compatible document, for ``tq.testing.assert_replays``.
+
+        Args:
+            id: The task ID.
+            timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
+
+        Raises:
+            NotFound: The task does not exist.
+        """
+        raw = to_bytes("id", id)
+        rows: ListOf[ListOf[Any]] = []
+        cursor: bytes | None = b""
+        while cursor is not None:
+            page = yield from self._fetch_rows(raw, cursor, 0, timeout)
+            rows += page.rows or ()
+            cursor = page.cursor
+        reply = yield from self.request(
+            lambda rid: m.GetTask(rid, raw, PART_PAYLOAD, self.read_index()), m.GetReply, timeout
+        )
+        task = task_info(reply.task, reply.index)
+        return ExportedHistory(
+            task.id, task.type, task.queue, task.state, task.attempt, task.payload or b"", task.content_type or "",
+            task.headers, bool(task.depends_on), rows,
+        ).to_json()  # fmt: skip
+
     def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Operation[Submitted]:
         """Rerun a finished task as a new task, either from the beginning or from a given step.
 
@@ -137,13 +166,13 @@ class StepOperations(BaseOperations):
             key = b""
         steps: ListOf[StepRecord] = []
         cursor: bytes | None = b""
-        while key and cursor is not None:
+        while key and cursor is not None:  # Resolutions of the inherited rows can be anywhere in the history.
             reply = yield from self._fetch_rows(id, cursor, 0, timeout)
             steps += [_decode_without_result(row) for _time_ms, row in reply.rows or ()]
-            row_numbers = rows_finished_before(steps, key)
-            if row_numbers is not None:
-                return row_numbers
             cursor = reply.cursor
+        row_numbers = rows_finished_before(steps, key)
+        if key and row_numbers is not None:
+            return row_numbers
         raise InvalidRequest.of("step", step, f"must be the key of a step of task {to_text(id)}")
 
     def _fetch_rows(self, id: bytes, cursor: bytes, min_index: int, timeout: float | None) -> Operation[m.StepsReply]:

@@ -1,0 +1,100 @@
+"""Tests for replaying an exported step history against changed code."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tq import App, InvalidRequest, current, resource, sleep, step
+from tq.testing import assert_replays, memory_broker
+
+RUNTIMES = pytest.mark.parametrize("runtime", ["thread", "trio", "asyncio"])
+effects: list[str] = []
+
+
+@step
+def charge(amount: int) -> int:
+    effects.append("charge")
+    return amount
+
+
+@step(name="charge")
+async def acharge(amount: int) -> int:
+    effects.append("charge")
+    return amount
+
+
+def build_app(runtime: str, amount: int = 5, before: Callable[[App], object] = lambda _app: None) -> App:
+    """Return an app whose task charges, sleeps for a day, and charges again."""
+    app = App(resources={"fee": lambda: 1})
+
+    def bill(customer: str, fee: int = resource("fee")) -> None:
+        before(app)
+        charge(amount + fee)
+        sleep(86_400)
+        charge(0)
+
+    async def abill(customer: str, fee: int = resource("fee")) -> None:
+        before(app)
+        await acharge(amount + fee)
+        await sleep(86_400)
+        await acharge(0)
+
+    options: dict[str, Any] = {"runtime": runtime} if runtime == "asyncio" else {}
+    app.durable_task(name="bill", **options)(bill if runtime == "thread" else abill)
+    return app
+
+
+def export(runtime: str, seconds: float = 60) -> dict[str, Any]:
+    app = build_app(runtime)
+    with memory_broker() as broker:
+        broker.run(app)
+        id = broker.client.submit("bill", b'{"customer": "ana"}', content_type="application/json").id
+        broker.advance(seconds)
+        history: dict[str, Any] = broker.client.export_history(id)
+    effects.clear()
+    return history
+
+
+@RUNTIMES
+@pytest.mark.parametrize("seconds", [60, 100_000], ids=["suspended", "completed"])
+def test_unchanged_code_replays_without_running_a_step(runtime: str, seconds: int, tmp_path: Path) -> None:
+    path = tmp_path / "history.json"
+    path.write_text(json.dumps(export(runtime, seconds)))
+    assert_replays(build_app(runtime, before=lambda _app: current().stream("part")), path)
+    assert effects == []
+
+
+@RUNTIMES
+def test_changed_argument_is_reported_with_the_held_call(runtime: str) -> None:
+    history = export(runtime)
+    with pytest.raises(AssertionError, match=r"held: charge\(8\)"):
+        assert_replays(build_app(runtime, amount=7), history, patience=0.02)
+    assert effects == []
+
+
+def test_code_outside_steps_cannot_change_the_cluster() -> None:
+    with pytest.raises(AssertionError, match="InvalidState"):
+        assert_replays(build_app("thread", before=lambda app: app.client.pause("default")), export("thread"))
+
+
+def test_changed_parameters_and_unknown_types_are_reported() -> None:
+    history, app = export("thread"), App()
+    with pytest.raises(AssertionError, match="does not define"):
+        assert_replays(app, history)
+
+    @app.durable_task(name="bill")
+    def bill(account: int) -> None: ...
+
+    with pytest.raises(AssertionError, match="BadArguments"):
+        assert_replays(app, history)
+
+
+@pytest.mark.parametrize("document", [{}, {"format": 2}, {"format": 1, "id": 7}])
+def test_invalid_history_is_rejected(document: dict[str, Any]) -> None:
+    with pytest.raises(InvalidRequest):
+        assert_replays(App(), document)

@@ -1,0 +1,151 @@
+"""``tq replay``: check before a deploy that the local code can continue the unfinished durable tasks."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from tq.cli import times
+from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, connect, fail, reports_errors
+from tq.cli.console import echo_line, print_message
+from tq.cli.options import app_path, filters
+from tq.cli.output import render
+from tq.errors import NotFound
+from tq.util.quantities import pluralize
+
+CONCURRENCY: Final = 16
+"""How many histories are replayed concurrently. A task that diverges spends most of its time waiting."""
+
+
+def register(app: typer.Typer) -> None:
+    app.command("replay", short_help="Check that local code can continue the unfinished durable tasks.")(replay)
+
+
+@reports_errors
+def replay(
+    context: typer.Context,
+    module: Annotated[
+        str, typer.Argument(metavar="MODULE[:APP]", help="Python module that defines your tasks, as for tq worker.")
+    ],
+    ids: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[ID]...", help="Tasks to replay, which may have finished.", show_default=False),
+    ] = None,
+    queue: Annotated[
+        str | None, typer.Option("--queue", metavar="NAME", help="Replay only this queue's tasks.")
+    ] = None,
+    type: Annotated[str | None, typer.Option("--type", metavar="NAME", help="Replay only tasks of this type.")] = None,
+    export: Annotated[
+        Path | None,
+        typer.Option(
+            "--export",
+            metavar="DIRECTORY",
+            help="Also save each history there as ID.json, for tq.testing.assert_replays. The files contain the "
+            "task's arguments and step results.",
+        ),
+    ] = None,
+    patience: Annotated[
+        str,
+        typer.Option(
+            "--patience",
+            metavar="DURATION",
+            help="How long to wait for the next recorded call before reporting a task.",
+        ),
+    ] = "2s",
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
+    """Check that the local code can continue the unfinished durable tasks.
+
+    Run this before you deploy. It replays each task's step history, and lists the tasks that would diverge or fail,
+    with the arguments of the calls that have no record. No step runs and nothing is written to the cluster, but your
+    resources are created and the code outside of steps does run.
+
+    The exit code is 1 if a task would diverge or fail.
+
+    Example: tq replay billing.tasks --queue billing
+    """
+    patience_s = times.parse_duration("--patience", patience) or 0.0
+    if ids and (queue or type):
+        raise typer.BadParameter("give either task IDs, or --queue and --type", param_hint="ID")
+    with connect(context, common) as client, redirect_stdout(sys.stderr):  # The tasks may print.
+        task_ids = iter([filters.resolve_id(client, id) for id in ids]) if ids else _list_ids(client, queue, type)
+        documents = _fetch_histories(client, task_ids, export, may_be_purged=not ids)
+        reports = _replay_all(app_path.resolve_app_path(module), client, documents, patience_s)
+    counts = Counter(str(report.status) for report in reports)
+    findings = [report for report in reports if report.status != "ok"]
+    if common.output is Format.TABLE:
+        for report in findings:
+            echo_line(f"{report.id} {report.type} {report.status}: {report.message}")
+            for call in report.held_calls:
+                echo_line(f"  held: {call}")
+        summary = ", ".join([f"{count:,} {status}" for status, count in sorted(counts.items())])
+        print_message(f"replayed {pluralize(len(reports), 'task')}{': ' if summary else ''}{summary}")
+    else:
+        render.print_document({"counts": dict(counts), "tasks": render.to_json(findings)}, common.output)
+    if counts["diverges"] or counts["fails"]:
+        raise typer.Exit(EXIT_FAILED)
+
+
+def _list_ids(client: Any, queue: str | None, type: str | None) -> Iterator[str]:
+    cursor = None
+    while True:
+        page = client.durable_tasks(queue=queue, type=type, limit=500, cursor=cursor)
+        yield from [task.id for task in page.tasks]
+        cursor = page.cursor
+        if cursor is None:
+            return
+
+
+def _fetch_histories(
+    client: Any, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
+) -> Iterator[dict[str, Any]]:
+    """Yield each task's exported history, and save it if there is a directory."""
+    for id in ids:
+        try:
+            document = client.export_history(id)
+        except NotFound:
+            if may_be_purged:
+                continue
+            raise
+        if directory is not None:
+            _save(directory, id, document)
+        yield document
+
+
+def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
+    """Write a history to a file that only its owner can read, because arguments and results may be secret."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        with open(directory / f"{id}.json", "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:
+            json.dump(document, file, indent=1)
+    except OSError as error:
+        fail(f"cannot export to {directory}: {error.strerror}")
+
+
+def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], patience_s: float) -> list[Any]:
+    """Load the app and replay the histories. Only ``CONCURRENCY`` of them are in memory at a time."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    from tq.model.exported_history import ExportedHistory
+    from tq.worker.durable.dry_run import read_only, replay_history
+    from tq.worker.executors.trio_order import fifo_scheduling
+    from tq.worker.lifecycle.import_errors import load_or_explain
+    from tq.worker.log import configure_logging
+
+    configure_logging("error", "text")
+    loaded = load_or_explain(target)
+    reports: list[Any] = []
+    with read_only(loaded, client), fifo_scheduling(), ThreadPoolExecutor(CONCURRENCY) as pool:
+        while batch := [ExportedHistory.from_json(document) for document in islice(documents, CONCURRENCY)]:
+            reports += pool.map(partial(replay_history, loaded, patience_s=patience_s), batch)
+    return reports

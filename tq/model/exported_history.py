@@ -1,0 +1,58 @@
+"""The JSON form of a task and its step history, which ``tq replay`` exports for unit tests."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from typing import Any, Final
+from uuid import UUID
+
+import attrs
+
+from tq.errors import InvalidRequest
+
+FORMAT: Final = 1
+
+
+@attrs.frozen
+class ExportedHistory:
+    """Everything that is needed to replay one task without a broker.
+
+    Attributes:
+        state: The task's state at the time of the export.
+        has_dependencies: Whether the task depends on others. Results that it receives from them are not exported.
+        rows: ``[log time, record]`` for each step record, oldest first.
+    """
+
+    id: str
+    type: str
+    queue: str
+    state: str
+    attempt: int
+    payload: bytes = attrs.field(repr=False)
+    content_type: str
+    headers: dict[str, str]
+    has_dependencies: bool
+    rows: list[list[Any]] = attrs.field(repr=False)
+
+    def to_json(self) -> dict[str, Any]:
+        rows = [[time_ms, b64encode(row).decode()] for time_ms, row in self.rows]
+        return {"format": FORMAT, **attrs.asdict(self), "payload": b64encode(self.payload).decode(), "rows": rows}
+
+    @classmethod
+    def from_json(cls, document: Any) -> ExportedHistory:
+        """Parse the result of ``to_json``. Raises ``InvalidRequest`` if it is not an exported history."""
+        try:
+            if document["format"] != FORMAT:
+                raise InvalidRequest(f"the exported history has format {document['format']!r}. Upgrade tq to replay it")
+            fields = {name: document[name] for name in attrs.fields_dict(cls)}
+            fields["id"] = str(UUID(fields["id"]))
+            fields["payload"] = b64decode(fields["payload"], validate=True)
+            fields["rows"] = [[int(time_ms), b64decode(row, validate=True)] for time_ms, row in fields["rows"]]
+        except InvalidRequest:
+            raise
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise InvalidRequest(
+                f"this is not an exported step history ({type(error).__name__}: {error}). Create one with "
+                "`tq replay APP ID --export DIRECTORY`"
+            ) from error
+        return cls(**fields)

@@ -1,0 +1,48 @@
+"""Checks in a unit test that the current code still replays an exported step history."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from tq.model.exported_history import ExportedHistory
+from tq.worker.durable.dry_run import PATIENCE_S_DEFAULT, ReplayStatus, read_only, replay_history
+from tq.worker.executors.trio_order import fifo_scheduling
+from tq.worker.handlers import LoadedApp
+
+
+def assert_replays(
+    app: Any, history: str | os.PathLike[str] | Mapping[str, Any], *, patience: float = PATIENCE_S_DEFAULT
+) -> None:
+    """Check that an app's current code matches a task's exported step history.
+
+    The task function runs until it has matched the history. No step runs and no broker is needed, but code outside
+    steps does run.
+
+    Args:
+        app: The ``App`` that defines the task.
+        history: The path of a file from ``tq replay APP --export DIRECTORY``, or the result of
+            ``Client.export_history``.
+        patience: Seconds to wait for the call of the next record before the code counts as diverged. Defaults to 2.
+
+    Raises:
+        AssertionError: The code diverges from the history, fails, or does not define the task.
+        InvalidRequest: ``history`` is not an exported history.
+
+    Example:
+        ```python
+        @pytest.mark.parametrize("path", Path("tests/histories").glob("*.json"))
+        def test_deploy_is_safe(path: Path) -> None:
+            assert_replays(app, path)
+        ```
+    """
+    document = history if isinstance(history, Mapping) else json.loads(Path(history).read_bytes())
+    loaded = LoadedApp(app.handlers, app.worker_middleware, app.resources, app)
+    with read_only(loaded), fifo_scheduling():
+        report = replay_history(loaded, ExportedHistory.from_json(document), patience)
+    if report.status is not ReplayStatus.OK:
+        held = "".join([f"\n  held: {call}" for call in report.held_calls])
+        raise AssertionError(f"cannot replay task {report.id} ({report.type}): {report.message}{held}")

@@ -1,0 +1,249 @@
+"""Replays a task's step history against local code, to find out whether a deploy would pause the task.
+
+The function runs as in a worker, with its resources and middleware, until it has matched the history or has diverged.
+No step starts and no record is written. The app's client is replaced with one that only reads, because code outside
+steps does run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import reprlib
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, wait
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from typing import Any, Final
+from uuid import UUID
+
+import attrs
+import trio
+
+from tq.errors import InvalidState, ResourceFailed
+from tq.model.divergence import Divergence
+from tq.model.enums import FAIL
+from tq.model.exported_history import ExportedHistory
+from tq.model.positions import FAIL_ERROR
+from tq.protocol.outcomes import AttemptOutcome
+from tq.system import RealClock
+from tq.verdicts import Stopped
+from tq.worker.attempts.inputs import PageCallback
+from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, error_type_name
+from tq.worker.attempts.state import CheckpointCallback
+from tq.worker.context import Context
+from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.writer import Row, WriteCallback
+from tq.worker.executors.invoke import ainvoke, invoke
+from tq.worker.handlers import Handler, Handlers, LoadedApp
+from tq.worker.middleware import Observer, prepare_handlers
+from tq.worker.resources import create_async_resources, create_resources, is_async_factory
+
+PATIENCE_S_DEFAULT: Final = 2.0
+"""How long a replay waits for the call of the next record before it counts as diverged."""
+TIMEOUT_S_DEFAULT: Final = 60.0
+_UNWIND_S: Final = 1.0  # How long a function may keep running once the result of its replay is known.
+_READ_METHODS: Final = frozenset(
+    {"explain", "get", "group", "group_members", "list", "new_ids", "queues", "states", "steps", "streamed", "wait"}
+)
+_ARGUMENT_REPR: Final = reprlib.Repr()
+_ARGUMENT_REPR.maxstring = _ARGUMENT_REPR.maxother = 200
+
+
+class ReplayStatus(enum.StrEnum):
+    """The result of one dry run."""
+
+    OK = "ok"
+    DIVERGES = "diverges"
+    FAILS = "fails"  # The function cannot be called, raises an error, or does not finish.
+    UNCHECKED = "unchecked"
+
+
+@attrs.frozen
+class ReplayReport:
+    """What the local code does with one task's history.
+
+    Attributes:
+        message: The reason for any status other than ``ok``.
+        held_calls: The calls that had no record, with their arguments.
+    """
+
+    id: str
+    type: str
+    status: ReplayStatus
+    message: str = ""
+    held_calls: tuple[str, ...] = ()
+
+
+class _ReadOnlyClient:
+    """Replaces an app's client. It passes reads on to ``client``, if there is one, and discards streamed parts."""
+
+    async_client = None
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+
+    def hand_out(self, *_part: object, **_options: object) -> None:
+        """Discard a streamed part."""
+
+    def __getattr__(self, method: str) -> Any:
+        if method in _READ_METHODS and self._client is not None:
+            return getattr(self._client, method)
+        if method.startswith("_"):
+            raise AttributeError(method)
+        raise InvalidState(f"a dry run cannot call the client's `{method}`. Move that call into a step")
+
+
+class _DryRunChannel:
+    """A channel that stores nothing."""
+
+    suspend_after_ms = 0
+    supports_steps = True
+
+    def __init__(self) -> None:
+        self.now_ms = RealClock().monotonic_ms
+
+    def report_progress(self, context: Context) -> None:
+        pass
+
+    def suspend(self, context: Context) -> None:
+        pass
+
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
+        done(None)
+
+    def fetch_page(
+        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
+    ) -> None:
+        done((None, None))
+
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        done(InvalidState("a dry run cannot store step records"))
+
+
+@contextmanager
+def read_only(loaded: LoadedApp, client: Any = None) -> Iterator[None]:
+    """Prevent the app from changing anything in a cluster during the block. Its reads go to ``client``."""
+    with ExitStack() as stack:
+        if loaded.app is not None:
+            stack.enter_context(loaded.app.use(_ReadOnlyClient(client)))
+        yield
+
+
+def replay_history(
+    loaded: LoadedApp,
+    history: ExportedHistory,
+    patience_s: float = PATIENCE_S_DEFAULT,
+    timeout_s: float = TIMEOUT_S_DEFAULT,
+) -> ReplayReport:
+    """Replay one history on a new thread, and report the result. Call this inside ``read_only``.
+
+    Raises:
+        ResourceFailed: A resource of the task could not be created.
+    """
+    handler = loaded.handlers.get(history.type)
+    if handler is None:
+        return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, "the app does not define this task type")
+    channel: Any = _DryRunChannel()
+    context = Context(
+        UUID(history.id).bytes, history.type, history.queue, max(1, history.attempt), 0, 0, None, history.headers,
+        channel=channel, content_type=history.content_type, gives_up=handler.gives_up,
+        remembered=[RealClock().wall_ms(), history.rows, None],
+    )  # fmt: skip
+    step_log = context.ensure_step_log()
+    step_log.is_dry_run, step_log.patience_ms = True, round(patience_s * 1000 / 2)
+    outcome = _run_on_thread(loaded, handler, history.payload, step_log, timeout_s)
+    return _build_report(history, step_log, outcome)
+
+
+def _run_on_thread(
+    loaded: LoadedApp, handler: Handler, payload: bytes, step_log: StepLog, timeout_s: float
+) -> AttemptOutcome | None:
+    """Return the handler's outcome, or None after the timeout. A function that does not stop is abandoned."""
+    future: Future[AttemptOutcome] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(_run_handler(loaded, handler, payload, step_log.context))
+        except BaseException as error:  # noqa: BLE001 - the calling thread raises it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="tq-replay", daemon=True).start()
+    was_decided = False
+    for _ in range(max(1, round(timeout_s / _UNWIND_S))):
+        if wait([future], _UNWIND_S).done:
+            return future.result()
+        if was_decided:
+            break
+        was_decided = step_log.divergence is not None or (step_log.sequencer.is_stopped and not step_log.is_rerun)
+    step_log.context.cancel()
+    return STOPPED_OUTCOME if was_decided else None
+
+
+def _run_handler(loaded: LoadedApp, handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
+    """Create the handler's resources, and run it in this thread or on a new event loop."""
+    factories = {name: factory for name, factory in loaded.resources.items() if name in handler.asks.values()}
+    async_names = [name for name, factory in factories.items() if is_async_factory(factory)]
+    missing = set(handler.asks.values()) - factories.keys()
+    if missing:
+        raise ResourceFailed(f"task {handler.type!r} requests the unknown resource {min(missing)!r}")
+
+    async def arun(resources: dict[str, Any], cancelled: type[BaseException]) -> AttemptOutcome:
+        async with AsyncExitStack() as stack:
+            resources |= await create_async_resources(async_names, factories, stack)
+            return await ainvoke(_prepare(loaded, handler, resources), payload, context, cancelled)
+
+    with ExitStack() as stack:
+        resources = create_resources([name for name in factories if name not in async_names], factories, stack)
+        if not handler.is_async:
+            return invoke(_prepare(loaded, handler, resources), payload, context)
+        if handler.executor == "async":
+            return trio.run(arun, resources, trio.Cancelled)
+        try:
+            return asyncio.run(arun(resources, asyncio.CancelledError))
+        except asyncio.CancelledError:  # On asyncio, this is how a run is stopped.
+            return STOPPED_OUTCOME
+
+
+def _prepare(loaded: LoadedApp, handler: Handler, resources: dict[str, Any]) -> Handler:
+    """Apply the resources and the middleware. Observers are left out, because they report errors and traces."""
+    handlers = Handlers()
+    handlers.add(handler)
+    layers = [layer for layer in loaded.middleware if not isinstance(layer, Observer)]
+    return next(iter(prepare_handlers(handlers, layers, resources, child=handler.executor == "process")))
+
+
+def _build_report(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutcome | None) -> ReplayReport:
+    status, message = _classify(history, step_log, outcome)
+    calls = tuple([_format_call(*call) for call in step_log.held_calls])
+    return ReplayReport(history.id, history.type, status, message, calls)
+
+
+def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutcome | None) -> tuple[ReplayStatus, str]:
+    if step_log.divergence is not None:
+        message = Divergence(*step_log.divergence.to_body()).describe()
+        if not step_log.is_durable:
+            message += ". The task began under `@app.task`, so it would not pause, and might repeat a step"
+        return ReplayStatus.DIVERGES, message
+    if outcome is None:
+        return ReplayStatus.FAILS, "the function neither matched its history nor finished in time"
+    kind, body = outcome
+    was_called = step_log.context.codec is not None
+    if not was_called and history.has_dependencies:
+        return ReplayStatus.UNCHECKED, "the task receives results from other tasks, which only its worker can read"
+    if kind in (FAIL, MISMATCHED):
+        error_type, message, _traceback = body[FAIL_ERROR]
+        is_expected = error_type == error_type_name(Stopped) or (was_called and history.state == "dead")
+        if not is_expected:
+            return ReplayStatus.FAILS, f"{error_type.rpartition('.')[2]}: {message}"
+    elif not was_called:
+        return ReplayStatus.UNCHECKED, "the function was not called. A newer version of tq may have written the history"
+    return ReplayStatus.OK, ""
+
+
+def _format_call(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    arguments = [
+        *map(_ARGUMENT_REPR.repr, args),
+        *[f"{key}={_ARGUMENT_REPR.repr(value)}" for key, value in kwargs.items()],
+    ]
+    return f"{name}({', '.join(arguments)})"
