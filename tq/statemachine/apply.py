@@ -28,7 +28,7 @@ from tq.model import cbor
 from tq.model.enums import STATE_NAMES
 from tq.statemachine import commands as c
 from tq.statemachine import format_version, key_values, timers
-from tq.statemachine.access import audit, keyring
+from tq.statemachine.access import audit, keyring, scoped_submit
 from tq.statemachine.access.keyring import Keyring
 from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle
@@ -250,6 +250,7 @@ def _set_settings(ctx: ApplyContext, command: c.SettingsSet) -> None:
 _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] = {
     c.Submit: submit.submit,
     c.SubmitGroups: submit.submit_groups,
+    c.SubmitScoped: scoped_submit.submit_scoped,
     c.SessionOpen: session_lifecycle.open_session,
     c.SessionClose: session_lifecycle.close_session,
     c.SessionDrain: session_lifecycle.drain_session,

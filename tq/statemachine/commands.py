@@ -105,6 +105,7 @@ class Op(enum.IntEnum):
     RUN_AGAIN = 82
     FORMAT_RAISE = 83
     RESOLVE = 84
+    SUBMIT_SCOPED = 85
     SIGNAL = 90
     NOTES_CHANGE = 60
     NOTES_EXPIRE = 61
@@ -589,6 +590,21 @@ class SubmitGroups(Command):
     preferred_format = WORKFLOW_RULES_FORMAT
     specs: f.Specs
     groups: f.Groups
+    by: f.Lease = None
+
+
+@attrs.frozen
+class SubmitScoped(Submit):
+    """A submission by an API key that is restricted to ``queues`` (``access/scoped_submit.py``).
+
+    The response is that of ``SubmitGroups`` if there are groups, and otherwise that of ``Submit``, or Backpressure.
+    """
+
+    OP = Op.SUBMIT_SCOPED
+    SINCE = DURABLE_FORMAT
+    format = preferred_format = DURABLE_FORMAT
+    queues: f.Patterns = attrs.Factory(list)
+    groups: f.Groups = attrs.Factory(list)
     by: f.Lease = None
 
 

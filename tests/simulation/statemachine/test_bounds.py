@@ -295,6 +295,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.PURGE: [number_id(3), [number_id(1)]],
         Op.DEPENDENTS_STEP: [],
         Op.FORMAT_RAISE: [],
+        Op.SUBMIT_SCOPED: [[draw(odd)], False, ["q*"], [], None],
         Op.RESOLVE: [number_id(14), [[number_id(1), draw(odd)]], "charge", "skip", "", "ana"],
         Op.RETRY_ALONE: [number_id(2), [number_id(1)], 0],
         Op.JOB_START: [number_id(4), 0, [None, None, None, None, None], None, 0],

@@ -86,7 +86,15 @@ class Dispatcher:
         self._authorizer = Authorizer(leases, clock)
         reads = ReadHandlers(replica, router, confirm, leases, statistics.queue_summary)
         jobs = JobHandlers(replica, auditor, clock)
-        writes = WriteHandlers(replica, leadership, auditor, jobs, clock, statistics.counters.submit_latency)
+        writes = WriteHandlers(
+            replica,
+            leadership,
+            auditor,
+            jobs,
+            clock,
+            statistics.counters.submit_latency,
+            remote_nodes.format_gate.format_error,
+        )
         durable_tasks = DurableTaskHandlers(replica, auditor, reads.prepare_task)
         promises = PromiseHandlers(replica, leadership)
         signals = SignalHandlers(replica, leadership, writes.check_disk)

@@ -25,6 +25,7 @@ from tq.model import task_spec
 from tq.model.enums import JOB_PURGE, JOB_RETRY, SubmitOutcome
 from tq.protocol import messages as m
 from tq.statemachine import commands
+from tq.statemachine.access import scoped_submit
 from tq.statemachine.views import queries
 from tq.system import Clock
 
@@ -49,6 +50,7 @@ class WriteHandlers:
     _jobs: JobHandlers
     _clock: Clock
     _submit_latency: Histogram  # In seconds.
+    _format_error: Callable[[int], TqError | None]  # See ``FormatGate.format_error``.
 
     def submit_restricted(self, requester: Requester, message: m.SubmitTask) -> None:
         """Submit for an API key that is bound to queues."""
@@ -96,17 +98,33 @@ class WriteHandlers:
             return m.SubmitReply(rid, index, *(item_lists if filter_items is None else map(filter_items, item_lists)))
 
         if groups:
-            command = commands.SubmitGroups(specs, groups, message.by)
+            command = self._restrict(requester, commands.SubmitGroups(specs, groups, message.by))
             size += sum([GROUP_BYTES + limits.ID_BYTES * (len(members) + len(steps)) for *_, members, steps in groups])
             self._leadership.propose(
                 command, max(1, len(specs) + len(groups)), size, make_responder(requester, rid, reply)
             )
             return
         self._leadership.propose(
-            commands.Submit(specs, message.atomic), len(specs), size, make_responder(requester, rid, reply)
+            self._restrict(requester, commands.Submit(specs, message.atomic)),
+            len(specs),
+            size,
+            make_responder(requester, rid, reply),
         )
         if self._leadership.claims:
             self._notify_claims(specs)
+
+    def _restrict(self, requester: Requester, command: commands.Submit | commands.SubmitGroups) -> commands.Command:
+        """Return the command that also checks the caller's queues when it is applied, if that is needed and allowed."""
+        scope, has_groups = requester.principal.queues, isinstance(command, commands.SubmitGroups)
+        if (
+            scope.is_unrestricted
+            or not scoped_submit.is_needed(command.specs, has_groups=has_groups)
+            or self._format_error(commands.SubmitScoped.SINCE) is not None
+        ):
+            return command
+        if isinstance(command, commands.SubmitGroups):
+            return commands.SubmitScoped(command.specs, True, list(scope.patterns), command.groups, command.by)
+        return commands.SubmitScoped(command.specs, command.atomic, list(scope.patterns))
 
     def _submit_with_rejections(
         self,
@@ -137,7 +155,12 @@ class WriteHandlers:
 
         if accepted:
             respond = make_responder(requester, message.rid, reply)
-            self._leadership.propose(commands.Submit(accepted, False), len(accepted), sum(map(len, accepted)), respond)
+            self._leadership.propose(
+                self._restrict(requester, commands.Submit(accepted, False)),
+                len(accepted),
+                sum(map(len, accepted)),
+                respond,
+            )
         else:
             requester.send(reply([], self._replica.applied_index))
 

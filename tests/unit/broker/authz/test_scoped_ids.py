@@ -10,7 +10,7 @@ from tests.unit.broker.authn.test_authentication import make_key
 from tests.unit.broker.authz.test_queue_filter import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
 from tq.auth.permissions import note_prefix
-from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
+from tq.errors import Backpressure, Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import PROMISE_SCHEMA_HEADER, SubmitOutcome
 from tq.model.task_spec import JSON, ON_DONE
 from tq.protocol import messages as m
@@ -93,6 +93,20 @@ def test_unique_key_does_not_reveal_the_result_of_a_hidden_task(both: Both, atom
     assert both.ana.submit(parent, child, atomic=atomic).items[0] == taken(both)
     with pytest.raises(NotFound):
         both.admin.get(task_id(6))
+
+
+@pytest.mark.parametrize("groups", [None, [[GROUP, "g", None, [task_id(5)], []]]])
+def test_hidden_task_that_takes_the_unique_key_concurrently_does_not_become_a_parent(both: Both, groups: Any) -> None:
+    specs = [task(5, queue="mail.a", unique=("race", 1)), task(6, queue="mail.a", depends_on=((task_id(5), ON_DONE),))]
+    both.admin.ask(m.SubmitTask, [task(9, queue="secret", unique=("race", 1))], False)
+    with pytest.raises(Backpressure):
+        both.ana.call(m.SubmitTask, specs, False, groups)
+    assert both.ana.call(m.SubmitTask, specs, False, groups).items[0] == taken(both)
+    with pytest.raises(NotFound):
+        both.admin.get(task_id(6))
+    both.admin.call(m.CancelTask, [task_id(9)], 0)
+    both.ana.call(m.SubmitTask, specs, False, groups)
+    assert both.admin.state(task_id(6)) == "waiting"
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
