@@ -109,6 +109,9 @@ class _DryRunChannel:
     def suspend(self, context: Context) -> None:
         pass
 
+    def has_backlog(self) -> bool:
+        return False
+
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         done(None)
 
@@ -144,10 +147,9 @@ def replay_history(
     handler = loaded.handlers.get(history.type)
     if handler is None:
         return ReplayReport(history.id, history.type, ReplayStatus.UNCHECKED, "the app does not define this task type")
-    channel: Any = _DryRunChannel()
     context = Context(
         UUID(history.id).bytes, history.type, history.queue, max(1, history.attempt), 0, 0, None, history.headers,
-        channel=channel, content_type=history.content_type, gives_up=handler.gives_up,
+        channel=_DryRunChannel(), content_type=history.content_type, gives_up=handler.gives_up,
         remembered=[RealClock().wall_ms(), history.rows, None],
     )  # fmt: skip
     step_log = context.ensure_step_log()
