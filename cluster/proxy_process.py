@@ -34,6 +34,7 @@ class ProxyState:
 
     @property
     def is_enabled(self) -> bool:
+        """Whether the cluster's nodes are connected through the proxy, which is so if the state file exists."""
         return self.path.exists()
 
     def request_routes(self, cluster: ClusterSpec) -> None:
@@ -41,6 +42,7 @@ class ProxyState:
         self._write({"targets": {node.id: node.peer_listen for node in cluster.nodes}, "cut": []})
 
     def publish_routes(self, routes: dict[tuple[str, str], str]) -> None:
+        """Store the proxy address that each source node must use to reach each target node."""
         self._write({**self._read(), "ways": [[*pair, address] for pair, address in routes.items()]})
 
     def read_routes(self) -> dict[tuple[str, str], str] | None:
@@ -50,6 +52,7 @@ class ProxyState:
 
     @property
     def targets(self) -> dict[str, str]:
+        """The real peer address of each node, by node id."""
         return dict(self._read()["targets"])
 
     @property
@@ -58,6 +61,7 @@ class ProxyState:
         return frozenset(self._read()["cut"])
 
     def set_partitioned(self, id: str, is_cut: bool) -> None:
+        """Ask the proxy process to partition the node from the others, or to reconnect it if ``is_cut`` is false."""
         self._write({**self._read(), "cut": sorted(self.partitioned | {id} if is_cut else self.partitioned - {id})})
 
     def delete(self) -> None:
@@ -67,13 +71,17 @@ class ProxyState:
         return dict(json.loads(self.path.read_text()))
 
     def _write(self, value: dict[str, Any]) -> None:
+        """Replace the state file atomically, so that the other process never reads half of it."""
         new = self.path.with_suffix(".new")
         new.write_text(json.dumps(value, indent=1))
         os.replace(new, self.path)
 
 
 def run(links: ProxyState) -> None:
-    """Run the proxy until the process is terminated."""
+    """Run the proxy until the process is terminated.
+
+    It creates a route for each ordered pair of nodes, and then polls the state file for the nodes to partition.
+    """
     with TcpProxy() as proxy:
         targets = links.targets
         pairs = [(source, target) for source in targets for target in targets if source != target]

@@ -118,6 +118,7 @@ def write(spec: ClusterSpec, routes: Mapping[tuple[str, str], str] | None = None
 
 
 def _render_config(spec: ClusterSpec, node: NodeSpec, routes: Mapping[tuple[str, str], str]) -> str:
+    """Return a node's TOML configuration. ``routes`` overrides the addresses at which it reaches its peers."""
     peers = [
         {"id": other.id, "peer": routes.get((node.id, other.id), other.peer_listen), "client": other.listen}
         for other in spec.nodes

@@ -34,6 +34,7 @@ class Route:
     scopes: set[trio.CancelScope] = attrs.field(factory=set)
 
     async def wait_until_open(self) -> None:
+        """Wait for as long as this route is cut by a simulated partition."""
         while self.healed is not None:
             await self.healed.wait()
 
@@ -60,7 +61,9 @@ class TcpProxy:
     # ---- faults ------------------------------------------------------------------------------------
 
     def cut(self, source: str, target: str) -> None:
-        """Stop forwarding traffic on the routes."""
+        """Stop forwarding on the connections that ``source`` opens to ``target``. They stay open, as if packets were
+        dropped.
+        """
 
         def do() -> None:
             route = self._routes[source, target]
@@ -90,7 +93,7 @@ class TcpProxy:
         self._run_in_loop(do)
 
     def reset_connections(self, source: str, target: str) -> None:
-        """Close the existing connections on the routes."""
+        """Close the existing connections that ``source`` has opened to ``target``."""
 
         def do() -> None:
             for scope in self._routes[source, target].scopes:
@@ -108,6 +111,7 @@ class TcpProxy:
             self.cut(source, target)
 
     def rejoin(self, node: str) -> None:
+        """Restore all routes from and to a partitioned node."""
         for source, target in self.routes_of(node):
             self.heal(source, target)
 
@@ -131,6 +135,7 @@ class TcpProxy:
     # ---- the event loop ----------------------------------------------------------------------------
 
     def _run_in_loop(self, action: Callable[[], object]) -> None:
+        """Run ``action`` on the proxy's event loop thread, and wait for it to finish."""
         trio.from_thread.run_sync(action, trio_token=self._token)
 
     async def _run(self) -> None:
@@ -163,10 +168,14 @@ class TcpProxy:
 
 
 async def _pump(route: Route, source: trio.SocketStream, sink: trio.SocketStream, over: trio.CancelScope) -> None:
-    """Forward one direction of a connection. When it ends, both directions are closed."""
+    """Forward one direction of a connection, applying the route's injected delay and partitions.
+
+    When the source closes, ``over`` is cancelled, which closes both directions.
+    """
     put, take = trio.open_memory_channel[tuple[float, bytes | bytearray]](CHUNKS_IN_FLIGHT_MAX)
 
     async def read() -> None:
+        """Queue each received chunk together with the time at which it may be forwarded."""
         async with put:
             try:
                 while data := await source.receive_some(READ_BYTES):

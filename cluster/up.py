@@ -172,6 +172,12 @@ class Cluster:
             return missing
 
     def _prepare(self, with_links: bool) -> None:
+        """Prepare a fresh start: kill any leftover proxy, delete the old logs, and write the nodes' configuration
+        files.
+
+        If ``with_links`` is true, first start the proxy that can partition the nodes, and route their traffic through
+        it.
+        """
         self.proxy.signal(signal.SIGKILL)
         for managed in (*self.nodes, self.proxy):
             managed.log.unlink(missing_ok=True)
@@ -262,6 +268,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def background(cluster: Cluster, with_links: bool) -> int:
+    """Start the stopped nodes, wait for a leader, print their status and return 0, leaving them running.
+
+    If the start fails or is interrupted, the nodes that this call started are killed. ``with_links`` connects the nodes
+    through the proxy that can partition them.
+    """
     started = cluster.start(with_links=with_links)
     try:
         leader = cluster.wait_for_leader(started)
@@ -279,6 +290,7 @@ def background(cluster: Cluster, with_links: bool) -> int:
 
 
 def down(cluster: Cluster) -> int:
+    """Stop all nodes, print which ones were running, and return the exit code 0."""
     stopped = cluster.stop()
     log_status(
         f"stopped {', '.join(stopped)}. The data remains in {cluster.spec.folder}"
@@ -289,6 +301,11 @@ def down(cluster: Cluster) -> int:
 
 
 def foreground(cluster: Cluster, with_links: bool) -> int:
+    """Start the cluster and print its logs until Ctrl-C or until all nodes have exited, and then stop it.
+
+    ``with_links`` connects the nodes through the proxy that can partition them. Raises ClusterError if a node is
+    already running.
+    """
     if cluster.running:
         names = ", ".join(f"{node.name} (pid {node.pid})" for node in cluster.running)
         raise ClusterError(
@@ -379,6 +396,7 @@ def _interrupt(_signal: int, _frame: FrameType | None) -> None:
 
 
 def pause() -> None:
+    """Sleep for one polling interval."""
     threading.Event().wait(POLL_SECONDS)
 
 

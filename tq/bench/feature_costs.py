@@ -49,6 +49,7 @@ def _make_submitter(make_options: Callable[[int, str], TaskFields]) -> Submit:
 
 
 def _submit_chains(client: Client, count: int) -> None:
+    """Submit ``count`` tasks in chains of ``CHAIN_LENGTH``, in which each task depends on the previous one."""
     for _ in range(0, count, BATCH):
         ids = client.new_ids(BATCH)
         dependencies = [(), *[(id,) for id in ids]]
@@ -95,6 +96,7 @@ def measure_costs(count: int) -> Iterator[tuple[str, float]]:
 
 
 def _measure_cost_us(cluster: BenchCluster, submit: Submit, count: int) -> float:
+    """Submit ``count`` tasks, wait for them to finish, and return the broker's CPU microseconds per task."""
     used_s = host_info.read_cpu_seconds(cluster.broker.pid)
     submit(cluster.client, count)
     _wait(lambda: not any(queue.length or queue.running for queue in cluster.client.queues()))

@@ -50,7 +50,10 @@ class LoadPlan:
     priority: int
 
     def wait_for_start(self) -> float:
-        """Report readiness and wait for the start time (see ``BenchCluster.start_load``). Returns the end time."""
+        """Report readiness, sleep until the common start time of all generators, and return the time at which to stop.
+
+        The benchmark writes the start time, on the monotonic clock, to the file ``gate``.
+        """
         print(READY, flush=True)
         while not self.gate.exists():
             time.sleep(GATE_POLL_SECONDS)
@@ -132,6 +135,10 @@ def feed(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def _feed(plan: LoadPlan, client: Client, submit: Callable[[], object]) -> tuple[int, list[float]]:
+    """Call ``submit`` for the planned duration, pausing whenever the backlog has grown by more than ``BACKLOG_MAX``.
+
+    Return the number of tasks submitted and the duration of each call.
+    """
     times = []
     client.stats()
     end = plan.wait_for_start()
@@ -208,6 +215,7 @@ class _Connection:
         return self._pop_frame()
 
     def wait_frame(self, type_expected: int) -> None:
+        """Block until the next frame arrives. Raises ConnectionError unless it has the expected message type."""
         while (frame := self._pop_frame()) is None:
             data = self.socket.recv(RECEIVE_BYTES)
             if not data:
@@ -217,6 +225,9 @@ class _Connection:
             raise ConnectionError(f"expected message {type_expected:#x}, got {frame[0]:#x}: {cbor.loads(frame[1:])!r}")
 
     def _pop_frame(self) -> bytes | None:
+        """Remove the next frame from the buffer and return it without its 4-byte length, or None if it is
+        incomplete.
+        """
         if len(self._buffer) < 4:
             return None
         length = int.from_bytes(self._buffer[:4], "big")
@@ -258,13 +269,17 @@ def submit_over_many_connections(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def _check_created(frame: bytes) -> None:
+    """Raise ConnectionError unless the frame is a submit response whose only outcome is 0, which means "created"."""
     body = cbor.loads(frame[1:])
     if frame[0] != messages.SubmitReply.TYPE or body[2] != [0]:
         raise ConnectionError(f"the task was not created. The broker responded with {frame[0]:#x} {body!r}")
 
 
 def iter_encoded_specs(plan: LoadPlan) -> Iterator[bytes]:
-    """Yield encoded task specs with time-ordered IDs, like those that the client generates."""
+    """Yield encoded task specs with time-ordered IDs, like those that the client generates.
+
+    Each ID is a UUIDv7: the time in milliseconds, the version and variant bits, and a counter with a random start.
+    """
     base = uuid.uuid4().int & ((1 << 60) - 1)
     for number in itertools.count():
         value = ((time.time_ns() // 1_000_000) << 80) | (7 << 76) | (2 << 62) | ((base + number) & ((1 << 62) - 1))

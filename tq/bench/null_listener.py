@@ -81,6 +81,7 @@ class NullListener:
 
 
 def _read(sock: socket.socket) -> None:
+    """Read and discard one chunk of data, ignoring errors."""
     try:
         sock.recv(RECEIVE_BYTES)
     except OSError:

@@ -63,6 +63,7 @@ class PreauthLoad:
             nursery.cancel_scope.cancel()
 
     async def _connect(self, behaviour: Callable[[PreauthLoad, trio.SocketStream], Awaitable[None]]) -> None:
+        """Open one connection to the broker, and run ``behaviour`` on it until the broker drops it."""
         try:
             with trio.socket.socket() as sock:
                 await sock.connect(self._address)
@@ -74,6 +75,7 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def stall_handshake(self, stream: trio.SocketStream) -> None:
+        """Send only the first message of a TLS handshake, and wait for the broker to close the connection."""
         await stream.send_all(self._client_hello)
         await _read_until_closed(stream)
 
@@ -82,6 +84,7 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def guess_key(self, stream: trio.SocketStream) -> None:
+        """Complete the TLS handshake, present a random API key, and wait for the broker to close the connection."""
         tls_stream = trio.SSLStream(stream, self._context, https_compatible=True)
         hello = m.Hello(
             1, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, "guest", auth=["key", api_keys.new(self._random).text]

@@ -357,7 +357,10 @@ def _release_ports() -> None:
 
 
 def _reserve(port: int) -> bool:
-    """Reserve a port and return whether it was free. A server that uses SO_REUSEADDR can still listen on it."""
+    """Reserve a port and return whether it was free. A server that uses SO_REUSEADDR can still listen on it.
+
+    The reservation is a socket that is bound but not listening. Only the last ``RESERVED_MAX`` are kept.
+    """
     holder = socket.socket()
     try:
         holder.bind(("127.0.0.1", port))

@@ -97,6 +97,7 @@ def pick_best_round(rounds: Sequence[list[Measurement]]) -> list[Measurement]:
     """Return the round with the best first measurement, so that all reported values come from the same run."""
 
     def score(measurements: list[Measurement]) -> float:
+        """Return the round's first value, negated if lower is better, so that the best round has the highest score."""
         first = measurements[0]
         value = first.value or 0.0
         return value if first.better == "higher" else -value

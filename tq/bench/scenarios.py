@@ -216,7 +216,11 @@ class EndToEndResult:
 def run_end_to_end(
     cluster: BenchCluster, scale: Scale, type: str, feeders: int = 1, kind: str = "feed"
 ) -> EndToEndResult:
-    """Submit batches while workers process them, and measure an interval in the middle of the load."""
+    """Submit batches while workers process them, and measure an interval in the middle of the load.
+
+    ``feeders`` is the number of submitting processes, and ``kind`` selects their load. The result has the completed
+    tasks per second, and the CPU time per task of the broker, the workers and the submitters.
+    """
     seconds = scale.work_seconds
     generators = cluster.prepare_load(kind, seconds + SETTLE_SECONDS, feeders, batch=FEED_BATCH, type=type)
     cluster.start_load(generators)
@@ -339,7 +343,10 @@ def measure_failover(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_backlog(scale: Scale) -> Iterator[Measurement]:
-    """S9: compare S5 with and without a large backlog, and measure single submissions alongside batch submissions."""
+    """S9: compare end-to-end throughput with and without a large backlog of low-priority tasks.
+
+    This also measures the latency of single submissions while two other clients submit batches.
+    """
     with BenchCluster(scale.nodes) as cluster:
         cluster.start_workers(WORKERS, SLOTS)
         baseline = run_end_to_end(cluster, scale, NOOP)
@@ -468,8 +475,9 @@ def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
-    """Measure the S5 throughput lost to ten web UI users with a thousand queues, alternating runs with and without
-    them.
+    """Measure the end-to-end throughput that is lost to ten web UI users when there are a thousand queues.
+
+    Runs without and with the users alternate, so that changes in background load affect both equally.
     """
     seconds = min(scale.work_seconds, BROWSERS_SECONDS_MAX)
     short_scale = attrs.evolve(scale, work_seconds=seconds)
@@ -511,7 +519,10 @@ def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
 def _submit_during_flood(
     cluster: BenchCluster, seconds: float, kind: str, count: int, address: str
 ) -> tuple[float, float]:
-    """Call ``run_submissions`` while ``count`` unauthenticated connections are opened to ``address``."""
+    """Submit batches while ``count`` unauthenticated connections of one ``kind`` are opened to ``address``.
+
+    Return the tasks per second and the broker's CPU microseconds per task.
+    """
     loads = cluster.prepare_load("many", seconds, batch=100, type=UNHANDLED)
     argv = [sys.executable, "-m", "tq.bench.preauth_load", kind, "--address", address]
     argv += ["--count", str(count), "--seconds", str(seconds + FLOOD_STARTUP_SECONDS)]

@@ -111,7 +111,10 @@ class BenchCluster:
         return prepared
 
     def start_load(self, *prepared: Sequence[Process]) -> None:
-        """Wait until all generators are ready, and start them simultaneously. Raises ``ProcessFailed``."""
+        """Wait until all generators are ready, and start them simultaneously. Raises ``ProcessFailed``.
+
+        Each generator polls for its own "gate" file, to which the common start time is written atomically.
+        """
         processes = [process for group in prepared for process in group]
         deadline = time.monotonic() + READY_SECONDS_MAX
         for process in processes:
@@ -141,6 +144,7 @@ class BenchCluster:
         return loads
 
     def _get_gate_path(self, name: str) -> Path:
+        """Return the file that tells the load generator ``name`` when to start."""
         return self.sandbox.folder / f"{name}.gate"
 
     def fill(self, count: int, type: str, priority: int = 150, batch: int = 1_000) -> None:

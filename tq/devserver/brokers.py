@@ -157,6 +157,7 @@ class DevBrokers:
         }
 
     def _on_node_exit(self, process: Subprocess, description: str) -> None:
+        """Print that a cluster node has exited, and how to restart it. The other nodes keep running."""
         self._print_line("dev", f"{process.name} {description}. Restart it with `tq dev --start {process.name}`.")
 
     async def start(self, nursery: trio.Nursery, shutdown_requested: trio.Event) -> bool:

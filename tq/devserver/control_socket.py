@@ -23,6 +23,7 @@ _PEER_CREDENTIALS: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 
 
 def socket_name(port: str) -> str:
+    """Return the abstract Unix socket name for this user's ``tq dev`` whose first broker listens on ``port``."""
     return f"\0tq-dev-{os.getuid()}-{port}"
 
 
@@ -77,4 +78,5 @@ def send_command(ports: Sequence[str], line: str) -> str:
 
 
 def _is_same_user(credentials: bytes) -> bool:
+    """Return whether a socket's SO_PEERCRED value (pid, uid, gid) has this process's user ID."""
     return bool(_PEER_CREDENTIALS.unpack(credentials)[1] == os.getuid())

@@ -31,6 +31,10 @@ def watch_parent(pipe_fd: int) -> None:
 
 
 def _terminate_on_parent_exit(pipe_fd: int) -> None:
+    """Block until the parent's end of the pipe closes, and then send this process SIGTERM.
+
+    The parent can no longer delete the temporary data directory, so this process does that when it exits.
+    """
     os.read(pipe_fd, 1)
     directory = os.environ.get(TEMPORARY_DIRECTORY_VARIABLE)
     if directory is not None:

@@ -136,9 +136,14 @@ async def _serve(
     print_line: PrintLine,
     hooks: Hooks,
 ) -> int:
+    """Start the brokers and then the worker, wait for a signal or an unexpected exit, and stop them in reverse order.
+
+    Return the exit code of ``tq dev``. A cluster also gets the control socket that ``--kill`` and ``--start`` use.
+    """
     shutdown = Shutdown()
 
     def on_exit(process: Subprocess, description: str) -> None:
+        """Shut everything down when the first subprocess exits unexpectedly."""
         if shutdown.cause is None:
             print_line("dev", f"the {process.name} {description}. See its output above. Shutting down.")
             shutdown.cause = process

@@ -33,6 +33,9 @@ class SimSocket:
         self.on_send = on_send
 
     def send(self, data: bytes | memoryview) -> int:
+        """Buffer as much of ``data`` for the client as fits, and return that count. Raises like a non-blocking
+        socket.
+        """
         assert not self.is_closed, "the broker wrote to a closed socket"
         self.on_send()
         if self.is_broken:
@@ -44,6 +47,9 @@ class SimSocket:
         return accepted_bytes
 
     def recv(self, count: int) -> bytes:
+        """Return up to ``count`` bytes from the client, or no bytes once it has closed. Raises like a non-blocking
+        socket.
+        """
         assert not self.is_closed, "the broker read from a closed socket"
         if self.is_broken:
             raise ConnectionResetError
@@ -101,7 +107,11 @@ class SimClient:
         return self.rid
 
     def take(self) -> bool:
-        """Read and decode the data buffered for this client. Returns whether there was any."""
+        """Read and decode the data buffered for this client. Returns whether there was any.
+
+        Responses are stored in ``answers`` by request ID. Messages without an ID go to ``pushes``, except for an error,
+        which ends the connection and is stored in ``fatal``.
+        """
         if not self.socket.to_peer and not self.socket.is_closed:
             return False
         data = bytes(self.socket.to_peer)
@@ -152,7 +162,11 @@ class SimClient:
         return bool(socket.to_broker or socket.at_end or socket.is_broken or self._was_paused)
 
     def serve(self) -> None:
-        """Process the client's input as ``broker/server/listen.py`` does, but without blocking."""
+        """Make the broker read and handle this client's requests, as its real listener does, but without blocking.
+
+        If the broker had stopped because too many responses were unsent, it first handles the requests that it has
+        buffered.
+        """
         connection = self.connection
         try:
             if self._was_paused:

@@ -71,6 +71,9 @@ class SimCluster(EventLoop):
 
     @property
     def true_wall_ms(self) -> int:
+        """The correct Unix time of the simulation, in milliseconds. The hosts' clocks may drift or jump away from
+        it.
+        """
         return START_WALL_MS + self.now_ms
 
     def log_time_ms(self) -> int:
@@ -130,6 +133,7 @@ class SimCluster(EventLoop):
             host.kill()
 
     def _run_while(self, condition: Callable[[], bool], timeout_ms: int) -> None:
+        """Run the simulation in 5 ms steps while ``condition`` is true, for at most ``timeout_ms``."""
         end_ms = self.now_ms + timeout_ms
         while condition() and self.now_ms < end_ms:
             self.run(5)
@@ -178,6 +182,9 @@ class SimCluster(EventLoop):
         return leader
 
     def _due_ms(self) -> int | None:
+        """Return the time of the next network delivery or of the next work of an unpaused host, or None if there is
+        neither.
+        """
         due = [host.next_ms() for host in self.hosts.values() if host.is_up and not host.is_paused]
         arrival = self.streams.next_due_ms()
         if arrival is not None:
@@ -198,7 +205,11 @@ class SimCluster(EventLoop):
                 self._serve(host)
 
     def _serve(self, host: Host) -> None:
-        """Run one host's due work, stop it if it fails, and otherwise run the Raft checkers on it."""
+        """Run one host's due work, stop it if it fails, and otherwise run the Raft checkers on it.
+
+        A simulated power loss or an expected error ends the host's process. After a snapshot installation, its whole
+        log is checked again.
+        """
         try:
             host.serve()
         except PowerLoss:
@@ -223,6 +234,9 @@ class SimCluster(EventLoop):
     # ---- checks ----
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
+        """Attach the checkers to a newly started broker, and check that it belongs to the same cluster as all earlier
+        ones.
+        """
         assert host.identity is not None
         self._cluster_id = self._cluster_id or host.identity.cluster_id
         if host.identity.cluster_id != self._cluster_id:
@@ -232,7 +246,11 @@ class SimCluster(EventLoop):
         self.on_broker(host, broker)
 
     def _watch_entries(self, host: Host, entries: list[Entry]) -> None:
-        """Check the entries that a host has just committed."""
+        """Check the entries that a host has just committed.
+
+        They must match what other nodes committed, and a quorum must have synced them. Entry 1 is the placeholder that
+        starts every log, so it needs no quorum.
+        """
         assert host.node is not None
         host.synced_entries.update(host.node.journal)
         for entry in entries:

@@ -57,6 +57,7 @@ class _Inode:
         _resize(self.live, size)
 
     def sync(self) -> None:
+        """Apply the unsynced writes and truncations to the content that survives a power loss."""
         for offset, data in self.queue:
             _apply_write(self.durable, offset, data)
         self.queue.clear()
@@ -75,7 +76,11 @@ class _Inode:
                 size = end
 
     def apply_power_loss(self, random: Random) -> None:
-        """Keep a random part of the unsynced changes and discard the rest."""
+        """Keep a random part of the unsynced changes and discard the rest.
+
+        A prefix of the changes survives, and its last write may be cut short. One time in four, random blocks of the
+        surviving data are lost too.
+        """
         surviving = self.queue[: random.below(len(self.queue) + 1)]
         before = bytes(self.durable)
         if surviving and surviving[-1][1] is not None and random.below(2):
@@ -127,6 +132,9 @@ class _Directory:
         self.queue: list[list[tuple[str, _Node | None]]] = []
 
     def change(self, *step: tuple[str, _Node | None]) -> None:
+        """Atomically apply (name, node) changes to the visible entries, and queue them for a sync. None removes a
+        name.
+        """
         self.queue.append(list(step))
         _apply_name_changes(self.live, self.queue[-1])
 
@@ -153,6 +161,7 @@ _Node = _Inode | _Directory
 
 
 def _apply_name_changes(names: dict[str, _Node], step: list[tuple[str, _Node | None]]) -> None:
+    """Apply (name, node) pairs to a directory's entries. A node of None removes the name."""
     for name, node in step:
         if node is None:
             names.pop(name, None)
@@ -171,6 +180,7 @@ class SimFile:
         self._open = True
 
     def _check(self) -> None:
+        """Raise EBADF if the handle was closed, or if the simulated process that opened it has ended."""
         if not self._open or self._generation != self._disk.generation:
             raise OSError(errno.EBADF, "file is closed", self.path)
 
@@ -178,6 +188,10 @@ class SimFile:
         self.write(len(self._inode.live), data)
 
     def write(self, offset: int, data: bytes) -> None:
+        """Write ``data`` at ``offset``. If the disk fills up, write the part that fits and raise ENOSPC.
+
+        The write counts as a disk operation, at which a test may have scheduled a power loss.
+        """
         self._check()
         growth_bytes = max(0, offset + len(data) - max(offset, len(self._inode.live)))
         missing_bytes = growth_bytes - self._disk.take_bytes(growth_bytes)
@@ -197,6 +211,9 @@ class SimFile:
         return len(self._inode.live)
 
     def truncate(self, size: int) -> None:
+        """Resize the file and adjust the disk's free space. A test may have scheduled a power loss for this
+        operation.
+        """
         self._check()
         self._disk.check_power()
         self._disk.give_bytes(len(self._inode.live) - size)
@@ -204,6 +221,7 @@ class SimFile:
         self._disk.step()
 
     def sync(self) -> None:
+        """Make the file's writes durable, unless a test has injected a power loss, a failed sync or a skipped sync."""
         self._check()
         self._disk.step()
         if self._disk.should_fail_sync():
@@ -282,6 +300,11 @@ class SimDisk:
             self.step()
 
     def rename(self, old: str, new: str) -> None:
+        """Rename a file or directory, with the errors of a real file system.
+
+        Within one directory, the change is atomic. Across directories, a power loss can keep either half without the
+        other.
+        """
         self.check_power()
         old_parent, old_name = self._parent(old)
         new_parent, new_name = self._parent(new)
@@ -320,6 +343,9 @@ class SimDisk:
         self.step()
 
     def sync_directory(self, path: str = "") -> None:
+        """Make the directory's entries durable, unless a test has injected a power loss, a failed sync or a skipped
+        sync.
+        """
         self.check_power()
         node = self._find(path)
         if node is None:
@@ -361,7 +387,10 @@ class SimDisk:
         self._syncs_until_failure = None
 
     def stop_at(self, step: int | None) -> None:
-        """Raise ``PowerLoss`` when ``steps`` reaches ``step``. A change is queued first, but a sync is not done."""
+        """Schedule a power loss for the disk operation (a change or sync) with the number ``step``. None cancels it.
+
+        If that operation is a change, it is made without being synced. If it is a sync, it has no effect.
+        """
         self._stop_at = step
 
     def fill_after(self, count: int) -> None:
@@ -408,6 +437,7 @@ class SimDisk:
     # ---- used by the handles ----------------------------------------------------------------------
 
     def check_power(self) -> None:
+        """Raise ``PowerLoss`` if the simulated power has failed and has not been restored."""
         if self._off:
             raise PowerLoss
 
@@ -431,6 +461,7 @@ class SimDisk:
         return True
 
     def should_skip_sync(self) -> bool:
+        """Return whether a test has asked for this sync to report success without doing anything."""
         return self._should_skip_sync is not None and self._should_skip_sync()
 
     def take_bytes(self, count: int) -> int:
@@ -441,6 +472,7 @@ class SimDisk:
         return taken
 
     def give_bytes(self, count: int) -> None:
+        """Add ``count`` bytes to the free space. A negative count uses space."""
         self._free_bytes += count
 
     # ---- names ------------------------------------------------------------------------------------
@@ -469,5 +501,6 @@ class SimDisk:
         return parent, name
 
     def _release_space(self, node: _Node | None) -> None:
+        """Add the size of a deleted or replaced file to the free space. Directories use no space."""
         if isinstance(node, _Inode):
             self.give_bytes(len(node.live))

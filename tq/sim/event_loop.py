@@ -37,6 +37,7 @@ class EventLoop(ABC):
     # ---- the loop --------------------------------------------------------------------------------------
 
     def run(self, for_ms: int) -> None:
+        """Process events until ``for_ms`` of simulated time has passed."""
         end_ms = self.now_ms + for_ms
         self.step()
         while self.now_ms < end_ms:

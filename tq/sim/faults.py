@@ -49,6 +49,9 @@ class FaultInjector:
     """
 
     def __init__(self, cluster: SimCluster, random: SeededRandom) -> None:
+        """Randomize the cluster's timing and message faults, and build the table of (weight, name, method) for
+        ``inject``.
+        """
         self.cluster = cluster
         self.random = random
         self.counts: Counter[str] = Counter()
@@ -106,6 +109,7 @@ class FaultInjector:
         return False
 
     def _stop(self, host: Host) -> bool:
+        """Shut the host's broker down gracefully. Return False if it has no running, unpaused broker."""
         if host.broker is None or host.is_paused:
             return False
         try:
@@ -115,6 +119,7 @@ class FaultInjector:
         return True
 
     def _schedule_power_loss(self, host: Host) -> None:
+        """Make the host lose power during one of its next 25 disk operations."""
         host.disk.stop_at(host.disk.steps + 1 + self.random.below(25))
 
     def _lose_power_everywhere(self, _host: Host) -> None:
@@ -122,6 +127,9 @@ class FaultInjector:
             host.lose_power()
 
     def _start(self, _host: Host) -> bool:
+        """Restart a random host that is down, and return whether one started. One time in four, it loses power again
+        soon.
+        """
         down = [host for host in self.cluster.hosts.values() if not host.is_up]
         if not down:
             return False
@@ -132,10 +140,12 @@ class FaultInjector:
         return self.cluster.start(host.name)
 
     def _pause(self, host: Host) -> bool:
+        """Freeze the host's process as SIGSTOP does. Return False if it has no process."""
         host.is_paused = host.is_up
         return host.is_up
 
     def _resume(self, _host: Host) -> bool:
+        """Resume all paused hosts, and return whether there were any."""
         paused = [host for host in self.cluster.hosts.values() if host.is_paused]
         for host in paused:
             host.is_paused = False
@@ -150,12 +160,14 @@ class FaultInjector:
         self.cluster.streams.cut(host.name, self._choose(list(self.cluster.hosts)))
 
     def _cut_pair(self, host: Host) -> None:
+        """Block traffic in both directions between the host and one random host."""
         self.cluster.streams.isolate(host.name, [self._choose(list(self.cluster.hosts))])
 
     def _heal(self, _host: Host) -> None:
         self.cluster.streams.heal()
 
     def _reset(self, _host: Host) -> bool:
+        """Reset a random connection between nodes. Return False if there is none."""
         connections = self.cluster.streams.wires()
         if connections:
             self.cluster.streams.reset(self.cluster.now_ms, self._choose(connections))
@@ -164,6 +176,7 @@ class FaultInjector:
     # ---- leadership, clocks and storage ----
 
     def _transfer(self, _host: Host) -> bool:
+        """Ask an unpaused leader to transfer its leadership, and return whether a transfer started."""
         for host in self.cluster.live():
             if host.node is not None and host.node.is_leader and not host.is_paused:
                 try:
@@ -181,9 +194,11 @@ class FaultInjector:
         host.clock.jump_wall_ms(self._choose(CLOCK_JUMPS_MS))
 
     def _fill_store(self, host: Host) -> None:
+        """Make the host's state store report that it is full after a random number of further writes."""
         host.store.full_after(self.random.below(40))
 
     def _fail_sync(self, host: Host) -> None:
+        """Make one of the host's next three disk syncs fail."""
         host.disk.fail_sync(self.random.below(3))
 
     def _fill_disk(self, host: Host) -> None:

@@ -145,7 +145,10 @@ class Host:
         return f"{self.name}/{self.start_count}"
 
     def pass_time(self, true_ms: int) -> None:
-        """Advance the host's clock by ``true_ms``, scaled by its rate."""
+        """Advance the host's clock by ``true_ms`` of simulation time, scaled by the clock's drift.
+
+        ``_passed`` accumulates thousandths of a millisecond, so that rounding loses no time.
+        """
         before_ms, self._passed = self._passed // 1000, self._passed + true_ms * self.rate_permille
         self.clock.advance_ms(self._passed // 1000 - before_ms)
         if self.is_up and not self.is_paused:
@@ -269,6 +272,9 @@ class Host:
         return self.broker is not None and not self.is_paused
 
     def connect(self, room: int = KERNEL_BYTES) -> SimClient:
+        """Open a client connection to this host's broker. ``room`` is the size of the client's receive buffer in
+        bytes.
+        """
         assert self.broker is not None
         client = SimClient(self.broker, self.name, self.disk.check_power, room)
         self.clients.append(client)
@@ -281,7 +287,9 @@ class Host:
         self._mailbox.append(arrival)
 
     def next_ms(self) -> int:
-        """Return the true time at which ``serve`` next has work."""
+        """Return the simulation time at which this host next has work: input to process, a timer, or a disk sync to
+        finish.
+        """
         if self._mailbox or self._is_woken:
             return self._true_ms()
         for client in self.clients:
@@ -297,7 +305,12 @@ class Host:
         return due_ms
 
     def serve(self) -> None:
-        """Perform all work that is due. On ``PowerLoss`` or ``TqError``, the caller must end the process."""
+        """Perform all work that is due, in the order of a real broker's event loop.
+
+        This finishes a simulated disk sync, delivers input from peers and clients, runs Raft and the broker's periodic
+        work, and schedules the next timers. A node that has no cluster yet requests to join one instead. On
+        ``PowerLoss`` or ``TqError``, the caller must end the process.
+        """
         assert self.peers is not None
         now_ms = self._true_ms()
         if self.sync_due_ms and self.sync_due_ms <= now_ms:
@@ -339,7 +352,10 @@ class Host:
                 client.connection.flush()
 
     def _run_passes(self, now_ms: int) -> None:
-        """Run Raft passes until the node is idle, and schedule the next one."""
+        """Run iterations of the Raft node's main loop until it is idle, and schedule the next one.
+
+        The number of iterations is limited, because a node that always has work would otherwise stop simulated time.
+        """
         assert self._passes is not None
         assert self.node is not None
         for _ in range(PASSES_PER_SERVE_MAX):
@@ -354,6 +370,7 @@ class Host:
         self._is_woken = True
 
     def _on_committed(self, entries: list[Entry]) -> None:
+        """Pass newly committed entries to the checkers, and then to the broker to apply."""
         assert self.broker is not None
         self.on_entries(self, entries)
         self.broker.on_committed(entries)
@@ -378,6 +395,7 @@ class Host:
                 self._receive(ident, message)
 
     def _deliver_delayed(self, now_ms: int) -> None:
+        """Deliver the Raft messages whose injected delay has passed, unless their sender would now be disconnected."""
         if not self._delayed:
             return
         due = [item for item in self._delayed if item[0] <= now_ms]
@@ -389,18 +407,23 @@ class Host:
                 self._receive(ident, message)
 
     def _receive(self, ident: Ident, message: bytes) -> None:
+        """Deliver a Raft message to the node, and schedule the node to run if that gave it work."""
         assert self._member is not None
         self._member.on_message(ident, CHANNEL_RAFT, message)
         if self._member.node.needs_turn:
             self._wake()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
+        """Notify the broker that a peer became reachable or unreachable. A node without a cluster requests to join
+        instead.
+        """
         if self.broker is not None:
             self.broker.on_peer(peer, is_reachable)
         elif is_reachable:
             self._join_client.send_join_request()
 
     def _on_gone(self, peer: str) -> None:
+        """Notify the Raft node, if there is one, that a peer's process has exited."""
         if self._member is not None:
             self._member.on_peer_gone(peer)
 
@@ -410,6 +433,10 @@ class Host:
 
 
 def _config(name: str, names: list[str], leases: config.LeasesSection) -> config.Config:
+    """Return the broker configuration of node ``name`` with the cluster nodes ``names``, such as n1, n2 and n3.
+
+    Each node's ports derive from its number. A node that is not in ``names`` is configured to join that cluster.
+    """
     peers = tuple(
         config.PeerEntry(other, f"127.0.0.1:{PEER_PORT + number}", f"127.0.0.1:{CLIENT_PORT + number}")
         for other in names

@@ -47,7 +47,8 @@ class ListModel:
         oldest_first: bool,
         is_all: bool,
     ) -> None:
-        """Assert that ``ids`` is the correct page at ``index`` for the filter ``fields``.
+        """Assert that ``ids`` is the correct page of a task listing with the filter ``fields``, as of log entry
+        ``index``.
 
         ``after`` is the last task of the previous page. ``is_all`` is true if the response had no cursor.
         """
@@ -69,6 +70,9 @@ class ListModel:
         assert is_all or len(ids) == limit, f"{query} has a cursor but is not a full page"
 
     def _matches(self, id: bytes, index: int, states: frozenset[State] | None, fields: dict[str, Any]) -> bool:
+        """Return whether the task existed at log entry ``index`` and then matched the listing's state and other
+        filters.
+        """
         state = self._state_at(id, index)
         queue, type_ = self._kinds[id]
         return (
@@ -80,6 +84,7 @@ class ListModel:
         )
 
     def _state_at(self, id: bytes, index: int) -> State | None:
+        """Return the task's state after log entry ``index``, or None if it did not exist then."""
         last = None
         for event_index, state in self._states[id]:
             if event_index > index:

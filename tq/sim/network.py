@@ -76,6 +76,7 @@ class SimNetwork:
     # ---- socket operations ----
 
     def connect(self, now_ms: int, caller: str, listener: str) -> SimConnection:
+        """Start a connection from host ``caller`` to host ``listener`` by sending the equivalent of a SYN."""
         self._count += 1
         connection = SimConnection(
             caller, listener, self._count, {caller: deque(), listener: deque()}, {caller: 0, listener: 0}
@@ -122,7 +123,11 @@ class SimNetwork:
     def _arrive(
         self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes
     ) -> list[Arrival]:
-        """Handle a segment as the receiver's kernel would. Returns it in a list if the process should receive it."""
+        """Handle a segment as the receiver's kernel would. Returns it in a list if the process should receive it.
+
+        A host without power ignores it. A connection attempt is accepted, or refused if no process is listening. Data
+        for a closed connection is answered with a reset.
+        """
         if receiver not in self.powered:
             return []
         if kind is SegmentKind.CALL:
@@ -151,7 +156,10 @@ class SimNetwork:
         return self._due_ms
 
     def _enqueue(self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes) -> None:
-        """Queue a segment with a random latency, but never ahead of earlier segments."""
+        """Queue a segment with a random latency, but never ahead of earlier segments.
+
+        The cached time of the network's next delivery, ``_due_ms``, is updated if this segment comes first.
+        """
         low, high = self.delay_ms
         due_ms = now_ms + low + self._random.below(high - low + 1)
         queue = connection.in_transit[receiver]
@@ -194,6 +202,7 @@ class SimNetwork:
             self._enqueue(now_ms, connection, name, SegmentKind.REFUSE, b"")
 
     def wires(self) -> list[SimConnection]:
+        """Return all connections that are open or still have segments in transit."""
         return list(self._wires)
 
     def cut(self, sender: str, receiver: str) -> None:
@@ -209,6 +218,7 @@ class SimNetwork:
                 self.cut(other, name)
 
     def heal(self) -> None:
+        """Remove all network partitions. The data that they held back is then delivered."""
         self._cuts.clear()
         self._is_due_known = False
 

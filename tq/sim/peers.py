@@ -50,7 +50,9 @@ class SimPeers:
         self._stopped: list[SimConnection] = []
 
     def arrived(self, arrival: Arrival) -> None:
-        """Handle a segment from the network."""
+        """Handle a simulated TCP segment: a new inbound connection, an accepted outbound one, a close or reset, or
+        data.
+        """
         wire, kind = arrival.wire, arrival.sign
         wire.unread[self.name] -= len(arrival.data)
         connection = self._connections.get(wire)
@@ -106,13 +108,18 @@ class SimPeers:
     # ---- internals ----
 
     def _is_outbound(self, wire: SimConnection) -> bool:
+        """Return whether ``wire`` is this node's current outbound connection to its peer."""
         return self._outbound.get(wire.listener, (None, 0))[0] is wire
 
     def _stop(self, peer: str) -> None:
+        """Mark the outbound connection to ``peer`` for closing, which happens after the current call to the peer
+        table.
+        """
         if peer in self._outbound:
             self._stopped.append(self._outbound[peer][0])
 
     def _end_stopped(self) -> None:
+        """Close the connections that the peer table has asked to stop."""
         while self._stopped:
             self._end(self._stopped.pop(0), None)
 

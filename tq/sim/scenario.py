@@ -56,6 +56,10 @@ class Scenario:
     """The run for one seed, from empty disks to the final checks."""
 
     def __init__(self, seed: int, story_ms: int = SCENARIO_MS, size: int = 3) -> None:
+        """Create the cluster, the fault injector, the checkers and the simulated clients. Faults last for ``story_ms``.
+
+        The seed also selects the features to exercise. One seed in five changes the cluster's membership.
+        """
         self.seed = seed
         self.duration_ms = story_ms
         self.random = SeededRandom(seed)
@@ -91,13 +95,16 @@ class Scenario:
             self.actors.append(self.membership_changer)
 
     def _watch(self, _host: Host, broker: Broker) -> None:
+        """Attach the event log and the queue, limit and schedule checkers to a newly started broker."""
         self.workload.event_log.watch(broker)
         self.queues.watch(broker)
         self.limits.watch(broker)
         self.schedules.watch(broker)
 
     def _record_scheduled_task(self, id: bytes) -> None:
-        """Record a task that the schedule created as a submission, so that it is not reported as invented."""
+        """Record a task that the schedule created as a submission. The checker would otherwise report that nobody
+        submitted it.
+        """
         self.workload.recorder.call(
             "beat", "submit", tasks=[[id.hex(), "", TASK.type, TASK.queue, TASK.priority, True]]
         )
@@ -106,7 +113,10 @@ class Scenario:
     # ---- the run ----
 
     def play(self) -> None:
-        """Run the workload with faults, and then drain it. Raises ``AssertionError`` if a guarantee is violated."""
+        """Run the workload with random faults, then clear the faults and let all tasks finish.
+
+        Raises ``AssertionError`` if a guarantee is violated.
+        """
         cluster, random = self.cluster, self.random
         cluster.start_all()
         while cluster.now_ms < self.duration_ms:
@@ -148,6 +158,9 @@ class Scenario:
         self._read_final_states()
 
     def _finish_membership_changes(self, changer: MembershipChanger) -> None:
+        """Run until the cluster has the members that ``changer`` is aiming for. Raises InvariantViolation on a
+        timeout.
+        """
         end_ms = self.cluster.now_ms + DRAIN_MS
         while not changer.has_converged:
             if self.cluster.now_ms > end_ms:
@@ -156,13 +169,20 @@ class Scenario:
             self.cluster.run(20)
 
     def _check_waits(self) -> None:
+        """Raise InvariantViolation if, on any node, a task is still suspended although the task that it awaits has
+        finished.
+        """
         for host in self.cluster.hosts.values():
             violations = [] if host.broker is None else find_missed_wakeups(host.broker.txn)
             if violations:
                 raise InvariantViolation("\n".join(violations))
 
     def _count_unfinished(self) -> int:
-        """Count unfinished tasks, unconfirmed requests and imminent compensations. Returns 1 without a leader."""
+        """Return a count that is 0 only when the run may end. Without a leader, it is 1.
+
+        It adds up the unfinished tasks, a compensation that is due soon, and the clients' requests that await a
+        response (``_sent``) or must be resent because their outcome is unknown (``_unsure``).
+        """
         leader = self.cluster.leader()
         if leader is None:
             return 1

@@ -14,7 +14,11 @@ class SyncedEntries:
         self._last_index = 0  # The highest index in _terms
 
     def update(self, journal: Journal) -> None:
-        """Read the journal's durable entries. Call this after anything that may have synced or truncated the log."""
+        """Read the journal's durable entries. Call this after anything that may have synced or truncated the log.
+
+        Entries that were truncated are forgotten. The terms of new entries are recorded from the end of the log
+        backwards, until an entry matches what is already recorded.
+        """
         terms, durable_index = self._terms, journal.durable_index
         for index in range(durable_index + 1, self._last_index + 1):
             terms.pop(index, None)

@@ -129,10 +129,12 @@ def unique_ttl(id: bytes = b"") -> bytes:
 
 
 def parents(id: bytes) -> bytes:
+    """Return the key that stores the dependencies of task ``id``."""
     return b"p" + id
 
 
 def skip_cause(id: bytes) -> bytes:
+    """Return the key that stores which dependency caused task ``id`` to be skipped."""
     return b"q" + id
 
 
@@ -175,6 +177,7 @@ def pause(id: bytes = b"") -> bytes:
 
 
 def mailbox(id: bytes) -> bytes:
+    """Return the key of the summary of the signals that were sent to task ``id``."""
     return b"n\0" + id
 
 
@@ -232,6 +235,7 @@ def input_consumer(parent: bytes, id: bytes) -> bytes:
 
 
 def key_limit(id: bytes) -> bytes:
+    """Return the key that stores the state of the per-key limit with this id."""
     return b"lg" + id
 
 
@@ -243,6 +247,9 @@ def limit_head(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
 
 
 def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
+    """Return the key that records that task ``id`` holds a slot of a concurrency limit, or the prefix of all
+    holders.
+    """
     return b"lr" + limit + id
 
 
@@ -251,6 +258,7 @@ def limit_parked(limit: bytes, pair: bytes = b"", position: bytes = b"") -> byte
 
 
 def debounced(queue: str, type_: str, key: str) -> bytes:
+    """Return the key that tracks the debounced tasks with this queue, task type and debounce key."""
     return b"ld" + hash_key(f"{queue}\0{type_}\0{key}")
 
 
@@ -273,6 +281,7 @@ def subqueue(id: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
 
 
 def limit_order(limit: bytes, position: bytes = b"") -> bytes:
+    """Return the key of a task's position among the tasks with the same order key, or the prefix of all of them."""
     return b"o" + limit + position
 
 
@@ -320,6 +329,7 @@ def cron(id: bytes) -> bytes:
 
 
 def declared_by(session: bytes) -> bytes:
+    """Return the key that lists the schedules that a worker session's application has declared."""
     return b"ts" + session
 
 
@@ -449,6 +459,7 @@ def count_state(queue: int, state: int, band: int) -> bytes:
 
 
 def count_paused(queue: int) -> bytes:
+    """Return the key of the counter of a queue's durable tasks that are paused."""
     return b"p" + U32.pack(queue)
 
 

@@ -1,19 +1,22 @@
-"""The records of a history, and their JSON lines format.
+"""The records of the requests and responses in a test run (a history), and their JSON lines format.
 
-A *history* is written by the broker's users (clients, workers and handlers), never by the broker itself. Each
-request has two lines, matched by ``by`` and ``op``: a *call* before it is sent and a *return* after its response.
-A call without a return has an unknown outcome, because the request timed out or its writer was killed. A
-writer can be killed in the middle of a line, so an incomplete last line is ignored.
+A *history* is written by the broker's users (clients, workers and handlers), never by the broker itself. Each request
+has two lines, matched by ``by`` and ``op``: a *call* before it is sent and a *return* after its response. A call
+without a return has an unknown outcome, because the request timed out or its writer was killed. A writer can be killed
+in the middle of a line, so an incomplete last line is ignored.
 
-    {"op": 7, "by": "c1", "t": 120, "call": "submit", "tasks": [[id, content, type, queue, priority, timed, more?], ...]}
+    {"op": 7, "by": "c1", "t": 120, "call": "submit", "tasks": [[id, content, type, queue, priority, timed, more?],
+        ...]}
     {"op": 7, "by": "c1", "t": 180, "index": 31, "answers": ["created", ["duplicate", id of the holder], ...]}
     {"op": 8, "by": "w1", "t": 190, "call": "claim"}
-    {"op": 8, "by": "w1", "t": 210, "index": 33, "grants": [[id, fence, attempt, crashes, checkpoint?, takes?, remembers?], ...]}
+    {"op": 8, "by": "w1", "t": 210, "index": 33, "grants": [[id, fence, attempt, crashes, checkpoint?, takes?,
+        remembers?], ...]}
     {"op": 3, "by": "w1", "t": 212, "call": "take", "id": id, "fence": 33792, "rows": [[id, state, body], ...]}
     {"op": 2, "by": "w1", "t": 215, "call": "keep", "id": id, "fence": 33792, "number": 1, "data": "..." | null}
     {"op": 2, "by": "w1", "t": 218, "index": 34, "answer": "applied" | "already" | "stale"}
     {"op": 4, "by": "w1", "t": 212, "call": "recall", "id": id, "fence": 33792, "rows": ["...", ...]}
-    {"op": 5, "by": "w1", "t": 216, "call": "remember", "id": id, "fence": 33792, "number": 0, "data": "...", "further": false, "undo": id | null}
+    {"op": 5, "by": "w1", "t": 216, "call": "remember", "id": id, "fence": 33792, "number": 0, "data": "...", "further":
+        false, "undo": id | null}
     {"op": 5, "by": "w1", "t": 219, "index": 34, "answer": "applied" | "already" | "stale"}
     {"op": 9, "by": "w1", "t": 220, "call": "report", "items": [[id, fence, outcome, body], ...]}
     {"op": 9, "by": "w1", "t": 240, "index": 35, "answers": ["applied", ...]}
@@ -44,7 +47,7 @@ Fields and calls:
   ``remembers`` and ``recall`` do the same for the steps of earlier attempts.
 - ``keep`` stores a checkpoint, and ``remember`` stores a step.
 - ``fences`` and ``outcomes`` describe the task's attempt history, oldest first and without rejected outcomes.
-"""  # noqa: W505 - a table
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,10 @@ class Submit:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether the broker confirmed that a task with this ID exists."""
+        """Whether the broker confirmed that a task with this ID exists.
+
+        A duplicate that refers to a different task (``holder``) does not count.
+        """
         return self.answer in ACCEPTED and self.holder in (None, self.id)
 
 
@@ -145,6 +151,7 @@ class StepWrite:
 
     @property
     def is_acknowledged(self) -> bool:
+        """Whether the broker confirmed that the step is stored, by this request or an earlier copy of it."""
         return self.answer in ("applied", "already")
 
 
@@ -164,6 +171,7 @@ class CheckpointWrite:
 
     @property
     def position(self) -> tuple[int, int]:
+        """The checkpoint's place in the task's order: the attempt's fencing token, and then its number."""
         return self.fence, self.number
 
     @property
@@ -323,6 +331,7 @@ def _parse_file(history: History, lines: Iterable[str]) -> None:
 
 
 def _parse_final(record: dict[str, Any]) -> FinalState:
+    """Convert the JSON line that records a task's state at the end of the run."""
     return FinalState(
         record["final"],
         record["state"],
@@ -338,7 +347,13 @@ def _parse_final(record: dict[str, Any]) -> FinalState:
 
 
 def _add_call(history: History, call: dict[str, Any], response: dict[str, Any] | None) -> None:
-    """Add the records for one call and its response, which is None if no response was recorded."""
+    """Convert one recorded request and its response to records, and add them to ``history``.
+
+    ``response`` is None if none was recorded, so the outcome is unknown. A request for several tasks gives one record
+    per task. Of the operations, "take" and "recall" list the inputs and the earlier steps that a worker received,
+    "remember" stores a step, "keep" stores a checkpoint, and "run" is a handler's own record of its attempt. The module
+    docstring lists the fields of each line.
+    """
     by, start, operation = call["by"], call["t"], call["call"]
     end = None if response is None else response["t"]
     index = None if response is None else response.get("index")

@@ -1,4 +1,6 @@
-"""The ``taken`` rule: a task receives exactly the results of its inputs, in order, and other tasks receive none.
+"""Checks that a task receives exactly the results of the tasks that it declared as inputs, in order.
+
+This is the ``taken`` rule.
 
 A completed task never changes. A result that a worker received must therefore match that task's final state, even if a
 leader or a worker failed in between.
@@ -14,7 +16,7 @@ from tq.sim.checkers.tasks import TaskHistory, Violation
 
 
 def check_inputs(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each grant whose inputs differ from those that its task declared."""
+    """Yield a violation for each attempt whose worker received other inputs than the task had declared."""
     for id, task in tasks.items():
         has_inputs = any(submit.takes for submit in task.submits)
         for grant in task.grants:

@@ -74,7 +74,12 @@ class KeyLimitChecker:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
-        """Record that a task started, and check each of its limits."""
+        """Record that a task started, and check each of its limits.
+
+        No more tasks may run with its concurrency key than the limit allows, and no other unfinished task with its
+        order key may have started. For its rate key, every interval that ends now may contain at most the burst plus
+        the starts that the rate allows.
+        """
         location = f"entry {self._index}: task {spec.id.hex()}"
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key
@@ -107,7 +112,11 @@ class KeyLimitChecker:
                     )
 
     def _stop(self, spec: Spec, kind: EventKind) -> None:
-        """Free the task's slot when its lease ends. A released attempt does not count against the rate limit."""
+        """Update the limits of a task whose attempt has ended with the event ``kind``.
+
+        Its concurrency slot is always freed, but its order key only when the task has finished. An attempt that the
+        worker gave back (released) does not count against the rate limit.
+        """
         if spec.concurrency_key is not None:
             self._running[spec.queue, spec.concurrency_key[0]].discard(spec.id)
         if (

@@ -1,4 +1,4 @@
-"""The ``paused`` rule: no task is granted from a paused queue.
+"""Checks that no task is leased to a worker from a paused queue (the ``paused`` rule).
 
 The log position of a pause or resume is only known within bounds. It comes *after* every index that any client had
 received before the request was sent. It comes *at or before* the index in its response, because a repeated operation
@@ -24,7 +24,10 @@ Span = tuple[int, float, PauseChange]
 
 
 def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each grant made while its queue was certainly paused."""
+    """Yield a violation for each task lease (grant) that was made while its queue was certainly paused.
+
+    Dividing the lease's fencing token by ``FENCE_ORDINALS`` gives the index of its log entry.
+    """
     if not any(setting.paused for setting in history.settings):
         return
     spans = _find_paused_spans(history)
@@ -43,7 +46,11 @@ def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 
 
 def _find_paused_spans(history: History) -> defaultdict[str, list[Span]]:
-    """Return, for each queue, the index ranges in which it was certainly paused."""
+    """Return, for each queue, the ranges of log indexes in which it was certainly paused.
+
+    A range starts at the index in the pause's response. It ends at the earliest index at which a later resume could
+    have taken effect, which is the highest index that any client had seen before that resume was sent.
+    """
     timeline = _IndexTimeline(history.seen)
     spans: defaultdict[str, list[Span]] = defaultdict(list)
     for pause in history.settings:
@@ -70,4 +77,5 @@ class _IndexTimeline:
             self._highest.append(max(self._highest[-1], index))
 
     def highest_before(self, time: int) -> int:
+        """Return the highest log index in any response that was received before ``time``, or 0."""
         return self._highest[bisect_left(self._ends, time)]

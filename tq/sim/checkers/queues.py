@@ -70,6 +70,7 @@ class QueueChecker:
                 self._on_task_event(EventKind(kind), id, queue, fence)
 
     def _on_settings(self, queue: str, changes: dict[str, int | None]) -> None:
+        """Record changes to a queue's maximum length and concurrency limit. A value of None removes the limit."""
         if "max_length" in changes:
             self._max_lengths.pop(queue, None)
             if (limit := changes["max_length"]) is not None:
@@ -108,6 +109,7 @@ class QueueChecker:
             self._lengths[queue] -= 1
 
     def _on_start(self, location: str, id: bytes, queue: str) -> None:
+        """Count a task as running. Raises InvariantViolation if its queue had already reached its concurrency limit."""
         if queue in self._concurrency:
             self.seen["started under a bound"] += 1
             if self._running[queue] >= self._concurrency[queue]:

@@ -22,7 +22,11 @@ class LogMatchingChecker:
         self._terms: dict[str, dict[int, int]] = {}  # Node -> index -> term, for checked entries
 
     def check_log(self, node_id: str, journal: Journal) -> None:
-        """Check the entries in a node's journal that are new or were replaced since the last call."""
+        """Check the entries in a node's journal that are new or were replaced since the last call.
+
+        Each must have the same payload and preceding term as the entry with that index and term in every other node's
+        log. Raises InvariantViolation otherwise.
+        """
         terms = self._terms.setdefault(node_id, {})
         index = journal.last_index
         if terms.get(index) == journal.last_term:

@@ -22,7 +22,11 @@ class MembershipChecker:
         self._checked: set[tuple[int, int]] = set()
 
     def check_log(self, node_id: str, journal: Journal, *, leads_term: int, committed_index: int) -> None:
-        """Check a node's active membership list and any new changes. ``leads_term`` is 0 if it is not the leader."""
+        """Check that a node uses the last membership list in its log, and that each new list is a safe change.
+
+        The node may also use a later committed list, which it can learn from a snapshot. ``leads_term`` is the term in
+        which the node is the leader, or 0.
+        """
         current = journal.membership.current
         index = 0 if current is None else current.index
         log_state = (index, journal.base_index, journal.last_index, journal.last_term)
@@ -41,16 +45,23 @@ class MembershipChecker:
                 self._check_change(journal, position[0], committed_index if position[1] == leads_term else None)
 
     def _is_in_log(self, journal: Journal, index: int, term: int) -> bool:
+        """Return whether the node's log has this membership entry. A compacted entry counts if it is the committed
+        one.
+        """
         if index <= journal.base_index:
             return self._is_committed(index) and self._committed.entries[index].term == term
         return index <= journal.last_index and journal.term_at(index) == term
 
     def _is_committed(self, index: int) -> bool:
+        """Return whether the entry at ``index`` is committed and is a membership entry."""
         entry = self._committed.entries.get(index)
         return entry is not None and (index, entry.term) in self._logs.membership_entries
 
     def _check_change(self, journal: Journal, index: int, committed_index: int | None) -> None:
         """Check that the membership entry at ``index`` is a safe change from the previous list.
+
+        The previous change must be committed first. At most one voter may change, except that a single voter may grow
+        to three. A removal must not leave a single voter, and addresses must not change together with roles.
 
         ``committed_index`` is the commit index of the leader that wrote the entry, or None if this is not its log.
         """

@@ -1,4 +1,7 @@
-"""The ``read`` rule: a read returns the state at the index in its response, and indexes never decrease."""
+"""Checks that a read returns the state at the log index in its response, and that indexes never decrease.
+
+This is the ``read`` rule.
+"""
 
 from __future__ import annotations
 

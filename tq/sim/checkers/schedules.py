@@ -57,6 +57,9 @@ class ScheduleChecker:
                 self._on_task(id)
 
     def _check_run(self, name: str, time_ms: int, applied: ApplyResult) -> None:
+        """Check that a schedule's run for ``time_ms`` is not early, and comes exactly one interval after its previous
+        run.
+        """
         last_ms = self.last_ms.get(name)
         location = f"entry {applied.index}: schedule {name!r} ran for time {time_ms}"
         if time_ms > applied.time_ms:

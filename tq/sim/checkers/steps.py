@@ -1,4 +1,6 @@
-"""The ``remembered`` rule: a grant carries every acknowledged step at its position, and no step that was not stored.
+"""Checks that each attempt of a durable task receives every acknowledged step of earlier attempts, and no unstored one.
+
+This is the ``remembered`` rule.
 
 An attempt also cannot add a step after a later attempt has been granted. Steps are immutable and exist as long as their
 task, so the rule holds across manual retries. Steps that are fetched after the grant may include those of later

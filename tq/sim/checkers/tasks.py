@@ -51,6 +51,7 @@ class TaskHistory:
 
 
 def group_by_task(history: History) -> dict[str, TaskHistory]:
+    """Return the recorded requests, leases and final state of each task, by task ID."""
     tasks: defaultdict[str, TaskHistory] = defaultdict(TaskHistory)
     for submit in history.submits:
         tasks[submit.id].submits.append(submit)

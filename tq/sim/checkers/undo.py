@@ -1,4 +1,6 @@
-"""The ``undone`` rule: a task's steps are compensated one at a time in reverse order, unless the task completed.
+"""Checks that the steps of a task that did not complete are compensated one at a time, in reverse order.
+
+This is the ``undone`` rule.
 
 Compensation must start immediately after a cancellation, a permanent failure or a missed deadline. In other cases it
 starts a day later, so either all steps or none may have been compensated. Only acknowledged steps are checked.
@@ -17,7 +19,12 @@ _UNKNOWN_TASK = TaskHistory()
 
 
 def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each task whose compensations are missing, unexpected or out of order."""
+    """Yield a violation for each task whose compensations are missing, unexpected or out of order.
+
+    A compensation is a task that undoes one step. A completed task must start none. Any other finished task must start
+    all or none, and all if it was cancelled, failed permanently or missed its deadline. Fencing tokens increase over
+    time, so they show whether the compensations ran from the last step to the first.
+    """
     for id, task in tasks.items():
         final = task.final
         undos = {write.number: write.undo for write in task.step_writes if write.undo and write.is_acknowledged}

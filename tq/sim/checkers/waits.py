@@ -1,4 +1,7 @@
-"""The ``answer`` and ``asleep`` rules: a promise has one result, and no task misses its wake-up."""
+"""Checks that a promise (a task that a client completes) has one result, and that no suspended task misses its wake-up.
+
+These are the ``answer`` and ``asleep`` rules.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ from tq.store.txn import ReadTxn
 
 
 def check_promises(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each promise for which different results were accepted."""
+    """Yield a violation for each promise for which different results were accepted.
+
+    A promise is completed by a client instead of a worker, so its reports have no fencing token.
+    """
     for id, task in tasks.items():
         results = {
             (report.outcome, report.body)

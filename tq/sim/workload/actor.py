@@ -19,7 +19,10 @@ ReplyHandler = Callable[[Any], None]
 
 
 class Actor:
-    """A client with an unreliable connection and pending requests. ``by`` is its name in the history."""
+    """A simulated client with an unreliable broker connection, which subclasses use to send random requests.
+
+    ``by`` is its name in the recorded history.
+    """
 
     def __init__(self, workload: Workload, by: str) -> None:
         self.workload = workload
@@ -43,7 +46,11 @@ class Actor:
     # ---- the connection ----------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready."""
+        """Reconnect if necessary. Otherwise process the replies, and then call ``act`` if the connection is ready.
+
+        A client that was made to stop reading resumes when that fault ends. The client disconnects if a request has
+        timed out, if an error asked for another node, or if the connection has broken.
+        """
         peer = self.peer
         if peer is None:
             if self.workload.now_ms >= self._reconnect_ms:
@@ -61,7 +68,10 @@ class Actor:
             self.act()
 
     def process_replies(self) -> None:
-        """Pass each received reply to its handler, and each push message to ``on_push``."""
+        """Pass each received reply to its handler, and each push message to ``on_push``.
+
+        After an error that another node might not return, such as NOT_LEADER, the client sometimes reconnects.
+        """
         assert self.peer is not None
         for rid in [rid for rid in self._waiting if rid in self.peer.answers]:
             reply = self.peer.answers[rid]
@@ -108,6 +118,9 @@ class Actor:
         return len(self._waiting)
 
     def _connect(self) -> None:
+        """Connect to a broker and send the handshake, with this actor's API key if it has one. Retry later if none
+        accepts.
+        """
         self.peer = self.workload.connector.open(self.random)
         if self.peer is None:
             self._reconnect_ms = self.workload.now_ms + 50 + self.random.below(200)
@@ -116,11 +129,13 @@ class Actor:
         self.request(self._on_hello, m.Hello, 1, 1, self.by, [], None if key is None else ["key", key.text])
 
     def _on_hello(self, reply: Any) -> None:
+        """Become ready if the broker accepted the connection handshake, and otherwise reconnect."""
         self.is_ready = isinstance(reply, m.HelloReply)
         # After a rejected handshake, the actor would never become ready.
         self._should_disconnect = self._should_disconnect or not self.is_ready
 
     def _disconnect(self) -> None:
+        """Drop the connection and its pending requests, and schedule a reconnect after a random delay."""
         self.peer = None
         self.is_ready = False
         self._waiting.clear()
@@ -139,4 +154,4 @@ class Actor:
         """Handle a lost connection. Pending requests may or may not have taken effect."""
 
     def on_push(self, push: m.Message) -> None:
-        pass
+        """Handle a message that the broker sent without a request. By default, it is ignored."""

@@ -30,6 +30,9 @@ class KeyAdmin(Actor):
         self._is_revoked = False
 
     def act(self) -> None:
+        """Create the next missing API key. Once all exist, revoke one at a random time, at the latest when the run is
+        ending.
+        """
         if self.in_flight:
             return
         missing = [name for name in self._keys if name not in self.workload.keys]
@@ -39,9 +42,11 @@ class KeyAdmin(Actor):
             self.request(self._on_revoked, m.Keys, "revoke", {"key": REVOKED_CLIENT})
 
     def _create(self, name: str) -> None:
+        """Register the API key for the actor ``name``, and hand it to that actor once the broker confirms it."""
         key = self._keys[name]
 
         def then(reply: Any) -> None:
+            """Hand the key to its actor if the broker has created it."""
             if isinstance(reply, m.KeysReply):
                 self.workload.keys[name] = key
 
@@ -63,10 +68,12 @@ class RestrictedClient(Actor):
         self._number = 0
 
     def step(self) -> None:
+        """Run the actor, but only once its API key has been created."""
         if self.by in self.workload.keys:
             super().step()
 
     def act(self) -> None:
+        """Randomly try to change a queue's settings or to submit a task, until the run starts to wind down."""
         if self.workload.is_draining or self.in_flight > 2:
             return
         if self.chance(10):
@@ -75,6 +82,7 @@ class RestrictedClient(Actor):
             self._submit()
 
     def _submit(self) -> None:
+        """Submit one task, and record the request and its response. The payload names this client for the checker."""
         self._number += 1
         spec = Spec(self.random.bytes(16), TYPES[self.random.below(3)], f"{self.by}-{self._number}".encode(), QUEUES[0])
         self.workload.ids.append(spec.id)
@@ -82,6 +90,9 @@ class RestrictedClient(Actor):
         key = self.workload.recorder.call(self.by, "submit", tasks=[row])
 
         def then(reply: Any) -> None:
+            """Record the submission's outcome or error code in the history. An item of 0 means that the task was
+            created.
+            """
             if isinstance(reply, m.SubmitReply):
                 answers = [SubmitOutcome(item if item == 0 else item[0]).name.lower() for item in reply.items]
                 self.workload.recorder.answered(key, index=reply.index, answers=answers)

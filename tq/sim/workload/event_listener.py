@@ -23,6 +23,7 @@ class EventListener(Actor):
         self.events = 0
 
     def act(self) -> None:
+        """Subscribe to events, resuming after the last one received. While subscribed, occasionally send a ping."""
         if not self._is_subscribed:
             self._is_subscribed = True
             self.request(self._on_subscribed, m.Subscribe, None, None if self._after is None else list(self._after))
@@ -33,12 +34,18 @@ class EventListener(Actor):
         self._is_subscribed = False
 
     def _on_subscribed(self, reply: Any) -> None:
+        """Record whether the broker can resume the events without a gap. After an error, subscribe again later."""
         if isinstance(reply, m.ErrorReply):
             self._is_subscribed = False
         else:
             self._is_gapless = bool(reply.complete)
 
     def on_push(self, push: m.Message) -> None:
+        """Check that the received events are in order, match the log, and have no unreported gaps.
+
+        An event's ID is its log index and its position in that entry. ``push.last`` means that the subscription has
+        ended.
+        """
         if not isinstance(push, m.Event):
             return
         for row in push.events:

@@ -23,6 +23,9 @@ class EventLog:
         forward = broker.replica.events.on_applied
 
         def on_applied(entry: ApplyResult) -> None:
+            """Record each new event of an applied entry together with its predecessor, and check events that were seen
+            before.
+            """
             for ordinal, event in enumerate(entry.events):
                 kind, id, queue, type_ = event[:4]
                 key, row = (entry.index, ordinal), (kind, id)

@@ -55,6 +55,11 @@ class MembershipChanger(Actor):
         return is_settled and self._members() == sorted(self.target_members)
 
     def act(self) -> None:
+        """Occasionally choose new target members, and request one addition or removal that moves the cluster toward
+        them.
+
+        Until the run starts to wind down, one request in ten is deliberately the opposite one.
+        """
         if not self.workload.is_draining and self.chance(4):
             self._choose_new_target()
         self._start_and_stop()
@@ -71,6 +76,7 @@ class MembershipChanger(Actor):
             self.request(lambda _reply: None, m.ChangeCluster, kind, {"node": name})
 
     def _choose_new_target(self) -> None:
+        """Choose a random set of three to five of the nodes n1 to n7 as the members to aim for."""
         size = SIZES[self.random.below(len(SIZES))]
         names = [f"n{number}" for number in range(1, 8)]
         while len(names) > size:
@@ -79,6 +85,7 @@ class MembershipChanger(Actor):
         self.changes += 1
 
     def _leaving(self) -> list[str]:
+        """Return the members that the leader has marked for removal, or an empty list if there is no leader."""
         leader = self._cluster.leader()
         records = {} if leader is None else self._cluster.broker(leader).node.membership.records
         return [name for name, record in records.items() if record.state is MemberState.LEAVING]

@@ -30,10 +30,17 @@ class WaitGenerator:
         self.log_ms = 0
 
     def body(self, fence: int) -> list[Any]:
-        """Return the body of the ``WAIT`` outcome for an attempt."""
+        """Return what the attempt with this fencing token waits for when it suspends. A repeated report gets the same
+        value.
+        """
         return self._bodies.setdefault(fence, self._draw())
 
     def _draw(self) -> list[Any]:
+        """Choose at random what a suspended task waits for, in the format of a ``WAIT`` outcome.
+
+        The task usually waits for a promise, and for up to two recent tasks. It sometimes has a wake-up time too, and
+        always does if there is nothing else to wait for.
+        """
         workload, random = self._worker.workload, self._worker.random
         items: list[list[Any]] = []
         if not self._worker.chance(30):
@@ -63,7 +70,10 @@ class WaitGenerator:
 
 
 class PromiseCompleter(Actor):
-    """An actor that completes random promises, some of them twice. During the drain, it completes all of them."""
+    """A simulated client that supplies the results of promises, the tasks that wait for an external result.
+
+    It completes random ones, some of them twice. When the run winds down (the drain), it completes all of them.
+    """
 
     def __init__(self, workload: Workload, by: str) -> None:
         super().__init__(workload, by)
@@ -71,6 +81,7 @@ class PromiseCompleter(Actor):
         self._first_open = 0  # The index of the first promise that may be incomplete
 
     def act(self) -> None:
+        """Occasionally complete a recent promise. When the run is winding down, complete all promises in order."""
         promises = self.workload.promises
         if self.in_flight > 4:
             return
@@ -81,6 +92,11 @@ class PromiseCompleter(Actor):
             self._complete(promises[-1 - self.random.below(min(RECENT, len(promises)))])
 
     def _complete(self, promise: Spec, *, is_last: bool = False) -> None:
+        """Send a random success or failure for a promise, and record the request and its response.
+
+        ``is_last`` is used while the run winds down. It always sends a success, and moves on to the next promise once
+        the broker has accepted or rejected it. The promise is identified by its ID or by its whole spec.
+        """
         self._number += 1
         text = f"{self.by}-{self._number}"
         is_success = is_last or self.chance(80)
@@ -89,6 +105,9 @@ class PromiseCompleter(Actor):
         key = self.workload.recorder.call(self.by, "report", items=[item])
 
         def then(reply: Any) -> None:
+            """Record whether the result was accepted or rejected. While the run winds down, move on to the next
+            promise.
+            """
             if isinstance(reply, m.SettleReply):
                 self.workload.recorder.answered(key, index=reply.index, answers=[REPORTED[reply.outcome]])
             elif reply.error[0] in REJECTION_CODES:

@@ -18,7 +18,8 @@ LIMITS: Final[dict[str, tuple[Any, Any, Any]]] = {
 
 
 class QueueOperator(Actor):
-    """An actor that briefly pauses queues and sets their limits. During the drain, it reverts all settings.
+    """A simulated client that briefly pauses queues and sets their limits, and reverts all settings when the run winds
+    down.
 
     It repeats a request with the same operation ID if the outcome is unknown.
     """
@@ -31,6 +32,12 @@ class QueueOperator(Actor):
         self._is_clean = False
 
     def act(self) -> None:
+        """Send the next queue change, unless a request is still pending.
+
+        Changes with an unknown outcome (``_unsure``) are repeated first. When the run winds down, all settings are
+        reset once (``_is_clean``) so that every task can finish. Until then, the actor randomly resumes or pauses a
+        queue, or sets a limit.
+        """
         if self.in_flight:
             return
         if self._unsure:
@@ -55,11 +62,16 @@ class QueueOperator(Actor):
             self._change(self.random.bytes(16), QUEUES[self.random.below(2)], {name: limit})
 
     def on_disconnect(self) -> None:
+        """Mark the changes that received no response for resending."""
         self._unsure += self._sent
         self._sent = []
 
     def _change(self, operation: bytes, queue: str, changes: dict[str, Any]) -> None:
-        """Send a settings change. Unconfirmed changes are repeated first, so the actor's view is eventually correct."""
+        """Send a change to a queue's settings, and record it in the history if it pauses or resumes the queue.
+
+        ``operation`` is the ID that makes repeating the request safe. A change that fails with a retryable error is
+        queued in ``_unsure`` to be sent again.
+        """
         change = (operation, queue, changes)
         self._sent.append(change)
         if "paused" in changes:
@@ -69,6 +81,9 @@ class QueueOperator(Actor):
             key = self.workload.recorder.call(self.by, "queue", queue=queue, paused=changes["paused"])
 
         def then(reply: Any) -> None:
+            """Record a confirmed change, or queue a failed one for resending. ``error[2]`` is the error's retryable
+            flag.
+            """
             self._sent.remove(change)
             if key is not None and isinstance(reply, m.SetQueueReply):
                 self.workload.recorder.answered(key, index=reply.index)

@@ -34,6 +34,7 @@ class Recorder:
         self._write({"final": id.hex(), "body": body, **fields})
 
     def _tick(self) -> int:
+        """Return the next logical timestamp. It only orders the records and measures no real time."""
         self._time += 1
         return self._time
 

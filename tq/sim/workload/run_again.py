@@ -23,10 +23,11 @@ class Rerunner(Actor):
 
     @property
     def _unsure(self) -> list[Any]:
-        """The unconfirmed work that the scenario's drain must wait for."""
+        """A non-empty list while a request is unconfirmed. The scenario does not end until this is empty."""
         return [] if self._pending is None else [self]
 
     def act(self) -> None:
+        """Repeat an unconfirmed rerun. Otherwise, often read a random recent task, to rerun it if it has finished."""
         if self.in_flight:
             return
         if self._pending is not None:
@@ -49,6 +50,10 @@ class Rerunner(Actor):
         self._run_again(new_id, bytes(task["id"]), self.workload.recorder.call(self.by, "submit", tasks=[row]))
 
     def _run_again(self, new_id: bytes, old_id: bytes, key: tuple[str, int]) -> None:
+        """Request a rerun of task ``old_id`` as ``new_id``, which stays pending until its outcome is certain.
+
+        ``key`` identifies the request in the recorded history.
+        """
         self._pending = new_id, old_id, key
 
         def then(reply: Any) -> None:

@@ -23,11 +23,14 @@ class ScheduleAdmin(Actor):
 
     @property
     def _unsure(self) -> list[Any]:
-        """The unconfirmed work that the scenario's drain must wait for."""
+        """A non-empty list until the schedule has been removed. The scenario does not end until this is empty."""
         return [] if self._is_removed else [self]
 
     def act(self) -> None:
-        """Send the next change. An unconfirmed request is repeated first, so that changes apply in order."""
+        """Create the schedule, occasionally declare it again, and remove it when the run is winding down.
+
+        An unconfirmed request is repeated first, so that changes apply in order.
+        """
         if self.in_flight:
             return
         if self._pending is not None:
@@ -39,10 +42,14 @@ class ScheduleAdmin(Actor):
             self._change(self.random.bytes(16), "set")
 
     def _change(self, operation: bytes, action: str) -> None:
+        """Send a request to "set" or "remove" the schedule. ``operation`` is the ID that makes repeating it safe."""
         self._pending = (operation, action)
         plan = {"expression": f"@every {PERIOD_MS // 1_000}s", "task": encode(TASK), "overlap": "allow"}
 
         def then(reply: Any) -> None:
+            """Record a confirmed change. After a retryable error (``error[2]``), the request stays pending and is
+            repeated.
+            """
             is_gone = isinstance(reply, m.ErrorReply) and reply.error[0] == "NOT_FOUND"
             if isinstance(reply, m.SetCronReply) or is_gone:
                 self._pending = None

@@ -30,6 +30,9 @@ class Row:
 
     @property
     def data(self) -> str:
+        """The step's content, which is unique because it consists of the attempt's fencing token and the step's
+        number.
+        """
         return f"{self.fence}:{self.number}"
 
 
@@ -42,13 +45,19 @@ class StepGenerator:
         self._sent: list[Row] = []
 
     def on_grant(self, session: bytes, id: bytes, fence: int, index: int, step_page: list[Any] | None) -> None:
-        """Load the steps of earlier attempts, starting with the page that came with the grant."""
+        """Load the steps that earlier attempts stored, when the worker has been leased a task.
+
+        ``step_page`` is the first batch of steps, which arrives with the lease, or None if there are no steps.
+        """
         if step_page is None:
             self._begin(id, fence, 0)
         else:
             self._fetch_steps(session, id, fence, index, [], *step_page[1:])
 
     def _begin(self, id: bytes, fence: int, count: int) -> None:
+        """Prepare an attempt that has ``count`` earlier steps, with a placeholder that makes its next step follow
+        them.
+        """
         self._last[fence] = Row(id, fence, count - 1, further=False, is_acknowledged=True)
 
     def _fetch_steps(
@@ -69,7 +78,10 @@ class StepGenerator:
         self._worker.request(then, m.GetSteps, id, cursor, index)
 
     def add(self, session: bytes, held: list[int]) -> None:
-        """Send a new or repeated step, usually for one of the newest attempts in ``held``, a list of fencing tokens."""
+        """Send a new or repeated step, usually for one of the newest attempts in ``held``, a list of fencing tokens.
+
+        An attempt's next step is created only after its previous one is acknowledged. Until then, that one is resent.
+        """
         chance, below = self._worker.chance, self._worker.random.below
         fences = self._last if chance(15) else held  # Sometimes write for an attempt that has already ended.
         last_rows = [self._last[fence] for fence in fences if fence in self._last]
@@ -88,8 +100,10 @@ class StepGenerator:
         self._send(session, row)
 
     def _new_undo(self, id: bytes) -> Spec | None:
-        """Return a compensation task or None. It is recorded as a possible submission, because the broker may create
-        it.
+        """Usually return a task that compensates for a step of task ``id``, and otherwise None.
+
+        It is recorded in the history as a possible submission, because the broker creates it if the step must be
+        undone.
         """
         workload, random = self._worker.workload, self._worker.random
         if not self._worker.chance(60):
@@ -101,12 +115,18 @@ class StepGenerator:
         return undo
 
     def _send(self, session: bytes, row: Row) -> None:
+        """Ask the broker to store a step, and record the request and its response. One attempt in 16 pads its steps to
+        be large.
+        """
         recorder, id = self._worker.workload.recorder, row.id
         undo = None if row.undo is None else row.undo.id.hex()
         fields = {"fence": row.fence, "number": row.number, "data": row.data, "further": row.further, "undo": undo}
         key = recorder.call(self._worker.by, "remember", id=id.hex(), **fields)
 
         def then(reply: Any) -> None:
+            """Record the response. An integer item means that the step is stored, and any other that the attempt has
+            ended.
+            """
             if not isinstance(reply, m.RememberReply):
                 recorder.answered(key, error=reply.error[0])
                 return

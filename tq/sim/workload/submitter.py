@@ -34,6 +34,11 @@ class Submitter(Actor):
         self._is_oldest_first = False
 
     def act(self) -> None:
+        """Perform one random action: submit, resubmit, read, wait for, cancel or retry tasks, or query the broker.
+
+        In a calm phase, most submissions are skipped. When the run is winding down, the actor only resends the batches
+        whose outcome is unknown (``_unsure``).
+        """
         if self.workload.is_draining:
             if self._unsure:
                 self._submit(self._unsure.pop(), atomic=False)
@@ -61,6 +66,7 @@ class Submitter(Actor):
                 self._query()
 
     def on_disconnect(self) -> None:
+        """Mark most of the submissions that received no response for resending, and abandon the rest."""
         self._unsure += [specs for specs in self._sent if self.chance(80)]
         self._sent = []
 
@@ -120,6 +126,12 @@ class Submitter(Actor):
         return tuple(sorted(parents.items()))
 
     def _submit(self, specs: list[Spec], *, atomic: bool) -> None:
+        """Submit a batch of tasks, and record the request and its response in the history.
+
+        Each history row ends with whether the task is exempt from the ordering check, and with its dependencies
+        ("after") and inputs ("takes"), in which groups are expanded to their members. After a retryable error, the
+        batch is queued in ``_unsure`` to be resent.
+        """
         rows = [
             [
                 spec.id.hex(),
@@ -143,6 +155,9 @@ class Submitter(Actor):
         groups = [] if group is None else [[[group, "fan-out", None, self._members[group], []]]]
 
         def then(reply: Any) -> None:
+            """Record each task's outcome, or the error code. A batch that failed with a retryable error is queued for
+            resending.
+            """
             self._sent.remove(specs)
             if isinstance(reply, m.SubmitReply):
                 answers = [SubmitOutcome(item if item == 0 else item[0]).name.lower() for item in reply.items]
@@ -169,20 +184,30 @@ class Submitter(Actor):
         return recent[self.random.below(len(recent))]
 
     def _read(self) -> None:
+        """Read a recent task, one time in four with a linearizable read."""
         if self._tasks:
             id, linear = self._pick_recent().id, self.chance(25)
             self._read_by(id, linear, m.GetTask, id, 0, self.seen_index, linear)
 
     def _wait(self) -> None:
+        """Wait up to three seconds for a recent task to finish."""
         if self._tasks:
             id = self._pick_recent().id
             self._read_by(id, False, m.WaitTask, id, self.random.below(3_000), 0, self.seen_index)
 
     def _read_by(self, id: bytes, linear: bool, kind: type[m.Message], *fields: Any) -> None:
+        """Send a read or wait request of type ``kind`` for task ``id``, and record what it returned for the read
+        checker.
+
+        ``linear`` marks a linearizable read.
+        """
         min_index = self.seen_index
         key = self.workload.recorder.call(self.by, "read", id=id.hex(), min_index=min_index, linear=linear)
 
         def then(reply: Any) -> None:
+            """Record the task's state. A "not found" error has no log index, so the request's minimum index is
+            recorded.
+            """
             if isinstance(reply, m.GetReply | m.WaitReply):
                 task = reply.task
                 self.workload.recorder.answered(key, index=reply.index, state=task["state"], fence=task["fence"])
@@ -208,6 +233,7 @@ class Submitter(Actor):
         key = self.workload.recorder.call(self.by, action, ids=[id.hex() for id in ids])
 
         def then(reply: Any) -> None:
+            """Record the task's new state or the rejection. Nothing is recorded if the outcome is unknown."""
             if isinstance(reply, m.ErrorReply):
                 if reply.error[0] != "UNAVAILABLE":  # After UNAVAILABLE, the outcome is unknown.
                     self.workload.recorder.answered(key, error=reply.error[0])
@@ -244,13 +270,18 @@ class Submitter(Actor):
             self.request(lambda reply: None, m.RetryTasks, self.random.bytes(16), [group])
 
     def _list(self) -> None:
-        """Request a page of tasks, and check it against the list model."""
+        """Request the next page of a random task listing, and check it against the states that the log's events
+        imply.
+        """
         min_index = self.seen_index
         self._draw_list()
         listing, after, oldest_first = self._listing, self._listed_to, self._is_oldest_first
         key = self.workload.recorder.call(self.by, "list", min_index=min_index)
 
         def then(reply: Any) -> None:
+            """Record and check the listed tasks, and keep the cursor unless another listing has started in the
+            meantime.
+            """
             if isinstance(reply, m.ErrorReply):
                 self.workload.recorder.answered(key, error=reply.error[0])
             else:
@@ -273,7 +304,11 @@ class Submitter(Actor):
         self.request(then, m.ListTasks, *self._listing, min_index, False, self._is_oldest_first)
 
     def _draw_list(self) -> None:
-        """Choose a new filter, or continue with the next page of the current one."""
+        """Choose a random filter, page size and order for the next task listing, or often keep paging through the
+        current one.
+
+        ``_listing`` holds the filter, the page size and the cursor.
+        """
         cursor = self._listing[2]
         if cursor is not None and self.chance(60):
             return

@@ -71,6 +71,12 @@ class Worker(Actor):
         self.waits = WaitGenerator(self)
 
     def act(self) -> None:
+        """Do one round of a worker's work: send a heartbeat, report outcomes, store checkpoints and steps, and claim
+        tasks.
+
+        The worker opens a session first if it has none. It rarely abandons its session, as a crashed worker would. When
+        the run is winding down, it does so only to replace a session that does not accept all task types.
+        """
         if self._session is None:
             self._open_session()
             return
@@ -89,6 +95,9 @@ class Worker(Actor):
             self._session, self._claim, self._is_claim_in_flight = None, None, False
 
     def on_disconnect(self) -> None:
+        """Mark most of the outcome reports that received no response for resending, and occasionally abandon the
+        pending claim.
+        """
         self._is_opening = self._is_claim_in_flight = False
         self._unsure += [rows for rows in self._sent if self.chance(80)]
         self._sent = []
@@ -103,6 +112,10 @@ class Worker(Actor):
     # ---- the session -------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
+        """Register a new worker session, usually for all task types and otherwise for a random one.
+
+        When the run is winding down, it always accepts all types, so that every task can finish.
+        """
         if self._is_opening:
             return
         self._is_opening = True
@@ -117,6 +130,7 @@ class Worker(Actor):
             queues.append(SCHEDULE_QUEUE)
 
         def then(reply: Any) -> None:
+            """Start using the session if the broker has registered it."""
             self._is_opening = False
             if isinstance(reply, m.RegisterReply):
                 self._session, self._seq, self._claim, self._is_claim_in_flight = session, 0, None, False
@@ -134,11 +148,15 @@ class Worker(Actor):
         return False
 
     def _send_heartbeat(self) -> None:
+        """Renew the leases of the held attempts, except those that simulate a forgotten task and have no due time."""
         session = self._session
         assert session is not None
         tasks = [[held.id, held.fence] for held in self._held.values() if held.due_ms is not None]
 
         def then(reply: Any) -> None:
+            """Usually give up the attempts whose leases the broker reports as lost, and handle its cancellation
+            requests.
+            """
             if self._check_reply(session, reply):
                 for _id, fence in reply.lost:
                     held = self._held.get(fence)
@@ -150,6 +168,9 @@ class Worker(Actor):
         self.request(then, m.Heartbeat, session, tasks)
 
     def _cancel(self, fence: int) -> None:
+        """Usually obey a request to cancel the attempt with this fencing token, after a short delay. Otherwise, ignore
+        it.
+        """
         held = self._held.get(fence)
         if held is not None and self.chance(70):
             held.outcome = Outcome.CANCELLED
@@ -158,6 +179,11 @@ class Worker(Actor):
     # ---- claims ------------------------------------------------------------------------------------
 
     def _send_claim(self) -> None:
+        """Request a random number of tasks, or repeat the request that has not succeeded yet with the same sequence
+        number.
+
+        Some requests prefetch: they ask for more tasks (``n``) than can start immediately (``slots``).
+        """
         session = self._session
         assert session is not None
         if self._claim is None:
@@ -174,6 +200,11 @@ class Worker(Actor):
         self._is_claim_in_flight = True
 
         def then(reply: Any) -> None:
+            """Record the leased tasks, fetch their steps and inputs, and plan a random outcome for each.
+
+            Bytes 2 to 18 of an encoded spec are the task's ID. Some prefetched tasks are given back without being
+            started.
+            """
             if self._claim is claim:
                 self._is_claim_in_flight = False
             if not self._check_reply(session, reply):
@@ -217,7 +248,10 @@ class Worker(Actor):
         self.request(then, m.GetInputs, session, id, fence, cursor)
 
     def _plan_attempt(self, id: bytes, fence: int) -> HeldAttempt:
-        """Choose a random outcome and duration for an attempt. During the drain, it completes immediately."""
+        """Choose a random outcome and duration for an attempt. When the run is winding down, it completes immediately.
+
+        A few attempts take several seconds, and a few are never reported (``due_ms`` is None), so that leases expire.
+        """
         now_ms = self.workload.now_ms
         if self.workload.is_draining:
             return HeldAttempt(id, fence, now_ms, Outcome.COMPLETE)
@@ -267,6 +301,9 @@ class Worker(Actor):
         key = self.workload.recorder.call(self.by, "keep", id=id.hex(), fence=fence, number=number, data=data)
 
         def then(reply: Any) -> None:
+            """Record the response. An integer item means that the checkpoint was accepted, and any other that it was
+            stale.
+            """
             if isinstance(reply, m.CheckpointReply):
                 (item,) = reply.items
                 answer = REPORTED[item] if isinstance(item, int) else "stale"
@@ -297,6 +334,11 @@ class Worker(Actor):
             self._report([(id, fence, outcome if self.chance(60) else Outcome.FAIL)])
 
     def _report(self, rows: list[tuple[bytes, int, Outcome]]) -> None:
+        """Report the outcomes in ``rows``, each a (task ID, fencing token, outcome), and record them in the history.
+
+        The fencing token decides which results are large and which failures are permanent, so that a repeated report is
+        identical. After a retryable error, the rows are queued in ``_unsure`` to be resent.
+        """
         session = self._session
         assert session is not None
         items, recorded_rows = [], []
@@ -320,6 +362,9 @@ class Worker(Actor):
         self._sent.append(rows)
 
         def then(reply: Any) -> None:
+            """Record whether each outcome was accepted or stale. After a retryable error (``error[2]``), resend them
+            later.
+            """
             self._sent.remove(rows)
             if isinstance(reply, m.ResultReply):
                 answers = [REPORTED[item] if isinstance(item, int) else "stale" for item in reply.items]
