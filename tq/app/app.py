@@ -328,6 +328,8 @@ class App(CopiedByReference):
             asks=definition.resources,
             reads_pages=True,
         )
+        if is_durable:
+            self._handlers.mark_durable(name)
         self._tasks[name] = task
         return task
 

@@ -323,7 +323,7 @@ class Progress:
 
 @attrs.frozen
 class RunningStep:
-    """A step that was running at the worker's latest heartbeat.
+    """A step that had been running for at least two seconds at the worker's latest heartbeat.
 
     Attributes:
         name: The step's name.

@@ -83,6 +83,8 @@ STALL_MS: Final = 1_000  # A step that is this late means that the worker itself
 FOREVER_MS: Final = limits.DURATION_MS_MAX
 PREFETCH_FEATURE: Final = "slots"  # Features that a broker lists in its HELLO reply.
 STEPS_FEATURE: Final = "steps"
+DURABLE_FEATURE: Final = "durable"
+FEATURES_RECHECK_MS: Final = 30_000  # Features are announced once per connection, and may change with an upgrade.
 LAST_LINES_FEATURE: Final = "last_lines"
 REPORT_LINGER_MS: Final = 5
 GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
@@ -154,6 +156,7 @@ class WorkerCore:
         self._clock = clock
         self._random = random
         self._is_connected = False
+        self._connected_ms = 0
         self._goaway_deadline_ms: int | None = None  # When to drop the connection after GOAWAY.
         self._is_dropped = False
         self._next_rid = map(to_request_id, count()).__next__
@@ -199,6 +202,9 @@ class WorkerCore:
         self.attempts.supports_prefetch = PREFETCH_FEATURE in hello.features
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
         self.side_channel.supports_steps = STEPS_FEATURE in hello.features
+        self.attempts.supports_durable = DURABLE_FEATURE in hello.features
+        self.attempts.is_waiting_for_upgrade = False
+        self._connected_ms = now_ms
         self.statistics.connections += 1
 
     def on_disconnected(self) -> None:
@@ -396,9 +402,11 @@ class WorkerCore:
             messages.append(m.DeregisterWorker(self._deregister_rid, self.session))
 
     def _check_liveness(self, messages: list[m.Message], now_ms: int) -> None:
-        """Ping a silent broker, and drop the connection if it stays silent."""
+        """Ping a silent broker. Drop the connection if it stays silent, or if its features may be outdated."""
         liveness = self._silence.poll(now_ms)
-        if liveness is Liveness.DEAD:
+        if self.attempts.is_waiting_for_upgrade and now_ms - self._connected_ms >= FEATURES_RECHECK_MS:
+            self._drop_connection("reconnecting to check whether all brokers are upgraded")
+        elif liveness is Liveness.DEAD:
             self._drop_connection("broker is not responding", silent_ms=now_ms - self._silence.silent_since_ms)
         elif liveness is Liveness.NEEDS_PING:
             messages.append(m.Ping(self._next_rid()))

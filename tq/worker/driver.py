@@ -40,7 +40,7 @@ LOG_EVERY_FAILURES: Final = 20  # The first failure to connect is logged, and th
 
 WARNING_EVENTS: Final = frozenset({
     "handler did not stop and still occupies its slot", "task process crashed", "attempt failed",
-    "task paused",
+    "task paused", "durable task postponed until all brokers are upgraded",
     "broker rejected an outcome", "could not close the session", "drain timed out, releasing unfinished tasks",
     "task of an unregistered type released", "task needs a newer version of tq", "session lost",
     "broker is not responding",

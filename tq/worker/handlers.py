@@ -39,6 +39,7 @@ class Handler:
         gives_up: Decides whether its exception is permanent, so that the task is not retried.
         asks: The resources to inject, as a mapping from parameter name to resource name.
         reads_pages: Whether it fetches dependency results itself. Otherwise they are all fetched before it starts.
+        is_durable: Whether it starts step histories that only brokers from 0.4.0 on can handle.
     """
 
     type: str
@@ -48,6 +49,7 @@ class Handler:
     gives_up: GivesUp | None = None
     asks: Mapping[str, str] = attrs.field(factory=dict)
     reads_pages: bool = False
+    is_durable: bool = False
 
     @property
     def is_async(self) -> bool:
@@ -141,6 +143,10 @@ class Handlers:
     def add(self, handler: Handler) -> None:
         """Add a handler that has already been validated."""
         self._by_type[handler.type] = handler
+
+    def mark_durable(self, type: str) -> None:
+        """Record that the registered handler for this type is that of an ``@app.durable_task``."""
+        self.add(attrs.evolve(self._by_type[type], is_durable=True))
 
     def handler(
         self,

@@ -450,6 +450,9 @@ def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
         return None
     tasks = [[attempt.id, attempt.fence] for attempt in list(core.attempts.leased.values())]
     running = sorted({attempt.handler.type for attempt in list(core.attempts.running.values())})
+    steps = [
+        (attempt.fence, *step) for attempt in list(core.attempts.running.values()) for step in attempt.running_steps()
+    ]
     return SessionSnapshot(
-        session, registration.lease_ms, registration.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running
+        session, registration.lease_ms, registration.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running, steps
     )

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
 
 from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context
 from tq.worker.handlers import Handler
+
+REPORTED_STEPS_MAX: Final = 20  # Per attempt.
 
 
 class StopReason(enum.Enum):
@@ -29,6 +31,7 @@ class RunningAttempt:
     """
 
     __slots__ = (
+        "child_steps",
         "context",
         "executor_handle",
         "fence",
@@ -62,7 +65,12 @@ class RunningAttempt:
         self.successor: RunningAttempt | None = None
         self.is_started_by_executor = False  # Started directly after another attempt, bypassing the loop.
         self.read_lines: Callable[[], list[str]] | None = None  # Set if the attempt runs in another process.
+        self.child_steps: Sequence[tuple[str, int]] = ()  # The running steps, if the attempt is in another process.
         self.sent_lines: list[str] | None = None  # The lines that ``LastLinesSender`` sent most recently.
+
+    def running_steps(self) -> Sequence[tuple[str, int]]:
+        """Return the name and monotonic start time of the oldest running steps. Safe to call from any thread."""
+        return self.child_steps or list_running_steps(self.context)
 
     def last_lines(self) -> list[str]:
         """Return the last lines that the attempt has logged so far."""
@@ -73,6 +81,12 @@ class RunningAttempt:
 
     def __repr__(self) -> str:
         return f"<Job {self.handler.type} {self.context.id}>"
+
+
+def list_running_steps(context: Context) -> list[tuple[str, int]]:
+    """Return the name and monotonic start time of the oldest steps that an attempt in this process is running."""
+    running = [] if context.step_log is None else list(context.step_log.running.values())
+    return [(name, started_ms) for _key, name, started_ms in running[:REPORTED_STEPS_MAX]]
 
 
 class FinishCallback(Protocol):

@@ -54,12 +54,14 @@ from tq.worker.attempts.outcomes import CRASHED, MISMATCHED, STOPPED
 from tq.worker.attempts.prefetch import HOLD_MS_MAX, PrefetchQueue
 from tq.worker.attempts.state import Channel
 from tq.worker.context import Context, is_last_attempt
+from tq.worker.durable.flush import stopping_outcome
 from tq.worker.handlers import Handlers
 from tq.worker.session.retransmit import RetransmitQueue
 
 STOP_GRACE_MS: Final = 2_000  # How long a handler may take to stop after a timeout or lost lease.
 MISMATCH_TIMEOUT_MS: Final = 300_000  # How long a task waits for a worker with a matching version of the app.
 MISMATCH_SNOOZE_MS_MIN: Final = 1_000
+UPGRADE_SNOOZE_MS: Final = 60_000
 MISMATCHES_MAX: Final = 10_000
 GRACE_TIMER: Final = 0  # Timer kinds.
 TIMEOUT_TIMER: Final = 1
@@ -121,6 +123,8 @@ class AttemptTracker:
         self._log_event = log_event
         self._slots = slots
         self.supports_prefetch = False  # Whether the broker supports prefetching and the UNSTARTED outcome.
+        self.supports_durable = True  # Whether all brokers supported durable tasks when the worker last connected.
+        self.is_waiting_for_upgrade = False  # A durable task has been postponed since then.
         self._prefetch = prefetch
         self._channel = channel
         self._idle_since_ms = 0  # Only meaningful while nothing is running.
@@ -280,6 +284,13 @@ class AttemptTracker:
             self._log_event("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
             self._reports.add([spec.id, fence, RELEASE, None])
             return None
+        if handler.is_durable and not self.supports_durable and len(grant) <= GRANT_STEP_LOG:
+            # Without this, the first step would run before its record is rejected.
+            fields = {"id": spec.id.hex(), "type": spec.type, "hint": "`tq cluster-status` shows the outdated nodes"}
+            self._log_event("durable task postponed until all brokers are upgraded", fields)
+            self._reports.add([spec.id, fence, SNOOZE, UPGRADE_SNOOZE_MS])
+            self.is_waiting_for_upgrade = True
+            return None
         deadline = None
         if deadline_ms is not None:
             deadline = (deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
@@ -339,7 +350,7 @@ class AttemptTracker:
                 children = body or (None if step_log is None else step_log.waits.children_to_cancel())
                 kind, body = (WAIT, children) if children else (CANCELLED, None)
             elif attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
-                kind, body = (WAIT, step_log.waits.suspension)
+                kind, body = stopping_outcome(step_log)
             elif attempt.stop_reason is StopReason.QUIT:
                 kind, body = RELEASE, None
             elif attempt.stop_reason is None:

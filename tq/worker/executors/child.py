@@ -28,9 +28,10 @@ from typing import Any
 from tq import limits
 from tq.errors import BrokerUnavailable, TqError, from_wire
 from tq.model.positions import OUTCOME_BODY, OUTCOME_KIND
-from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure
+from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure, replace_surrogates
 from tq.system import RealClock
 from tq.verdicts import Stopped
+from tq.worker.attempts.attempt import list_running_steps
 from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
 from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error
 from tq.worker.attempts.state import CheckpointCallback
@@ -48,6 +49,7 @@ from tq.worker.process_state.restore import ChildProcessState, high_fd
 from tq.worker.resources import create_resources, plan_resources
 
 PR_SET_PDEATHSIG = 1
+STEP_POLL_S = 1.0  # How often the running steps are checked for changes.
 EXIT_TIMEOUT_S = 2.0  # How long leaked threads may delay the exit.
 
 
@@ -162,18 +164,20 @@ class ChildRunner:
         self.suspend_after_ms = 0  # A process is expensive, so suspend a waiting task immediately.
         self.supports_steps = False  # The worker sends this with each attempt.
         self._clock = RealClock()
-        self._progress_sender: ProgressSender | None = None
+        self._progress_sender = ProgressSender(pipe.send)
 
     def run(self) -> None:
         """Run attempts until the worker closes the pipe while this process is idle."""
         threading.Thread(target=self._listen, name="tq-worker-pipe", daemon=True).start()
+        self._progress_sender.start()
         initial_state = ChildProcessState()
-        own_threads = threading.active_count() + 1  # Including the progress thread.
+        own_threads = threading.active_count()
         while True:
             request = self._inbox.get()
             if request is None:
                 return
             handler, payload, context = request
+            self._progress_sender.watch(context)
             outcome = STOPPED_OUTCOME
             try:
                 with self._lock:
@@ -206,9 +210,6 @@ class ChildRunner:
     # ---- the handler's channel -----------------------------------------------------------------------
 
     def report_progress(self, context: Context) -> None:
-        if self._progress_sender is None:
-            self._progress_sender = ProgressSender(self._pipe.send)
-            self._progress_sender.start()
         self._progress_sender.report_progress(context)
 
     def suspend(self, context: Context) -> None:
@@ -347,19 +348,25 @@ class ChildRunner:
 
 
 class ProgressSender(threading.Thread):
-    """A thread that sends the latest progress report, at most once per interval."""
+    """A thread that sends the latest progress report, at most once per interval, and the running steps."""
 
     def __init__(self, send: Callable[[list[Any]], None], interval_s: float = limits.PROGRESS_MS / 1000) -> None:
         super().__init__(name="tq-worker-progress", daemon=True)
         self._send = send
         self._interval_s = interval_s
         self._context: Context | None = None
+        self._watched: Context | None = None
+        self._sent_steps: list[tuple[str, int]] = []
         self._has_progress = threading.Event()
         self._stopped = threading.Event()
 
     def report_progress(self, context: Context) -> None:
         self._context = context
         self._has_progress.set()
+
+    def watch(self, context: Context) -> None:
+        """Send this attempt's running steps from now on, whenever they have changed."""
+        self._watched = context
 
     def stop(self) -> None:
         """Ask the thread to exit, without waiting for it."""
@@ -368,16 +375,27 @@ class ProgressSender(threading.Thread):
 
     def run(self) -> None:
         while not self._stopped.is_set():
-            self._has_progress.wait()
-            self._has_progress.clear()  # Clear first, so that a newer report is sent too.
-            context = self._context
-            if context is None or context.latest_progress is None:
-                continue
+            has_progress = self._has_progress.wait(STEP_POLL_S)
             try:
-                self._send([pipe_protocol.PROGRESS, context.fence, *context.latest_progress])
+                self._send_running_steps()
+                if has_progress:
+                    self._send_progress()
             except OSError:
                 return  # The worker has exited.
+
+    def _send_progress(self) -> None:
+        self._has_progress.clear()  # Clear first, so that a newer report is sent too.
+        context = self._context
+        if context is not None and context.latest_progress is not None:
+            self._send([pipe_protocol.PROGRESS, context.fence, *context.latest_progress])
             self._stopped.wait(self._interval_s)
+
+    def _send_running_steps(self) -> None:
+        context = self._watched
+        if context is not None and (steps := list_running_steps(context)) != self._sent_steps:
+            self._sent_steps = steps
+            items = [[replace_surrogates(name), started_ms] for name, started_ms in steps]
+            self._send([pipe_protocol.RUNNING_STEPS, context.fence, items])
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ From the child to the worker:
 - ``[CHECKPOINT, fence, number, data | null]``
 - ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
 - ``[APPEND_STEPS, fence, number, rows]``
+- ``[RUNNING_STEPS, fence, [[name, monotonic start time], ...]]``
 - ``[OUTCOME, fence, kind, body, is tainted, ...]`` ends an attempt. A tainted process must be replaced. The remaining
   items are ``[middleware position, error name]`` for each error that an observer saw.
 """
@@ -36,6 +37,7 @@ CHECKPOINT: Final = 5
 CHECKPOINT_REPLY: Final = 6
 PAGE: Final = 7
 APPEND_STEPS: Final = 8
+RUNNING_STEPS: Final = 9
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")

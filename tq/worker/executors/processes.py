@@ -324,6 +324,9 @@ class ProcessExecutor:
             elif kind == pipe_protocol.PROGRESS:
                 if fence == attempt.fence:
                     attempt.context.progress(*fields)
+            elif kind == pipe_protocol.RUNNING_STEPS:
+                if fence == attempt.fence:
+                    attempt.child_steps = [(name, started_ms) for name, started_ms in fields[0]]
             elif kind == pipe_protocol.PAGE:
                 self._relay_page_request(attempt, child, fence, *fields)
             elif kind == pipe_protocol.APPEND_STEPS:

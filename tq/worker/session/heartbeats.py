@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from typing import Any, Final
 
@@ -34,7 +34,7 @@ from tq.protocol import messages as m
 from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS, Address, AddressRotation, backoff_ms
 from tq.protocol.codec import REPLY_BIT
 from tq.protocol.connection import ClientConnection, State
-from tq.protocol.outcomes import OutcomeItem
+from tq.protocol.outcomes import OutcomeItem, replace_surrogates
 from tq.protocol.peer import (
     CONNECT_TIMEOUT_MS,
     ConnectionLost,
@@ -51,6 +51,9 @@ from tq.worker.session.dns import CachingResolver
 REQUEST_TIMEOUT_S_MAX: Final = CONNECT_TIMEOUT_MS / 1000  # For connecting, and for each reply.
 REQUEST_TIMEOUT_S_MIN: Final = 0.25
 READ_BYTES: Final = 64 * limits.KIB
+RUNNING_STEPS_FEATURE: Final = "running_steps"
+STEP_CHECK_MS: Final = 2_000
+"""Steps are reported once they have run for this long. A change among them brings the next heartbeat forward."""
 LATE_MS_MIN: Final = 1_000
 LATE_DIVISOR: Final = 4  # A heartbeat is late after a quarter of the heartbeat interval.
 
@@ -59,7 +62,8 @@ LATE_DIVISOR: Final = 4  # A heartbeat is late after a quarter of the heartbeat 
 class SessionSnapshot:
     """The session state that a heartbeat needs.
 
-    ``tasks`` lists ``[id, fence]``, and ``running_types`` is for the log.
+    ``tasks`` lists ``[id, fence]``, and ``running_types`` is for the log. ``steps`` lists the fence, the name and the
+    monotonic start time of each running step.
     """
 
     session: bytes
@@ -67,6 +71,7 @@ class SessionSnapshot:
     heartbeat_ms: int
     tasks: list[list[Any]]
     running_types: list[str]
+    steps: Sequence[tuple[int, str, int]] = ()
 
 
 GetSnapshot = Callable[[], SessionSnapshot | None]
@@ -106,6 +111,7 @@ class HeartbeatThread(threading.Thread):
         self._to_release: deque[list[OutcomeItem]] = deque()
         self._next_rid = map(to_request_id, count()).__next__
         self._resolver = CachingResolver()
+        self._reported_steps: list[tuple[int, str, int]] = []
 
     def wake(self) -> None:
         """Send a heartbeat now."""
@@ -125,11 +131,41 @@ class HeartbeatThread(threading.Thread):
         while not self._is_stopping:
             wait_ms = self._try_heartbeat()
             due_ms = None if wait_ms is None else self._clock.monotonic_ms() + wait_ms
-            is_woken = self._wakeup.wait(None if wait_ms is None else wait_ms / 1000)
+            is_woken = self._wait(wait_ms)
             self._wakeup.clear()
             if due_ms is not None and not is_woken:
                 self._warn_if_late(due_ms)
         self._disconnect()
+
+    def _wait(self, wait_ms: int | None) -> bool:
+        """Wait until the next heartbeat is due. Return True if it is needed earlier than that."""
+        if wait_ms is None:
+            return self._wakeup.wait()
+        due_ms = self._clock.monotonic_ms() + wait_ms
+        while wait_ms > STEP_CHECK_MS:
+            if self._wakeup.wait(STEP_CHECK_MS / 1000):
+                return True
+            snapshot = self._get_snapshot()
+            if snapshot is not None and not self._failures and self._slow_steps(snapshot) != self._reported_steps:
+                return True
+            wait_ms = min(wait_ms - STEP_CHECK_MS, due_ms - self._clock.monotonic_ms())
+        return self._wakeup.wait(max(0, wait_ms) / 1000)
+
+    def _slow_steps(self, snapshot: SessionSnapshot) -> list[tuple[int, str, int]]:
+        """Return the running steps to report, oldest first."""
+        before_ms = self._clock.monotonic_ms() - STEP_CHECK_MS
+        steps = [(fence, name, started_ms) for fence, name, started_ms in snapshot.steps if started_ms <= before_ms]
+        return sorted(steps, key=lambda step: step[-1])[: m.RUNNING_STEPS_MAX]
+
+    def _take_step_items(self, snapshot: SessionSnapshot, connection: BlockingConnection) -> list[list[Any]] | None:
+        """Return the ``steps`` field of the next heartbeat, and note these steps as reported."""
+        self._reported_steps, now_ms = self._slow_steps(snapshot), self._clock.monotonic_ms()
+        if not self._reported_steps or RUNNING_STEPS_FEATURE not in connection.features:
+            return None
+        return [
+            [fence, replace_surrogates(name[: limits.NAME_CHARS_MAX]), now_ms - started_ms]
+            for fence, name, started_ms in self._reported_steps
+        ]
 
     def _try_heartbeat(self) -> int | None:
         """Send one heartbeat, and return the delay in ms until the next, or None to wait for a session."""
@@ -174,8 +210,9 @@ class HeartbeatThread(threading.Thread):
         while self._to_release:
             connection.request(timeout_s, m.TaskResult(self._next_rid(), snapshot.session, self._to_release[0]))
             self._to_release.popleft()
+        steps = self._take_step_items(snapshot, connection)
         reply = connection.request(
-            timeout_s, m.Heartbeat(self._next_rid(), snapshot.session, snapshot.tasks, self._get_stats())
+            timeout_s, m.Heartbeat(self._next_rid(), snapshot.session, snapshot.tasks, self._get_stats(), steps)
         )
         if isinstance(reply, m.HeartbeatReply):
             self._on_reply(snapshot.session, reply)
@@ -251,6 +288,7 @@ class BlockingConnection:
             self.close()
             raise ConnectionLost(str(error)) from error
         self.cluster_id = reply.cluster_id
+        self.features = reply.features
 
     def request(self, timeout_s: float, request: m.Message) -> m.Message:
         """Send a request and return its reply, which may be an ``ErrorReply``."""

@@ -221,3 +221,9 @@ def test_unresponsive_brokers_use_only_part_of_the_lease(start: Start) -> None:
         assert RealClock().monotonic_ms() - started_ms < 2_000
         assert first.requests
         assert second.requests
+
+
+def test_running_steps_are_not_sent_to_a_broker_without_the_feature(start: Start) -> None:
+    with FakeBroker(fine) as broker:
+        start(broker.address, attrs.evolve(GOOD, steps=[(5, "charge", -LONG_MS)])).next_received()
+        assert [request.steps for request in broker.requests] == [None]
