@@ -80,17 +80,18 @@ ACYCLIC_PACKAGES = ["broker", "raft", "client", "cli", "web"]
 ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("errors", "util"): {"tq.util.redact"},
     ("protocol", "util"): {"tq.util.redact"},
-    ("protocol", "model"): {"tq.model.cbor", "tq.model.enums"},
+    ("protocol", "model"): {"tq.model.cbor", "tq.model.divergence", "tq.model.enums", "tq.model.positions"},
     ("store", "util"): {"tq.util.redact"},
     ("store", "model"): {"tq.model.enums"},
     ("raft", "util"): {"tq.util.redact"},
     ("raft", "model"): {"tq.model.cbor", "tq.model.enums"},
     ("raft", "protocol"): {"tq.protocol.frames"},
-    ("statemachine", "util"): {"tq.util.redact"},
+    ("statemachine", "util"): {"tq.util.quantities", "tq.util.redact"},
     # tq.model.cron is missing on purpose: nodes may have different time zone data.
     ("statemachine", "model"): {
         "tq.model.admin_options", "tq.model.cbor", "tq.model.cursors", "tq.model.enums", "tq.model.rates",
-        "tq.model.signal_record", "tq.model.task_options", "tq.model.task_spec",
+        "tq.model.signal_record", "tq.model.step_record", "tq.model.task_options", "tq.model.task_spec",
+        "tq.model.divergence", "tq.model.explain_facts", "tq.model.positions",
     },
     ("statemachine", "auth"): {"tq.auth.permissions"},
     ("statemachine", "store"): {"tq.store.txn", "tq.store.tables", "tq.store.keys"},  # no storage engine
@@ -195,7 +196,8 @@ CORE = [
     "tq/errors.py", "tq/limits.py", "tq/verdicts.py", "tq/util/redact.py", "tq/auth/api_keys.py", "tq/auth/permissions.py",
     "tq/model/admin_options.py", "tq/model/cbor.py", "tq/model/cursors.py", "tq/model/enums.py", "tq/model/rates.py",
     "tq/model/step_record.py", "tq/model/task_options.py", "tq/model/task_spec.py",
-    "tq/model/signal_record.py",
+    "tq/model/signal_record.py", "tq/model/divergence.py", "tq/model/explain_facts.py", "tq/model/positions.py",
+    "tq/util/quantities.py",
     "tq/protocol/*", "tq/statemachine/*",
     "tq/store/keys.py", "tq/store/tables.py", "tq/store/txn.py", "tq/store/store.py", "tq/store/digest.py", "tq/store/memory.py",
     "tq/raft/node.py", "tq/raft/commit_queue.py", "tq/raft/candidate.py",

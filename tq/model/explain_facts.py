@@ -57,6 +57,8 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     queue: str
     state: str
     reason: str | None
+    repeated_steps: list[str]  # The steps that a plain task seems to have run again.
+    is_error_replayed: bool  # Retries replay the latest error, because the task has handled it.
     attempt: int
     worker: str | None
     cancelling: bool

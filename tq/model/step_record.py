@@ -1,7 +1,7 @@
 """The encoding of step records: the rows in which a durable task's steps, sleeps and waits are stored.
 
 Workers write the rows, and workers, clients and the web UI read them. The broker stores each row unchanged, with the
-log time of its entry, and never decodes it.
+log time of its entry. Applying the log never decodes a row.
 
 A row is the CBOR array ``[kind, key, name, ms, ...]``. The key identifies the row within its task, and is empty if no
 replay looks the row up. The name is for display, and ``ms`` is how long the step took. The remaining fields depend on
@@ -23,10 +23,12 @@ from typing import Any
 
 import attrs
 
+from tq.limits import NAME_CHARS_MAX
 from tq.model import cbor
 from tq.model.divergence import FIRST_DURABLE_KIND, RESOLUTION_KIND
 
 KEY_BYTES = 16
+REPEATED_NAMES_MAX = 20
 REPLAYED_ERROR = "This error is recorded as the outcome of "
 """Starts a note in the traceback of a failure that retries will replay. ``tq explain`` looks for it."""
 NOT_A_TIMEOUT = -1  # The ``timeout_depth`` of a call that was cancelled for another reason.
@@ -237,6 +239,18 @@ def decode(row: bytes) -> StepRecord:
         return StepRecord(kind, key, name, ms, **values)
     except (TypeError, ValueError) as error:
         raise ValueError(f"not a valid step record: {error}") from error
+
+
+def repeated_steps(row: bytes) -> list[str]:
+    """Return the names of the steps that a row reports as repeated. Any bytes are accepted."""
+    if row[1:2] != bytes([Kind.PASSED]):
+        return []
+    try:
+        names = decode(row).repeated
+    except ValueError:
+        return []
+    is_valid = isinstance(names, list) and all(isinstance(name, str) for name in names)
+    return [name[:NAME_CHARS_MAX] for name in names[:REPEATED_NAMES_MAX]] if is_valid else []
 
 
 _WRITTEN_TOGETHER = (Kind.ERROR, Kind.CUT)

@@ -48,6 +48,10 @@ def suggest_fixes(facts: ExplainFacts, workers: Iterable[Worker] = ()) -> list[S
                 Suggestion(f"fix the cause, then retry the compensation {type_}", command("tq retry {}", id))
                 for id, type_, _state in facts.get("failed_undos", [])[:FAILED_UNDOS_SHOWN]
             ]
+        case "dead" if facts.get("is_error_replayed"):
+            return [
+                Suggestion("a retry would replay the error, so rerun the task", command("tq run-again {}", facts["id"]))
+            ]
         case "dead" if text := _BY_DEAD_REASON.get(facts.get("reason") or ""):
             return [Suggestion(text)]
     return []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, TypeVar
@@ -137,6 +137,7 @@ class DurableOperation(Call):
                 self.step_log.record_seen_errors(self._branch)
             yield from self._await_start(is_step=is_step)
         except BaseException as error:
+            self._sequencer.abandon(self)
             if is_cancellation(error):
                 yield from self._cancel_start(error)
             raise
@@ -214,24 +215,6 @@ class DurableOperation(Call):
         """Wait until no other branch is ready and no outcome can be delivered. A thread does not wait."""
         yield from self._wait(self._sequencer.await_blocked(self))
 
-    def has_seen_errors(self) -> bool:
-        self.step_log.check_open()
-        return self.step_log.has_seen_errors(self._branch)
-
-    def record_seen_errors(self) -> None:
-        self.step_log.record_seen_errors(self._branch)
-
-    def find_record(self, *, is_step: bool = True) -> bool:
-        self._match(is_step=is_step)
-        return self.entry is not None and self.entry.step.kind is not Kind.BEGUN
-
-    @property
-    def was_interrupted(self) -> bool:
-        return self.kind is Kind.CUT
-
-    def catch_up_turns(self) -> Iterator[None]:
-        return iter(())
-
     @property
     def record(self) -> StepRecord:
         """The latest record of an operation that has one."""
@@ -246,7 +229,7 @@ class DurableOperation(Call):
     @property
     def has_outcome(self) -> bool:
         """Whether an earlier run recorded a result or an error for this operation."""
-        return self.kind in (Kind.RESULT, Kind.ERROR, Kind.CUT)
+        return self.kind in (Kind.RESULT, Kind.ERROR)
 
     @property
     def ids(self) -> Sequence[bytes]:
@@ -280,6 +263,9 @@ class DurableOperation(Call):
         record = self.entry.step
         if record.kind is Kind.RESULT:
             return self._decode_result(record.content_type, record.result)
+        is_retried = self._sequencer.is_check and self.key in self.step_log.history.timelines[-1].retried
+        if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
+            self._sequencer.let_threads_catch_up()
         error = restore_error(self._codec, record)
         if self.step_log.is_durable and not self.entry.is_final:
             self._add_pending(error, b"")
@@ -338,14 +324,16 @@ class DurableOperation(Call):
         """Record an error or cancellation, wait for its turn, and return the exception to raise."""
         record = self._failure or self._record_failure(error)
         if record is None:
-            self._sequencer.released.discard(self)
+            self._sequencer.abandon(self)
             return error
         if is_cancellation(error):
             yield from self._wait_cancelled(self._sequencer.await_new(self))
         else:
             yield from self.deliver()
             if self.is_step and self.step_log.is_durable:  # The function sees the same exception on every run.
+                original = error
                 error = restore_error(self._codec, step_record.decode(record)).with_traceback(error.__traceback__)
+                self._errors.add_original(error, original)
         self._add_pending(error, b"" if self.step_log.is_durable else record)
         return error
 
@@ -422,16 +410,6 @@ class DurableOperation(Call):
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
         return None if data is None else decode(self._codec, content_type, data, self._hint)
-
-    def __enter__(self) -> None:
-        """Start the operation. An error inside the block is recorded later, if the task function continues past it."""
-        self._started_ms = self.step_log.now_ms
-
-    def __exit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if error is not None and (record := self._record_failure(error)) is not None:
-            self._add_pending(error, b"" if self.step_log.is_durable else record)
 
     def record_start(self, key: bytes, name: str, step_id: str, undo: TaskSpec) -> None:
         """Record that an action with a compensation is starting, together with the ``undo`` task to submit for it.

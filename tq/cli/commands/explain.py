@@ -158,6 +158,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
                 f"run-again {id}`"
             )
             return [*trace, *fixes, rerun]
+        case "dead" if facts.get("is_error_replayed"):
+            return [*trace, f"a retry would replay the error. Run it as a new task with `tq run-again {id}`"]
         case "dead":
             return [
                 *trace,

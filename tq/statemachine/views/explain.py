@@ -24,7 +24,7 @@ from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.views import explain_undo
+from tq.statemachine.views import explain_steps, explain_undo
 from tq.statemachine.views.group_view import explain_group
 from tq.statemachine.views.task_view import PART_HISTORY, queue_and_type, task_view
 from tq.statemachine.workflows import dependency_edges, group, inputs
@@ -85,6 +85,9 @@ def explain(
         sentence = _explain_finished(
             txn, task, facts, is_visible, _explain_compensation(txn, task, now_ms, facts, is_visible)
         )
+    if state in (State.DEAD, State.SCHEDULED):
+        sentence += explain_steps.explain_replayed_error(facts)
+    sentence += explain_steps.explain_repeats(txn, task, facts)
     if state is not State.WAITING and "divergence" in facts:
         sentence += f"; it is being tried again after a pause: {facts['divergence']['message']}"
     if state in queue_settings.LENGTH_STATES:

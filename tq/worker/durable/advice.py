@@ -9,7 +9,7 @@ from tq.worker.log import get_log
 def warn_shared_method(context: Context, name: str) -> None:
     get_log().warning(
         "step method is called on several objects without a key",
-        task_id=context.id,
+        id=context.id,
         type=context.type,
         step=name,
         hint="a replay that visits the objects in another order would swap their results. Use `step(key=...)`.",

@@ -79,6 +79,7 @@ class History:
         is_durable: Whether the history was begun under the rules of ``@app.durable_task``.
         timelines: One timeline for each failed attempt, followed by the current one.
         passed: The keys that earlier runs of a plain task did not use.
+        repeated: The names of the steps that a plain task seems to have repeated.
         patches: The names of the patches that the task has adopted.
         skipped: The row numbers of the entries that an operator has exempted from matching.
         bindings: The name of the call that an operator has bound to an entry, by the entry's row number.
@@ -90,6 +91,7 @@ class History:
         self.is_durable = False
         self.timelines = [Timeline()]
         self.passed: set[bytes] = set()
+        self.repeated: set[str] = set()
         self.patches: set[str] = set()
         self.skipped: set[int] = set()
         self.bindings: dict[int, str] = {}
@@ -108,6 +110,7 @@ class History:
                 self.is_durable = True
             case Kind.PASSED:
                 self.passed.update(step.keys)
+                self.repeated.update(step.repeated)
                 if step.patch:
                     self.patches.add(step.patch)
             case Kind.RESOLUTION:

@@ -86,6 +86,7 @@ class _AsyncioLoop:
         self._asyncio: Any = sys.modules["asyncio"]
         self._loop = self._asyncio.get_running_loop()
         self._context = context
+        self._current = _current_variable()
         self._variables = Variables()  # Empty, so that these callbacks do not count as part of the run.
         self._timer: Any = None
 
@@ -96,8 +97,11 @@ class _AsyncioLoop:
         ready = getattr(self._loop, "_ready", None)
         if ready is None:
             return False
-        # Other threads append to the queue, so iterate over a copy.
-        return not ready or not any(run_of(handle._context) is self._context for handle in list(ready))
+        current, context = self._current, self._context
+        for handle in list(ready):  # Other threads append to the queue. This is `run_of`, inlined for speed.
+            if handle._context.get(current) is context and handle._context.get(CURRENT_STEP) is None:
+                return False
+        return True
 
     def create_event(self) -> Event:
         event: Event = self._asyncio.Event()

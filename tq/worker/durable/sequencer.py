@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from tq.worker.durable.step_log import StepLog
 
 POLL_S: Final = 0.02  # How often a held thread checks the timers.
+CATCH_UP_POLL_S: Final = 0.005
+CATCH_UP_POLLS: Final = 40  # The number of polls without a match after which a thread raises its error.
 FROZEN_POLLS: Final = 5  # If the clock is virtual and stands still, this many polls count as one period of patience.
 
 
@@ -158,6 +160,24 @@ class Sequencer:
             if ticket.is_open:
                 self._close(ticket)
                 self._arm()
+
+    def abandon(self, call: Call) -> None:
+        """Note that a call has ended without an outcome."""
+        with self._lock:
+            if call in self.released:
+                self.released.remove(call)
+                self._arm()
+
+    def let_threads_catch_up(self) -> None:
+        """Before a thread raises the error that failed an attempt, let the other threads replay their steps.
+
+        The error may cancel the rest of a ``pool.map``, which had got further when the error was new.
+        """
+        idle_polls, unmatched = 0, self.matcher.unmatched
+        while unmatched and idle_polls < CATCH_UP_POLLS and not self.is_stopped:
+            count_before = len(unmatched)
+            threading.Event().wait(CATCH_UP_POLL_S)
+            idle_polls = idle_polls + 1 if len(unmatched) == count_before else 0
 
     def note_match(self) -> None:
         """Restart the timers, and continue the calls that were waiting for this match."""

@@ -23,6 +23,7 @@ class StepErrors:
         self.pending: list[PendingError] = []
         self.unhandled_keys: dict[bytes, None] = {}
         self._final: dict[int, tuple[BaseException, str]] = {}
+        self._originals: dict[int, tuple[BaseException, BaseException]] = {}
         self._tasks: frozenset[Any] = frozenset()
 
     def snapshot_tasks(self) -> frozenset[Any]:
@@ -39,6 +40,7 @@ class StepErrors:
         self.pending = [pending for pending in self.pending if pending not in handled]
         for pending in seen:
             self.unhandled_keys.pop(pending.key, None)
+            self._originals.pop(id(pending.error), None)
             if not pending.is_cancelled:
                 self.add_final(pending.error, pending.name)
         return seen
@@ -46,6 +48,22 @@ class StepErrors:
     def add_final(self, error: BaseException, name: str) -> None:
         """Note that every later run will raise this error too."""
         self._final[id(error)] = (error, name)
+
+    def add_original(self, decoded: BaseException, original: BaseException) -> None:
+        """Note the exception that a step raised, for which the function receives ``decoded``."""
+        self._originals[id(decoded)] = (decoded, original)
+
+    def original_of(self, error: BaseException) -> BaseException:
+        """Return the exception that a step raised in place of its unhandled decoded copy, or else ``error``.
+
+        Predicates such as ``retry_on`` can then read the attributes that were not stored.
+        """
+        if id(error) not in self._originals:
+            return error
+        original = self._originals[id(error)][1].with_traceback(error.__traceback__)
+        if hasattr(error, "__notes__"):
+            vars(original)["__notes__"] = error.__notes__
+        return original
 
     def final_step_of(self, error: BaseException) -> str | None:
         """Return the name of the operation whose final error is, or directly caused, this error."""

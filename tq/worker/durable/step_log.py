@@ -378,10 +378,10 @@ class StepLog:
         """
         with self._lock:
             unmatched = self.sequencer.matcher.unmatched
-            if self.is_strict or not unmatched:
+            if self.is_strict or not (unmatched or (is_complete and self.history.repeated)):
                 return
             names = {entry.step.name for entry in unmatched.values() if entry.step.kind is Kind.RESULT}
-            repeated = sorted(names & self._started_names)[:FAILURE_NOTES_MAX]
+            repeated = sorted(names & self._started_names | self.history.repeated)[: step_record.REPEATED_NAMES_MAX]
             skipped = [] if is_complete else sorted(unmatched)
             if not is_complete:
                 unmatched.clear()

@@ -114,7 +114,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
             f"{REPLAYED_ERROR}`{name}`, because the task continued after it. Retries replay the error and do not call "
             "the step again. Use `@step(retry=...)` to retry the step, or `tq run-again` to rerun the task."
         )
-    kind, body = outcome_of_error(error, handler.gives_up)
+    original = error if context.step_log is None else context.step_log.errors.original_of(error)
+    kind, body = outcome_of_error(original, handler.gives_up)
     if kind == FAIL and context.step_log is not None:
         failures = context.step_log.waits.failures_causing(error)
         if context.step_log.waits.is_from_waits(error):

@@ -1,0 +1,41 @@
+"""The parts of a task's explanation that report trouble with its steps."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tq.model import step_record
+from tq.model.explain_facts import WireFacts
+from tq.model.positions import ERROR_TRACEBACK
+from tq.statemachine.durable import step_log
+from tq.statemachine.tasks.task import Task
+from tq.store import keys
+from tq.store.txn import ReadTxn
+
+LAST_ROWS: Final = 3  # A run reports repeats as it ends, and the run that completes the task reports all of them.
+
+
+def explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
+    """Return a clause that names the steps that a plain task seems to have repeated, or an empty string."""
+    count = step_log.count_records(txn, task)
+    for number in reversed(range(max(0, count - LAST_ROWS), count)):
+        ((_time_ms, row),), _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), 0)
+        if names := step_record.repeated_steps(row):
+            facts["repeated_steps"] = names
+            return (
+                f"; {', '.join(f'`{name}`' for name in names)} may have run again, because a replay did not match a "
+                "stored result. Give the step a `key`, and use `@app.durable_task`, which pauses instead"
+            )
+    return ""
+
+
+def explain_replayed_error(facts: WireFacts) -> str:
+    """Return a clause for a task whose latest failure is a recorded error, or an empty string."""
+    error = facts["history"][-1]["error"] if facts["history"] else None
+    if error is None or step_record.REPLAYED_ERROR not in error[ERROR_TRACEBACK]:
+        return ""
+    facts["is_error_replayed"] = True
+    return (
+        "; that error is recorded, because the task continued after it, so retries replay it without calling the step. "
+        "Use `tq run-again` to rerun the task, and `@step(retry=...)` to retry the step"
+    )
