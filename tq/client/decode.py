@@ -121,7 +121,7 @@ def explanation(why: str, row: dict[str, Any]) -> Explanation:
         facts["id"] = to_text(facts["id"])
     if facts.get("group") is not None:
         facts["group"] = to_text(facts["group"])
-    for name in ("depends_on", "waits_for", "failed_members", "refused_undos", "failed_undos"):
+    for name in ("depends_on", "waits_for", "failed_members", "dependents", "refused_undos", "failed_undos"):
         if name in facts:
             facts[name] = [[to_text(id), *rest] for id, *rest in facts[name]]
     if "held_by" in (limit := facts.get("limit") or {}):

@@ -95,6 +95,7 @@ class _CommonFacts(TypedDict, Generic[IdT], total=False):
     # A group.
     members: dict[str, int]  # By state, and the total.
     failed_members: list[list[Any]]  # [id, state]
+    dependents: list[list[Any]]  # [id, state] of the tasks that wait for the group or were skipped because of it.
 
 
 class WireFacts(_CommonFacts[bytes], total=False):

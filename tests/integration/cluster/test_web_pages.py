@@ -20,13 +20,16 @@ from tests.support.programs import program
 from tests.unit.client.test_celery_tasks import payload
 from tq import Client, GroupSpec, TaskSpec
 from tq.client.operations.streams import Part, encode_part
+from tq.client.specs import encode
 from tq.model import step_record
+from tq.model.divergence import Cause, Divergence
+from tq.model.enums import Feature, Outcome
 from tq.protocol import messages as m
 
 BROWSER_FLAGS = ["--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]  # fmt: skip
 """Flags that stop the browser from making its own network requests."""
 HOSTILE = '<img src=x onerror="document.title=1"><script>document.title=2</script>'
-SCREENS = ["/", "/queues", "/tasks", "/failures", "/crons", "/workers", "/cluster", "/keys", "/audit"]
+SCREENS = ["/", "/queues", "/tasks", "/durable", "/failures", "/crons", "/workers", "/cluster", "/keys", "/audit"]
 
 
 @pytest.fixture(scope="module")
@@ -193,7 +196,11 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
         assert fragment in " ".join(step_rows.nth(index).inner_text().replace("\xa0", " ").split())
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     assert page.locator("main img").count() == 0
-    page.get_by_role("link", name="allowed").click()
+    assert page.locator(".timeline .dead .label").all_inner_texts() == [long]
+    axis = page.locator(".timeline .axis svg").bounding_box()
+    assert axis is not None
+    assert axis["width"] > width / 2
+    step_rows.get_by_role("link", name="allowed").click()
     assert page.url.endswith(f"/tasks/{child}")
     items = web.request("GET", f"/tasks/{id}/steps").json["items"]
     assert [item["undo"] for item in items][:2] == [str(UUID(bytes=undo)), None]
@@ -207,6 +214,126 @@ def test_steps_are_shown_with_their_outcomes(page: Page, web: WebServer, queue: 
     assert [text.split()[0] for text in step_rows.all_inner_texts()] == ["charge", long, "allowed"]
     page.get_by_role("link", name=id).click()
     assert page.url.endswith(f"/tasks/{id}")
+
+
+@pytest.fixture(scope="module")
+def quiet_web(shared_sandbox: Sandbox) -> WebServer:
+    """A web server whose broker has the default lease times, so that a test can be a worker without heartbeats."""
+    broker = shared_sandbox.broker(name="quiet")
+    broker.start_ready()
+    return start_web_server(shared_sandbox, broker)
+
+
+@pytest.fixture
+def quiet_page(browser: Any, quiet_web: WebServer) -> Iterator[Page]:
+    page = browser.new_page(base_url=f"http://{quiet_web.address}")
+    yield page
+    page.close()
+
+
+def start_durable_task(web: WebServer, queue: str, row: bytes, outcome: Outcome, body: Any) -> str:
+    """Submit a task, act as a worker that records one row and ends the run with an outcome, and return the task ID."""
+    id = web.submit("sell", queue)
+    with Client(web.brokers) as client, Wire(web.brokers) as wire:
+        session = client.register_worker(["sell", *Feature], [queue])
+        (grant,) = session.claim(1, wait=5)
+        raw = UUID(id).bytes
+        items = [[raw, grant.fence, n, data, None, False] for n, data in enumerate((step_record.START_ROW, row))]
+        wire.send(m.Remember(1, UUID(session.id).bytes, items))
+        assert wire.receive(1)[0].items == [0, 0]
+        wire.send(m.TaskResult(2, UUID(session.id).bytes, [[raw, grant.fence, outcome, body]]))
+        assert wire.receive(1)[0].items == [0]
+        session.close()
+    return id
+
+
+def pause_task(web: WebServer, queue: str, recorded: str, *held: str) -> str:
+    row = step_record.encode_result(b"a" * 16, recorded, 1, "application/json", b"1")
+    return start_durable_task(web, queue, row, Outcome.PAUSE, Divergence(1, recorded, held, Cause.BLOCKED).to_body())
+
+
+def test_durable_tasks_are_listed_by_status(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
+    page, web = quiet_page, quiet_web
+    promise = web.submit("allowed", queue, promise=True, headers={"tq-answer": '{"type": "boolean"}'})
+    awaited = [UUID(promise).bytes]
+    wait = step_record.encode_tasks(b"a" * 16, "allowed", awaited)
+    start_durable_task(web, queue, wait, Outcome.WAIT, [[[awaited[0], False]], None, True])
+    sleep = step_record.encode_sleep(b"a" * 16, 86_400_000, None)
+    start_durable_task(web, queue, sleep, Outcome.WAIT, [[], 4_000_000_000_000, True])
+    pause_task(web, queue, HOSTILE, HOSTILE)
+    page.goto(f"/durable?queue={queue}")
+    assert page.locator("tbody .state").all_inner_texts() == ["paused", "sleeping", "waiting for approval"]
+    assert page.locator("main img, main script").count() == 0
+    page.get_by_role("link", name="sleeping 1").click()
+    expect(page.locator("tbody tr")).to_contain_text([re.compile("Sleeping until .*2096")])
+    page.get_by_role("link", name="waiting for approval 1").click()
+    page.get_by_role("link", name="Respond").click()
+    page.wait_for_url(f"**/tasks/{promise}")
+
+
+def test_paused_tasks_are_resolved_singly_or_together(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
+    page, web = quiet_page, quiet_web
+    long = "x" * 128
+    first, *alike = [pause_task(web, queue, "charge", "pay", long) for _ in range(3)]
+    other = pause_task(web, queue, "ship")
+
+    def list_paused() -> set[str]:
+        return {task["id"] for task in web.request("GET", f"/durable-tasks?status=paused&queue={queue}").json["items"]}
+
+    def resolve(title: str, button: str) -> None:
+        form = page.get_by_role("form", name=title)
+        form.get_by_label("Held call").select_option("pay")
+        form.get_by_role("button", name=button).click()
+        expect(page.locator(".said")).to_contain_text("Resolved")
+
+    page.set_viewport_size({"width": 375, "height": 800})
+    page.goto(f"/tasks/{first}")
+    assert page.evaluate(OUTSIDE, 375) == []
+    resolve("Use the recorded result", "This task")
+    assert list_paused() == {*alike, other}
+    page.goto(f"/durable?status=paused&queue={queue}")
+    page.get_by_role("link", name="Resolve…").first.click()
+    page.once("dialog", lambda dialog: dialog.accept())
+    resolve("Run as new", "All 2 tasks")
+    assert list_paused() == {other}
+
+
+def test_failed_compensation_is_retried_from_its_task(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
+    page, web = quiet_page, quiet_web
+    id, undo = web.submit("sell", queue), uuid4()
+    with Client(web.brokers) as client, Wire(web.brokers) as wire:
+        session = client.register_worker(["sell", "refund"], [queue])
+        (grant,) = session.claim(1, wait=5)
+        row = step_record.encode_begun(b"a" * 16, "charge", undo.bytes)
+        spec = encode(TaskSpec("refund", b"", queue, id=str(undo)), undo.bytes)
+        wire.send(m.Remember(1, UUID(session.id).bytes, [[UUID(id).bytes, grant.fence, 0, row, spec, False]]))
+        assert wire.receive(1)[0].items == [0]
+        client.cancel(id)
+        session.cancelled(grant)
+        session.fail(session.claim(1, wait=20)[0], "the bank is unavailable", permanent=True)
+        session.close()
+        page.goto(f"/tasks/{id}")
+        page.get_by_role("button", name="Retry compensation").click()
+        expect(page.locator(".said")).to_be_visible()
+        assert client.get(str(undo), linearizable=True).state == "pending"
+
+
+def test_group_links_to_the_task_that_follows_it(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
+    page, web = quiet_page, quiet_web
+    with Client(web.brokers) as client:
+        group, member, total = client.new_ids(3)
+        specs = [TaskSpec("part", b"", queue, id=member), TaskSpec("total", b"", queue, id=total, depends_on=[group])]
+        client.submit_groups(specs, [GroupSpec(group, [member], "parts")])
+        client.submit("report", queue=queue, depends_on=[group])
+        page.goto(f"/groups/{group}")
+        expect(page.locator(".facts a[href*='/tasks/']")).to_have_text(["total", "report"])
+        session = client.register_worker(["part", "total"], [queue])
+        for _ in specs:
+            session.complete(session.claim(1, wait=20)[0])
+        session.close()
+    page.reload()
+    page.get_by_role("link", name="total").click()
+    page.wait_for_url(f"**/tasks/{total}")
 
 
 @pytest.mark.parametrize("width", [1280, 375])

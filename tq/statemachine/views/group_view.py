@@ -84,6 +84,13 @@ def explain_group(
 ) -> tuple[str, WireFacts]:
     """Return ``(sentence, facts)`` for a group, as ``explain.explain`` does for a task."""
     facts = cast(WireFacts, group_view(record))
+    dependents = [
+        [child.id, child.state.name.lower()]
+        for child in dependency_edges.iter_children(txn, record.id, SHOWN_MAX)
+        if is_visible is None or is_visible(child.id)
+    ]
+    if dependents:
+        facts["dependents"] = dependents[:SHOWN_MAX]
     members = facts["members"]
     total, failed = record.total, record.failure_count
     of_total = f"of {pluralize(total, 'member')}"

@@ -1,4 +1,4 @@
-"""A durable task's step history: the API operations, and the table of steps on the task's page."""
+"""A durable task's step history: the API operations, and the timeline and table of steps on the task's page."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ from typing import Annotated, Final
 
 import attrs
 
+from tq import limits
 from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo, merge_by_key
+from tq.client.task_records import RunningStep
 from tq.errors import NotFound, Unsupported
+from tq.util.time_format import format_rough_duration
 from tq.web.api.schemas import String
 from tq.web.api.tasks import PART_RESULT, Cursor, Id, State, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import gather
 from tq.web.request_context import RequestContext
-from tq.web.svg.charts import WIDTH
-from tq.web.svg.timeline import BAR_WIDTH_MIN
+from tq.web.svg.timeline import Row, Span, SpanKind, Timeline, build_timeline
 
 STEP_KEY: Final = String(32, 32, "[0-9a-f]{32}", "a step key (32 lower-case hexadecimal digits)")
 PAGES_MAX: Final = 8
@@ -25,6 +27,10 @@ PAGES_MAX: Final = 8
 SHOWN_MAX: Final = 200
 TASKS_MAX: Final = 50
 """The most awaited tasks and compensations whose state the page looks up."""
+HEARTBEAT_AGE_MAX_S: Final = limits.HEARTBEAT_MS_DEFAULT / 1000 + 5
+"""How long after a step has finished the latest heartbeat may still list it as running."""
+START_TOLERANCE_S: Final = 1.0
+"""How far the start time of a step in a heartbeat can precede the start time in its record."""
 
 
 @attrs.frozen
@@ -65,8 +71,6 @@ class StepRow:
 
     Attributes:
         state: The task state whose colour the row uses.
-        x: The left edge of the row's timeline bar.
-        width: The width of that bar.
         task: The task that the step waits for, if there is exactly one.
         undo: The step's compensation task, once it has been submitted.
         can_rerun_from: A new task can reuse the earlier steps, because none of them has been compensated.
@@ -75,8 +79,6 @@ class StepRow:
     step: StepInfo
     state: str
     duration_s: float
-    x: float
-    width: float
     task: TaskInfo | None
     undo: TaskInfo | None
     can_rerun_from: bool
@@ -89,38 +91,68 @@ class StepTable:
     Attributes:
         omitted_count: The number of earlier steps that are not shown.
         is_truncated: The history has more pages, which were not read.
+        is_running: The task is running, so its unfinished steps are running too.
     """
 
     rows: list[StepRow]
     omitted_count: int
     is_truncated: bool
+    is_running: bool = False
+
+    @property
+    def timeline(self) -> Timeline | None:
+        """The rows on a time axis. If there are too many, failed and unfinished steps take precedence."""
+        return build_timeline([_build_timeline_row(row, self.is_running) for row in self.rows])
 
 
-async def load_step_table(context: RequestContext, id: str, now: float) -> StepTable | None:
+async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -> StepTable | None:
     """Load the step table of a task, or return None if it has no steps. ``now`` is a Unix timestamp."""
     client = context.client
     steps: list[StepInfo] = []
     cursor = None
     for _ in range(PAGES_MAX):
         try:
-            page = await client.steps(id, cursor=cursor)
+            page = await client.steps(task.id, cursor=cursor)
         except (NotFound, Unsupported):  # The task was purged, or the broker is too old to support steps.
             break
         steps += page.steps
         cursor = page.cursor
         if cursor is None:
             break
-    steps = merge_by_key(steps)
+    steps = add_running_steps(merge_by_key(steps), task.running_steps, now)
     if not steps:
         return None
     shown = steps[-SHOWN_MAX:]
     ids = [step.tasks[0] for step in shown if len(step.tasks) == 1] + [step.undo for step in shown if step.undo]
-    durable_task, *related = await gather(
-        *[partial(_fetch_task, client, task_id) for task_id in (id, *ids[-TASKS_MAX:])]
+    related = await gather(*[partial(_fetch_task, client, id) for id in ids[-TASKS_MAX:]])
+    tasks = {other.id: other for other in related if other is not None}
+    rows = build_rows(shown, tasks, task.ended_at or now)
+    return StepTable(rows, len(steps) - len(shown), cursor is not None, task.state == "running")
+
+
+def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningStep], now: float) -> list[StepInfo]:
+    """Append the steps that a heartbeat reported as running, unless the history already has them.
+
+    A step is in both if its start was recorded, or if it has finished since the heartbeat. Heartbeats have no step
+    keys, so such steps are matched by name and time.
+    """
+    candidates = [
+        step for step in recorded if step.kind == "step" and (step.ended_at or now) > now - HEARTBEAT_AGE_MAX_S
+    ]
+    steps = list(recorded)
+    for number, reported in enumerate(running):
+        match = next((step for step in candidates if _is_same_run(step, reported)), None)
+        if match is None:
+            steps.append(StepInfo(f"running-{number}", "step", reported.name, reported.started_at))
+        else:
+            candidates.remove(match)
+    return steps
+
+
+def _is_same_run(step: StepInfo, reported: RunningStep) -> bool:
+    return step.name == reported.name and (
+        step.ended_at is None or step.started_at - START_TOLERANCE_S <= reported.started_at < step.ended_at
     )
-    tasks = {task.id: task for task in related if task is not None}
-    until = now if durable_task is None or durable_task.ended_at is None else durable_task.ended_at
-    return StepTable(build_rows(shown, tasks, until), len(steps) - len(shown), cursor is not None)
 
 
 async def _fetch_task(client: AsyncClient, id: str) -> TaskInfo | None:
@@ -131,27 +163,41 @@ async def _fetch_task(client: AsyncClient, id: str) -> TaskInfo | None:
 
 
 def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: float) -> list[StepRow]:
-    """Build one row for each step, with bars on a shared time axis.
+    """Build one row for each step.
 
     ``tasks`` holds the tasks that the steps refer to, by ID. ``now`` is the current time, or the time at which the
     durable task finished.
     """
-    ends = [max(step.started_at, min(now, _get_end_time(step, tasks, now))) for step in steps]
-    since = min(step.started_at for step in steps)
-    total_s = max(max(ends) - since, 0.001)
     rows: list[StepRow] = []
-    for step, end in zip(steps, ends, strict=True):
-        width = max(BAR_WIDTH_MIN, WIDTH * (end - step.started_at) / total_s)
-        x = min(WIDTH * (step.started_at - since) / total_s, WIDTH - width)
+    for step in steps:
+        duration_s = max(0.0, min(now, _get_end_time(step, tasks, now)) - step.started_at)
         task = tasks.get(step.tasks[0]) if len(step.tasks) == 1 else None
         undo = tasks.get(step.undo or "")
         can_rerun_from = not any(row.undo for row in rows)
-        rows.append(
-            StepRow(
-                step, _get_display_state(step, task, now), end - step.started_at, x, width, task, undo, can_rerun_from
-            )
-        )
+        rows.append(StepRow(step, _get_display_state(step, task, now), duration_s, task, undo, can_rerun_from))
     return rows
+
+
+def _build_timeline_row(row: StepRow, is_task_running: bool) -> Row:
+    step, state = row.step, row.state
+    duration = format_rough_duration(row.duration_s)
+    if step.kind == "step" and state == "running" and not is_task_running:
+        state, caption = "cancelled", "outcome unknown"
+    elif state == "completed":
+        caption = f"{_PAST_VERBS[step.kind]} {duration}"
+    elif state in _FAILURE_VERBS:
+        caption = f"{_FAILURE_VERBS[state]} after {duration}"
+    else:
+        caption = f"{_PRESENT_VERBS[step.kind]} for {duration}"
+    span = Span(_SPAN_KINDS[step.kind], step.started_at, step.started_at + row.duration_s, step.name)
+    link = f"/tasks/{step.tasks[0]}" if len(step.tasks) == 1 else ""
+    return Row(step.name, state, [span], link, caption, is_pinned=state != "completed")
+
+
+_SPAN_KINDS: Final[dict[str, SpanKind]] = {"step": "ran", "sleep": "slept", "task": "after"}
+_PAST_VERBS: Final = {"step": "ran for", "sleep": "slept for", "task": "waited for"}
+_PRESENT_VERBS: Final = {"step": "running", "sleep": "sleeping", "task": "waiting"}
+_FAILURE_VERBS: Final = {"dead": "failed", "cancelled": "cancelled", "expired": "timed out", "skipped": "skipped"}
 
 
 def _get_end_time(step: StepInfo, tasks: Mapping[str, TaskInfo], now: float) -> float:

@@ -2,8 +2,8 @@
 // A table under the pointer or with the keyboard focus keeps its row order. Selections, input and open details survive.
 "use strict";
 
-const EVERY_MS = 2000;
-const STALE_MS = 10000;
+const EVERY_MS = Number(document.body.dataset.refreshMs ?? 2000);
+const STALE_MS = EVERY_MS + 8000;
 const STREAM_CHARS_MAX = 65536;
 let lastRefreshAt = Date.now();
 
@@ -57,6 +57,8 @@ function isBusy(part) {
 function localize(root) {
   for (const part of root.querySelectorAll("[data-clock]"))
     part.textContent = new Date(part.dataset.clock * 1000).toLocaleTimeString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23"});
+  for (const part of root.querySelectorAll("[data-moment]"))
+    part.textContent = new Date(part.dateTime).toLocaleString([], {dateStyle: "medium", timeStyle: "short", hourCycle: "h23"});
   for (const part of root.querySelectorAll("time[datetime]")) part.title = new Date(part.dateTime).toLocaleString();
 }
 
@@ -108,7 +110,7 @@ setInterval(showAge, 1000);
 document.addEventListener("visibilitychange", refresh);
 
 document.addEventListener("submit", (event) => {
-  const question = event.target.dataset.confirm;
+  const question = event.submitter?.dataset.confirm ?? event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
 });
 

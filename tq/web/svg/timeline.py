@@ -1,4 +1,4 @@
-"""Lays out a timeline with one row for each task, showing when it waited, what it waited for, and when it ran.
+"""Lays out a timeline with one row for each task or step, showing when it waited and when it ran.
 
 The layout does not depend on tasks: a row needs only a name, a state and time spans.
 """
@@ -19,16 +19,25 @@ BAR_WIDTH_MIN: Final = 4.0
 """The smallest bar width, in units of ``WIDTH``, so that very short spans stay visible."""
 NAMED_MAX: Final = 3
 NOT_STARTED_STATES: Final = ("waiting", "scheduled", "pending")
+TICKS_MAX: Final = 5
+_UNITS_MS: Final = {"ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
+_TICK_INTERVALS: Final = {
+    "ms": (1, 2, 5, 10, 20, 50, 100, 200, 500),
+    "s": (1, 2, 5, 10, 15, 30),
+    "min": (1, 2, 5, 10, 15, 30),
+    "h": (1, 2, 3, 6, 12),
+    "d": (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 5_000),
+}
 
-SpanKind = Literal["after", "waited", "ran"]
+SpanKind = Literal["after", "waited", "slept", "ran"]
 
 
 @attrs.frozen
 class Span:
     """A period between two Unix timestamps.
 
-    ``kind`` is ``after`` while the task waited for the dependencies in ``waited_for``, ``waited`` while it was queued,
-    and ``ran`` while it was running.
+    ``kind`` is ``after`` while the task waited for the tasks in ``waited_for``, ``waited`` while it was queued,
+    ``slept`` while it slept, and ``ran`` while it was running.
     """
 
     kind: SpanKind
@@ -40,17 +49,26 @@ class Span:
         duration = format_rough_duration(max(0.0, self.end - self.start))
         if self.kind == "after":
             return f"waited {duration} for {self.waited_for}"
-        return f"{'ran' if self.kind == 'ran' else 'queued'} for {duration}"
+        return f"{'queued' if self.kind == 'waited' else self.kind} for {duration}"
 
 
 @attrs.frozen
 class Row:
-    """One row. ``state`` selects its colour, and ``link`` is a path relative to the web UI's root."""
+    """One row.
+
+    Attributes:
+        state: The task state that selects the row's colour.
+        link: A path relative to the web UI's root, or an empty string if the row has no page.
+        caption: The text beside the bars. Defaults to the description of the last span.
+        is_pinned: The row takes precedence over longer rows if there are too many to draw.
+    """
 
     name: str
     state: str
     spans: Sequence[Span]
     link: str
+    caption: str = ""
+    is_pinned: bool = False
 
     @property
     def duration_s(self) -> float:
@@ -75,10 +93,29 @@ class Timeline:
     duration_s: float
     total_rows: int
 
+    @property
+    def ticks(self) -> list[tuple[float, str]]:
+        """The position and the label of each mark on the time axis, at round intervals from the start."""
+        duration_ms = self.duration_s * 1000
+        for unit, intervals in _TICK_INTERVALS.items():
+            for interval in intervals:
+                interval_ms = interval * _UNITS_MS[unit]
+                if (count := int(duration_ms // interval_ms)) <= TICKS_MAX:
+                    return [
+                        (WIDTH * n * interval_ms / duration_ms, f"{n * interval}\xa0{unit}" if n else "0")
+                        for n in range(count + 1)
+                    ]
+        return []
+
 
 def build_timeline(rows: Sequence[Row]) -> Timeline | None:
-    """Lay out the rows in starting order, keeping only the ``ROWS_MAX`` longest. Returns None if no row has a span."""
-    longest = sorted((row for row in rows if row.spans), key=lambda row: -row.duration_s)[:ROWS_MAX]
+    """Lay out the rows in starting order, or return None if no row has a span.
+
+    At most ``ROWS_MAX`` rows are kept: first the pinned rows, and then the longest.
+    """
+    drawable = [row for row in rows if row.spans]
+    by_priority = sorted(range(len(drawable)), key=lambda n: (not drawable[n].is_pinned, -drawable[n].duration_s))
+    longest = [drawable[n] for n in sorted(by_priority[:ROWS_MAX])]
     if not longest:
         return None
     since = min(row.spans[0].start for row in longest)

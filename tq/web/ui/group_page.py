@@ -27,6 +27,9 @@ BLOCKERS_MAX: Final = 5
 COUNTED_MAX: Final = 10_000
 TYPES_MAX: Final = 50
 COUNT_TIMEOUT_S: Final = 1.0
+DEPENDENTS_MAX: Final = 10
+ID_TIME_CHARS: Final = 13
+"""The length of the part of a UUIDv7 that holds the millisecond in which it was generated."""
 
 
 async def load_page(
@@ -55,6 +58,7 @@ async def load_page(
         "group": group,
         "explanation": strip_state(group.state, explanation.why),
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
+        "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "finished_count": group.total
         - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES),
@@ -68,6 +72,19 @@ async def load_page(
 
 async def _fetch_member(client: AsyncClient, id: str) -> TaskInfo | None:
     return await fetch_or_none(client.get(id, parts=PART_RESULT))
+
+
+async def _find_dependents(client: AsyncClient, id: str, facts: ExplainFacts) -> list[TaskInfo]:
+    """Return the tasks that follow a group.
+
+    The brokers index a dependent only while it waits for the group or is skipped because of it. Other dependents are
+    searched among the tasks whose IDs were generated together with the group's, as in one workflow.
+    """
+    indexed = await gather(*[partial(_fetch_member, client, task_id) for task_id, _ in facts.get("dependents", ())])
+    page = await client.list(id_prefix=id[:ID_TIME_CHARS], limit=GRAPH_MEMBERS_MAX)
+    by_id = {task.id: task for task in page.tasks if id in dict(task.depends_on)}
+    by_id |= {task.id: task for task in indexed if task is not None}
+    return [by_id[task_id] for task_id in sorted(by_id)[:DEPENDENTS_MAX]]
 
 
 async def _count_types(client: AsyncClient, id: str) -> tuple[list[tuple[str, int]], int]:

@@ -25,6 +25,7 @@ from tq.client import celery_tasks
 from tq.client.filters import Filters
 from tq.client.models import History, Job, QueueInfo, TaskInfo
 from tq.client.operations.api_keys import Change, Visitor
+from tq.client.operations.durable_tasks import Resolved
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsupported, WrongHost, check_leak
 from tq.model.enums import RUN_AGAIN_HEADER
@@ -43,7 +44,7 @@ from tq.web.api.routes import API_PREFIX, OPERATIONS_BY_NAME
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
 from tq.web.request_context import RequestContext
 from tq.web.svg import charts
-from tq.web.ui import group_page, promise_form
+from tq.web.ui import durable_page, group_page, promise_form
 from tq.web.ui.health_summary import (
     DATA_IS_SAFE,
     OUTAGES,
@@ -71,6 +72,7 @@ NAV: Final = (
     ("/", "Overview"),
     ("/queues", "Queues"),
     ("/tasks", "Tasks"),
+    ("/durable", "Durable tasks"),
     ("/failures", "Failures"),
     ("/crons", "Schedules"),
     ("/workers", "Workers"),
@@ -143,6 +145,7 @@ class Pages:
             "/queues/{name}": self._show_queue,
             "/tasks": self._show_tasks,
             "/tasks/{id}": self._show_task,
+            "/durable": self._show_durable_tasks,
             "/groups/{id}": self._show_group,
             "/jobs": self._show_jobs,
             "/jobs/{id}": self._show_job,
@@ -393,13 +396,13 @@ class Pages:
     async def _show_task(self, page: PageRequest) -> Response:
         id = tasks.UUID.validate("id", page.request.path_params["id"])
         client = page.context.client
-        task, explanation, step_table = await gather(
-            lambda: tasks.get_task(page.context, id),
-            lambda: client.explain(id),
-            lambda: steps.load_step_table(page.context, id, self._api.now_s()),
-        )
+        task, explanation = await gather(lambda: tasks.get_task(page.context, id), lambda: client.explain(id))
         if task.members is not None:
             return self._redirect(f"/groups/{id}")
+        step_table, alike = await gather(
+            lambda: steps.load_step_table(page.context, task, self._api.now_s()),
+            lambda: durable_page.count_alike(client, task),
+        )
         facts = cast(ExplainFacts, explanation.facts)
         has_worker = facts.get("has_worker")
         workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if has_worker is False else None
@@ -414,8 +417,16 @@ class Pages:
             steps=step_table,
             promise_form=promise_form.build_form(task),
             is_undone=facts.get("is_undone", False),
-            refused_undos={id: reason for id, _type, reason in facts.get("refused_undos", ())},
+            failed_undos=facts.get("failed_undos", ()),
+            rejected_undos=facts.get("refused_undos", ()),
+            alike=alike,
         )
+
+    async def _show_durable_tasks(self, page: PageRequest) -> Response:
+        query = page.request.query_params
+        filters = {name: query.get(name, "").strip() or None for name in ("status", "queue", "type")}
+        values = await durable_page.load_page(page.context.client, cursor=query.get("cursor") or None, **filters)
+        return self._render(page.request, page, "durable.html", filters=filters, **values)
 
     async def _show_group(self, page: PageRequest) -> Response:
         request = page.request
@@ -866,6 +877,8 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
             return "Bulk operation stopped." if result.end == "stopped" else "The bulk operation had already finished."
         summary = f"{PAST_TENSES[result.verb]} {pluralize(result.done, 'task')}"
         return f"{summary}." if result.finished else f"{summary}. More tasks match, so repeat the action."
+    if isinstance(result, Resolved):
+        return _describe_resolution(form["action"][0], result)
     if operation == "run_task_again":
         return RESUBMITTED
     if isinstance(result, tasks.State):
@@ -874,6 +887,15 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return "Submitted the schedule's task."
     subject = form.get("name") or form.get("key") or form.get("to") or [""]
     return ACTION_CONFIRMATIONS.get(operation, "Done.").format(subject[0])
+
+
+def _describe_resolution(action: str, resolved: Resolved) -> str:
+    count = pluralize(len(resolved.ids), "task")
+    summary = f"Trying {count} again now." if action == "retry" else f"Resolved {count}."
+    if not resolved.rejected:
+        return summary
+    reason = next(iter(resolved.rejected.values()))
+    return f"!{summary} {pluralize(len(resolved.rejected), 'other task')} could not be resolved: {reason}"
 
 
 RESUBMITTED: Final = "Submitted a new task, which is shown below."

@@ -76,6 +76,7 @@ class Renderer:
             age=self._format_age,
             clock_time=self._format_clock_time,
             timestamp=format_timestamp,
+            moment=format_moment,
             duration=format_rough_duration,
             number=format_count,
             pluralize=pluralize,
@@ -168,6 +169,8 @@ class Renderer:
         match problem.code:
             case "dead":
                 return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
+            case "diverged":
+                return f"{self.root}/durable?{urlencode({'status': 'paused', 'queue': problem.about})}"
             case "failing":
                 return f"{self.root}/failures"
             case "no_worker" | "behind" | "queue_full" | "paused" if problem.about:
@@ -275,6 +278,11 @@ def format_time_of_day(timestamp: float) -> str:
     return format_timestamp(timestamp)[11:16]
 
 
+def format_moment(timestamp: float) -> str:
+    """Format a Unix timestamp as ``YYYY-MM-DD HH:MM UTC``."""
+    return f"{format_timestamp(timestamp)[:10]} {format_time_of_day(timestamp)} UTC"
+
+
 def encode_series(lines: Sequence[Line]) -> str:
     """Return a chart's values as JSON, for the script that shows the values under the pointer."""
     return json.dumps({line.label: [None if v is None else round(v, 1) for v in line.values] for line in lines})
@@ -302,7 +310,7 @@ AUDIT_ACTIONS: Final = {
     "queue.set": "configured queue", "cron.set": "saved schedule", "cron.pause": "paused schedule", "cron.resume": "resumed schedule", "cron.remove": "removed schedule",
     "cron.run": "ran schedule", "key.create": "created API key", "key.revoke": "revoked API key", "key.rotate": "rotated API key", "tasks.cancel": "cancelled tasks",
     "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped bulk operation", "worker.drain": "drained worker", "cluster.transfer": "transferred leadership",
-    "cluster.replace": "replaced node",
+    "cluster.replace": "replaced node", "tasks.resolve": "resolved paused tasks",
 }  # fmt: skip
 
 
@@ -343,6 +351,10 @@ def summarize_task(task: TaskInfo) -> str:
     """Return a few words for a task list: the task's error, worker, run time or the reason for its state."""
     if task.error:
         return f"{task.error[ERROR_TYPE]}: {task.error[ERROR_MESSAGE]}"[:120]
+    if task.durable_status == "sleeping" and task.due_at:
+        return f"sleeping until {format_moment(task.due_at)}"
+    if task.durable_status == "approval":
+        return "waiting for approval"
     if task.state == "running" and task.worker:
         return f"on worker {task.worker}"
     if task.state == "completed" and task.started_at and task.ended_at:

@@ -6,8 +6,9 @@ import pytest
 
 from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo
-from tq.web.api.steps import build_rows
-from tq.web.svg.charts import WIDTH
+from tq.client.task_records import RunningStep
+from tq.web.api.steps import StepTable, add_running_steps, build_rows
+from tq.web.svg.timeline import ROWS_MAX
 
 SAMPLES = {
     "t1": TaskInfo("t1", "delivered", "q", "completed", 150, ended_at=140.0),
@@ -37,10 +38,32 @@ def test_row_has_duration_and_state(step: StepInfo, state: str, length: float) -
     assert (row.state, row.duration_s) == (state, length)
 
 
-def test_bars_stay_within_the_axis() -> None:
-    rows = build_rows([StepInfo(str(at), "step", "s", at, at + 0.1, "completed") for at in range(500)], {}, 500.0)
-    assert all(row.x >= 0 and row.x + row.width <= WIDTH for row in rows)
-    assert [row.x for row in rows] == sorted(row.x for row in rows)
+def test_timeline_keeps_short_failed_and_running_steps() -> None:
+    steps = [StepInfo(str(at), "step", "slow", at, at + 1.0, "completed") for at in range(ROWS_MAX + 10)]
+    steps += [StepInfo("f", "step", "ship", 70.0, 70.0, "failed"), StepInfo("r", "step", "notify", 71.0)]
+    timeline = StepTable(build_rows(steps, {}, 71.1), 0, False, is_running=True).timeline
+    assert timeline is not None
+    assert len(timeline.rows) == ROWS_MAX
+    assert [(row.name, row.state) for row, _bars in timeline.rows[-2:]] == [("ship", "dead"), ("notify", "running")]
+
+
+def test_timeline_shows_no_running_step_for_a_stopped_task() -> None:
+    timeline = StepTable(build_rows([StepInfo("1", "step", "charge", 1.0, undo="u")], {}, 9.0), 0, False).timeline
+    assert timeline is not None
+    assert timeline.rows[0][0].state != "running"
+
+
+@pytest.mark.parametrize(
+    ("recorded", "is_added"),
+    [
+        pytest.param(StepInfo("1", "step", "fetch", 100.0, undo="u"), False, id="start recorded"),
+        pytest.param(StepInfo("1", "step", "fetch", 100.1, 199.0, "completed"), False, id="just finished"),
+        pytest.param(StepInfo("1", "step", "fetch", 100.0, 102.0, "completed"), True, id="parallel call"),
+        pytest.param(StepInfo("1", "step", "other", 100.0, 199.0, "completed"), True, id="other step"),
+    ],
+)
+def test_running_step_is_listed_once(recorded: StepInfo, is_added: bool) -> None:
+    assert len(add_running_steps([recorded], [RunningStep("fetch", 100.0)], now=200.0)) == 1 + is_added
 
 
 def test_rerun_is_offered_only_before_compensated_steps() -> None:

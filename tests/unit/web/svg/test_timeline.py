@@ -52,3 +52,9 @@ def test_bars_stay_within_the_axis() -> None:
     bars = [bar for _row, bars in result.rows for bar in bars]
     assert all(bar.x >= 0 and bar.width >= timeline.BAR_WIDTH_MIN and bar.x + bar.width <= 1_000.001 for bar in bars)
     assert timeline.build_timeline([]) is None
+
+
+def test_axis_has_ticks_at_round_intervals() -> None:
+    result = timeline.build_timeline([Row("a", "completed", [Span("ran", 0, 100)], "/")])
+    assert result is not None
+    assert result.ticks == [(0, "0"), (300, "30\xa0s"), (600, "60\xa0s"), (900, "90\xa0s")]

@@ -61,7 +61,8 @@ def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any
         form_token="",
         steps=steps,
         promise_form=None,
-        refused_undos={"u2": "this id is taken <"},
+        failed_undos=[],
+        rejected_undos=[["u2", "refund", "this id is taken <"]],
         is_undone=is_undone,
     )
 
