@@ -302,7 +302,7 @@ def test_failed_compensation_is_retried_from_its_task(quiet_page: Page, quiet_we
     page, web = quiet_page, quiet_web
     id, undo = web.submit("sell", queue), uuid4()
     with Client(web.brokers) as client, Wire(web.brokers) as wire:
-        session = client.register_worker(["sell", "refund"], [queue])
+        session = client.register_worker(["sell", "refund", *Feature], [queue])
         (grant,) = session.claim(1, wait=5)
         row = step_record.encode_begun(b"a" * 16, "charge", undo.bytes)
         spec = encode(TaskSpec("refund", b"", queue, id=str(undo)), undo.bytes)

@@ -181,7 +181,10 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
 def _build_timeline_row(row: StepRow, is_task_running: bool) -> Row:
     step, state = row.step, row.state
     duration = format_rough_duration(row.duration_s)
-    if step.kind == "step" and state == "running" and not is_task_running:
+    is_unfinished_step = step.kind == "step" and step.outcome is None
+    if is_unfinished_step and step.error is not None:
+        caption = "last try failed"
+    elif is_unfinished_step and not is_task_running:
         state, caption = "cancelled", "outcome unknown"
     elif state == "completed":
         caption = f"{_PAST_VERBS[step.kind]} {duration}"
