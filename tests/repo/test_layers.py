@@ -129,6 +129,7 @@ ALLOWED_IO: dict[str, set[str]] = {
     "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os", "fcntl"},
     "revision": {"pathlib", "subprocess", "threading"},
     "version": {"importlib.metadata"},
+    "util.discarded_result": {"opcode"},
     "util.event_loop": {"sys"},
     "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
     "util.time_format": {"datetime"},

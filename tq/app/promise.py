@@ -7,6 +7,7 @@ without access to the app's code.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar
 
@@ -25,6 +26,7 @@ from tq.client.specs import TaskSpec
 from tq.errors import InvalidState
 from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 from tq.worker.context import CURRENT
+from tq.worker.durable.mistakes import check_submitted
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -103,8 +105,10 @@ class Promise(CopiedByReference, Generic[R]):
         """
         arguments = {} if question is None else {"question": question}
         context, task = CURRENT.get(None), self.question(key)
-        if key is None and context is not None and context.channel is not None:
-            task = self._task.owned_by(context.id)
+        if context is not None:
+            check_submitted(context, self.name, sys._getframe(1))
+            if key is None and context.channel is not None:
+                task = self._task.owned_by(context.id)
         return _PromiseRequest(task.task(**arguments).nodes)
 
     def handle(self, *, key: str) -> TaskHandle[R]:

@@ -6,6 +6,7 @@ A submission binds the arguments to parameter names, serializes them, and passes
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
@@ -33,6 +34,7 @@ from tq.client.specs import SpecTemplate, TaskSpec, encode
 from tq.errors import BatchRefused, InvalidRequest, PayloadTooLarge
 from tq.model.task_spec import parse
 from tq.worker.context import CURRENT, Context
+from tq.worker.durable.mistakes import check_submitted
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -198,6 +200,8 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
             ```
         """
         self.definition.encode_call(args, kwargs)
+        if (context := CURRENT.get(None)) is not None:
+            check_submitted(context, self.name, sys._getframe(1))
         return Workflow((TaskNode(self, args, kwargs),))
 
     def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:

@@ -141,15 +141,6 @@ def warn_cannot_suspend(context: Context) -> None:
     )
 
 
-def warn_interrupted_branch(context: Context, function: str) -> None:
-    get_log().warning(
-        "suspension interrupted a branch that was not in a durable wait",
-        **_task_fields(context),
-        function=function,
-        hint="the branch restarts only when the task resumes. Move its work into a step, and sleep with `tq.sleep`.",
-    )
-
-
 def report_dropped_lines(context: Context, count: int = 0) -> None:
     """Report the lines that the rate limit dropped. ``count`` adds those of a child process that was killed."""
     if context.log_capture is not None:

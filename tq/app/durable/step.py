@@ -26,6 +26,7 @@ from tq.util.event_loop import current_loop_library
 from tq.worker.context import CURRENT, Context, current, is_worker
 from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
 from tq.worker.durable.flush import aflush, flush
+from tq.worker.durable.mistakes import check_awaited, check_not_dropped
 from tq.worker.handlers import is_async_callable
 
 P = ParamSpec("P")
@@ -84,6 +85,8 @@ class _BaseStep(Generic[P, R]):
                 "files)`."
             )
         if CURRENT_STEP.get() is None:
+            if context is not None:
+                check_not_dropped(context, self.identity.name)
             return context
         if self.undo is not None and context is not None and context.channel is not None:
             raise InvalidState(
@@ -93,7 +96,8 @@ class _BaseStep(Generic[P, R]):
         return None
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
-        if CURRENT.get(None) is not None:
+        if (context := CURRENT.get(None)) is not None:
+            check_awaited(context, self.identity.name, sys._getframe(2))
             # Register the caller's branch now, so that an asyncio or trio task created from this coroutine finds its
             # parent.
             current_branch()
@@ -106,6 +110,7 @@ class _BaseStep(Generic[P, R]):
             with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         call = StepCall(self.identity, context, args, kwargs)
+        call.has_undo = self.undo is not None
         await arun_effects(call.begin())
         if call.has_outcome:
             return call.replay()  # type: ignore[no-any-return]
@@ -113,6 +118,7 @@ class _BaseStep(Generic[P, R]):
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
             await aflush(call.step_log)
+            check_not_dropped(context, call.name)
             with call:
                 value: R = call.record_result(await self.function(*args, **kwargs))
         except BaseException as error:
@@ -172,6 +178,8 @@ class Step(_BaseStep[P, R]):
             )
         _check_transaction(self.identity.name)
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
+        call.has_undo = self.undo is not None
+        call.step_log.waits.note_thread()
         run_effects(call.begin())
         if call.has_outcome:
             return call.replay()  # type: ignore[no-any-return]

@@ -1,9 +1,14 @@
-"""Lets a compensation (undo) task read the result of its step, which is stored in another task's step log."""
+"""Lets a compensation (undo) task read the result of its step, which is stored in another task's step log.
+
+That log no longer changes. Each compensation would have to read all of it, so long ones are indexed once per process.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import threading
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from tq import limits
 from tq.app.effects import Effects, client_call
 from tq.client.operations.steps import StepInfo
 from tq.errors import NotFound
@@ -12,6 +17,23 @@ from tq.worker.context import Context
 
 if TYPE_CHECKING:
     from tq.app.app import App
+
+CACHED_STEPS_MIN: Final = 20
+CACHED_BYTES_MAX: Final = 4 * limits.MIB  # Per task.
+CACHED_TASKS_MAX: Final = 8
+CACHED_MS: Final = limits.MINUTE_MS  # Much less than the time after which a purged task's ID can be reused.
+
+
+class _Index(NamedTuple):
+    """The result of ``_index_steps``, with the client that read it, because a process can use several clusters."""
+
+    client: object
+    expires_ms: int
+    steps: dict[str, StepInfo]
+
+
+_indexes: Final[dict[bytes, _Index]] = {}  # By task ID, oldest first.
+_lock: Final = threading.Lock()
 
 
 def is_undo(context: Context) -> bool:
@@ -23,18 +45,39 @@ def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]
     """Return a list with the step that the running task compensates, or an empty list if that step has no result."""
     assert context.inputs is not None
     _parameter, parent_id, *_ = context.inputs.rows[0]
-    cursor, step_key = None, None
     undo_ids = yield from _find_undo_ids(app, context)
+    now_ms = 0 if context.channel is None else context.channel.now_ms()
+    cached = _indexes.get(parent_id)
+    if cached is not None and cached.client is app.client and now_ms < cached.expires_ms:
+        steps = cached.steps
+    else:
+        steps = yield from _index_steps(app, parent_id)
+        if (
+            len(steps) >= CACHED_STEPS_MIN
+            and sum(len(step.result or b"") for step in steps.values()) <= CACHED_BYTES_MAX
+        ):
+            with _lock:
+                _indexes.pop(parent_id, None)
+                _indexes[parent_id] = _Index(app.client, now_ms + CACHED_MS, steps)
+                if len(_indexes) > CACHED_TASKS_MAX:
+                    del _indexes[next(iter(_indexes))]
+    return [steps[id] for id in undo_ids if id in steps][:1]
+
+
+def _index_steps(app: App, task_id: bytes) -> Effects[dict[str, StepInfo]]:
+    """Return a task's steps that have both a result and a compensation, by the compensation's ID."""
+    undo_ids: dict[str, list[str]] = {}  # By step key. The result can be on a later page than the step's start.
+    steps: dict[str, StepInfo] = {}
+    cursor = None
     while True:
-        page = yield client_call(app, "steps", parent_id, cursor=cursor)
+        page = yield client_call(app, "steps", task_id, cursor=cursor)
         for step in page.steps:
-            if step.undo in undo_ids:
-                step_key = step.key
-            # The result can be on a later page than the step's start.
-            if step.key == step_key and step.result is not None:
-                return [step]
+            if step.undo is not None:
+                undo_ids.setdefault(step.key, []).append(step.undo)
+            if step.result is not None:
+                steps |= dict.fromkeys(undo_ids.pop(step.key, ()), step)
         if page.cursor is None:
-            return []
+            return steps
         cursor = page.cursor
 
 

@@ -33,6 +33,7 @@ from tq.model.enums import FINAL_STATE_NAMES
 from tq.util.event_loop import current_loop_library
 from tq.worker.context import waiting_for_tasks
 from tq.worker.durable.loop_timers import has_scope_deadline
+from tq.worker.durable.mistakes import check_not_dropped
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.suspension import ActiveWait
 
@@ -149,6 +150,7 @@ class _Watcher:
     def take_turn(self, wait: _Wait) -> Effects[None]:
         """Return when this wait is released. Raises ``Stopped`` if the task is suspended."""
         while True:
+            check_not_dropped(self._step_log.context, wait.operation.name)
             self._step_log.check_open()
             if self._released is wait:
                 return
@@ -169,7 +171,8 @@ class _Watcher:
     def _poll(self, poller: _Wait) -> Effects[None]:
         """Release the earliest wait if possible. Otherwise suspend the task, read the sources or sleep."""
         yield from poller.operation.until_blocked()
-        self._step_log.check_open()
+        if self._step_log.is_closed or self._step_log.is_stopping:
+            return
         # Waits that were added during the last read do not delay a release, or a stream of them would do so forever.
         may_release, self._has_just_read = self._has_just_read or not self._unread, False
         if may_release and (yield from self._release_earliest()):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from tq import limits
+from tq.model import cbor
 from tq.model.enums import FINAL_STATES, State
 from tq.model.explain_facts import WireFacts
 from tq.model.task_spec import parse
@@ -50,12 +52,14 @@ def _explain_failed(
 ) -> str:
     """Describe the compensations that finished without completing, or return an empty string if there are none."""
     failed: list[list[Any]] = []
-    for _number, raw in step_log.iter_undos_reversed(txn, task.id, header.record_count):
+    numbers: dict[bytes, int] = {}
+    for number, raw in step_log.iter_undos_reversed(txn, task.id, header.record_count):
         spec = parse(raw)
         undo_header = txn.get(Table.TASKS, spec.id)
         state = None if undo_header is None else state_of(undo_header)
         if state is not None and state in FINAL_STATES and state is not State.COMPLETED:
             failed.append([spec.id, spec.type, state.name.lower()])
+            numbers[spec.id] = number
     if not failed:
         return ""
     visible = [undo for undo in failed if is_visible is None or is_visible(undo[0])]
@@ -64,7 +68,17 @@ def _explain_failed(
     facts["failed_undos"] = visible[:REJECTED_SHOWN]
     id, type_, state_name = visible[0]
     others = f" ({len(failed) - 1} more did not complete)" if len(failed) > 1 else ""
-    return f"; the compensation {type_!r} (task {id.hex()}) is {state_name}, so its step is not undone{others}"
+    return f"; the compensation {type_!r} (task {id.hex()}) is {state_name}, so {_name_step(txn, task, numbers[id])} is not undone{others}"
+
+
+def _name_step(txn: ReadTxn, task: Task, number: int) -> str:
+    """Return a phrase for the step whose record has this number. The broker does not validate records."""
+    rows, _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), 0)
+    try:
+        _kind, _key, name, *_ = cbor.loads(rows[0][1])
+    except (IndexError, TypeError, ValueError):
+        return "its step"
+    return f"step {str(name)[: limits.NAME_CHARS_MAX]!r}"
 
 
 def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str:

@@ -74,6 +74,11 @@ RECORDED_BY_BROKER: Final = (
     StopReason.DEADLINE,
     StopReason.LOST,
 )  # The worker reports no outcome for these.
+OVERTAKEN_EVENT: Final = "step has outlived its attempt, so its compensation may run before it finishes"
+OVERTAKEN_HINT: Final = (
+    "check that the step's effect was undone. Give the calls in the step a timeout that is shorter than the task's, or "
+    'use `executor="process"`, which lets the worker kill the step.'
+)
 
 LogEvent = Callable[[str, dict[str, Any]], None]
 """Queues a log event with its fields."""
@@ -492,4 +497,7 @@ class AttemptTracker:
         attempt.is_abandoned = True
         fields = {"id": attempt.context.id, "type": attempt.context.type, "executor": attempt.handler.executor}
         self._log_event("handler did not stop and still occupies its slot", fields)
+        step_log = attempt.context.step_log
+        for name in sorted({call.name for call in list(step_log.running) if call.has_undo} if step_log else ()):
+            self._log_event(OVERTAKEN_EVENT, {**fields, "step": name, "hint": OVERTAKEN_HINT})
         self._notify_if_overdue(attempt)

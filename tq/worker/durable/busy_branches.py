@@ -23,6 +23,7 @@ _JOINING_FUNCTIONS: Final[dict[str, tuple[str, ...]]] = {
     "TaskGroup.__aexit__": ("asyncio.", "anyio."),
 }
 """The functions in which a branch waits for the branches that it started, with the prefixes of their modules."""
+_INVOKING_MODULE: Final = "tq.worker.executors.invoke"
 _LIBRARIES: Final = ("tq.", "trio.", "asyncio.", "anyio.")
 
 
@@ -43,6 +44,14 @@ def find_busy_branch(context: Context, waiting: Container[object]) -> str | None
             own_frames = [frame for frame in frames if not _module(frame).startswith(_LIBRARIES)] or frames
             return own_frames[-1].f_code.co_qualname if own_frames else repr(task)
     return None
+
+
+def is_handler_thread() -> bool:
+    """Return whether the caller is a ``def`` task function itself, and not a thread that such a function started."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and _module(frame) != _INVOKING_MODULE:
+        frame = frame.f_back
+    return frame is not None
 
 
 def _trio_tasks(context: Context) -> Iterator[Any]:

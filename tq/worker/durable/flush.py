@@ -80,7 +80,7 @@ def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
 
     First waits for the steps that are still running, and for their records to be stored.
     """
-    step_log.close()
+    _close(step_log, outcome)
     wait_until(step_log, step_log.is_idle)
     _record_end(step_log, outcome)
     wait_until(step_log, step_log.writer.is_flushed)
@@ -88,7 +88,7 @@ def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
 
 
 async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
-    step_log.close()
+    _close(step_log, outcome)
     await await_until(step_log, step_log.is_idle)
     _record_end(step_log, outcome)
     await await_until(step_log, step_log.writer.is_flushed)
@@ -100,6 +100,12 @@ def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
     if step_log.divergence is not None:
         return (PAUSE, step_log.divergence.to_body())
     return (WAIT, step_log.waits.suspension)
+
+
+def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
+    kind, _body = outcome
+    step_log.waits.reports_dropped_branch = kind in (COMPLETE, FOLLOW) and not step_log.is_stopping
+    step_log.close()
 
 
 def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:

@@ -27,6 +27,7 @@ class Call:
         after: The key of the previous step in the caller's branch.
         ordinal: The number of operations that the run called before this one.
         is_bare: Whether this is a step without arguments, which only the previous step identifies.
+        has_undo: Whether this is a step with a compensation.
         same_place: Tests whether a record was made at this place in the code, although with other arguments.
         same_call: Tests whether a record was made by an equal call, although after another step.
         arguments: The positional and keyword arguments of a step, for local reports. They are never stored.
@@ -40,6 +41,7 @@ class Call:
     after = b""
     ordinal = 0
     is_bare = False
+    has_undo = False
     same_place: RecordTest | None = None
     same_call: RecordTest | None = None
     arguments: tuple[tuple[Any, ...], dict[str, Any]] = ((), {})

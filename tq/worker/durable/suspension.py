@@ -21,8 +21,9 @@ import attrs
 from tq import limits
 from tq.util.event_loop import current_loop_task
 from tq.verdicts import parts_of
-from tq.worker.durable.busy_branches import find_busy_branch
+from tq.worker.durable.busy_branches import find_busy_branch, is_handler_thread
 from tq.worker.durable.loop_timers import has_asyncio_timeout
+from tq.worker.durable.mistakes import warn_interrupted_branch
 
 if TYPE_CHECKING:
     from tq.worker.attempts.state import Channel
@@ -79,6 +80,7 @@ class WaitTracker:
         undelivered: For each wait that is active or was interrupted, a function that returns its failure record if the
             awaited task is known to have failed.
         last_active_ms: The monotonic time at which the function last did anything other than wait.
+        reports_dropped_branch: Whether the function has returned, and no branch has been reported as dropped yet.
     """
 
     def __init__(self, step_log: StepLog, lock: threading.RLock) -> None:
@@ -88,10 +90,11 @@ class WaitTracker:
         self.failures: list[WaitFailure] = []
         self.undelivered: dict[bytes, Callable[[], bytes | None]] = {}
         self.last_active_ms = 0
+        self.reports_dropped_branch = False
         self._step_log = step_log
         self._lock = lock
         self._active: dict[ActiveWait, object] = {}  # With the loop task or thread that is in each wait.
-        self._threads: set[threading.Thread] = set()  # The threads that have run a step or recorded something.
+        self._threads: set[threading.Thread] = set()  # The threads that have called a step or a wait.
         self._working = 0
         self._waited_ms = 0  # The time during which a wait was active, up to `_waiting_since_ms`.
         self._waiting_since_ms = 0
@@ -138,12 +141,13 @@ class WaitTracker:
         finally:
             with self._lock:
                 self._working -= 1
-                self.note_activity()
+                self.last_active_ms = self._step_log.now_ms
+                self.note_thread()
 
-    def note_activity(self) -> None:
-        """Note that the calling thread did something other than wait. The caller must hold the lock."""
-        self.last_active_ms = self._step_log.now_ms
-        self._threads.add(threading.current_thread())
+    def note_thread(self) -> None:
+        """Note that the calling thread runs a branch of the function."""
+        with self._lock:
+            self._threads.add(threading.current_thread())
 
     @property
     def idle_ms(self) -> int:
@@ -176,26 +180,26 @@ class WaitTracker:
 
     def _should_suspend(self, channel: Channel) -> bool:
         """Decide whether to suspend a task that is only waiting, and log what makes that harmful or impossible."""
-        from tq.worker import log  # Submit-only installations lack structlog.
-
         context, is_overdue = self._step_log.context, self.idle_ms >= channel.suspend_after_ms
         if not is_overdue and not self._gains_from_early_suspension(channel):
             return False
         # An event loop timeout would restart on every replay.
         if any(wait.has_loop_timeout for wait in self._active) or has_asyncio_timeout(context):
             if not self._is_warned and self.idle_ms >= CANNOT_SUSPEND_WARNING_MS:
+                from tq.worker.log import warn_cannot_suspend  # Submit-only installations lack structlog.
+
                 self._is_warned = True
-                log.warn_cannot_suspend(context)
+                warn_cannot_suspend(context)
             return False
         waiting = set(self._active.values())
         busy_branch = find_busy_branch(context, waiting)
         if is_overdue:
             if busy_branch is not None:
-                log.warn_interrupted_branch(context, busy_branch)
+                warn_interrupted_branch(context, busy_branch)
             return True
         if current_loop_task() is not None:
             return busy_branch is None
-        return self._step_log.is_main_branch() and not any(thread.is_alive() for thread in self._threads - waiting)
+        return is_handler_thread() and not any(thread.is_alive() for thread in self._threads - waiting)
 
     def _gains_from_early_suspension(self, channel: Channel) -> bool:
         now_ms = self._step_log.log_ms

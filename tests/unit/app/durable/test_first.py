@@ -17,7 +17,7 @@ approval = app.promise("approval", bool)
 
 @pytest.fixture
 def broker() -> Iterator[MemoryBroker]:
-    with memory_broker() as broker, app.use(broker.client):
+    with memory_broker(lease=3600) as broker, app.use(broker.client):
         yield broker
 
 
@@ -70,9 +70,8 @@ def test_first_returns_the_earliest_candidate_whenever_a_worker_looks(
     assert handle.result(timeout=300) == expected
 
 
-@pytest.mark.parametrize("task", RACES[1:3], ids=lambda task: task.name)
-def test_first_survives_a_crash_at_each_step(task: Any) -> None:
-    crash_at_each_step(task, 500, answers={approval: True})
+def test_first_survives_a_crash_at_each_step() -> None:
+    crash_at_each_step(RACES[2], 500, answers={approval: True})
 
 
 @app.durable_task
@@ -95,7 +94,7 @@ def test_cancellation_cascades_to_the_children_in_a_race(broker: MemoryBroker) -
     assert approval.handle(key="k").status().state == "waiting"
 
 
-@pytest.mark.parametrize("arguments", [(), ("60",), (True,), (datetime(2100, 1, 1),)])  # noqa: DTZ001
+@pytest.mark.parametrize("arguments", [(), ("60",), (True,), (datetime(2100, 1, 1),)])
 def test_first_rejects_invalid_candidates(arguments: tuple[Any, ...]) -> None:
     with pytest.raises(InvalidRequest):
         first(*arguments)

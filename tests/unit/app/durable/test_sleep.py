@@ -36,7 +36,7 @@ def record(text: str) -> None: ...
 def elapsed_hours(handle: Any) -> int:
     handle.result(timeout=100 * HOUR)
     status = handle.status()
-    return int(round((status.ended_at - status.created_at) / HOUR))
+    return round(float(status.ended_at - status.created_at) / HOUR)
 
 
 @pytest.mark.parametrize(("new_hours", "expected_hours"), [(2, 10), (14, 14)])
@@ -92,7 +92,7 @@ def test_inserted_step_restarts_a_sleep_only_in_a_plain_task(app: App, broker: M
         assert elapsed_hours(handle) == 20
         return
     broker.advance(1.1 * HOUR)
-    assert handle.status().reason == "paused"
+    assert handle.status().reason == "diverged"
     broker.client.resolve(handle.id, "run-new")
     assert elapsed_hours(handle) == 10
 

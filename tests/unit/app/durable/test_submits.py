@@ -18,7 +18,7 @@ deploys: list[bool] = []
 @pytest.fixture
 def broker() -> Iterator[MemoryBroker]:
     deploys.clear()
-    with memory_broker() as broker:
+    with memory_broker(lease=3600) as broker:
         broker.run(app)
         yield broker
 
@@ -53,7 +53,7 @@ def test_submission_is_not_repeated_after_a_deploy(broker: MemoryBroker, style: 
     broker.advance(10)
     deploys.extend([True] * is_changed)
     broker.advance(65)
-    assert (handle.status().reason or handle.status().state) == ("paused" if is_changed else "completed")
+    assert (handle.status().reason or handle.status().state) == ("diverged" if is_changed else "completed")
     assert len(broker.client.list(type=pay.name).tasks) == 1
 
 

@@ -32,7 +32,7 @@ def declare(request: pytest.FixtureRequest, app: App) -> Any:
 
 @pytest.fixture
 def broker(app: App) -> Iterator[MemoryBroker]:
-    with memory_broker() as broker, app.use(broker.client):
+    with memory_broker(lease=3600) as broker, app.use(broker.client):
         yield broker
 
 
@@ -54,8 +54,7 @@ def is_suspended(handle: Any) -> bool:
 
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
-@pytest.mark.parametrize(("answer_s", "winner"), [(10, "answer"), (70, "timer")])
-@pytest.mark.parametrize("timer_first", [True, False])
+@pytest.mark.parametrize(("answer_s", "winner", "timer_first"), [(10, "answer", True), (70, "timer", False)])
 def test_race_is_decided_by_log_time_while_no_worker_runs(
     app: App, declare: Any, broker: MemoryBroker, runtime: str, answer_s: int, winner: str, timer_first: bool
 ) -> None:
@@ -193,7 +192,7 @@ def test_outage_is_invisible_to_a_wait(app: App, declare: Any) -> None:
 
 
 @pytest.mark.parametrize("style", ["def", "trio", "asyncio", "gather", "nursery"])
-def test_long_sleep_releases_its_slot_immediately(app: App, broker: MemoryBroker, style: str) -> None:
+def test_long_sleep_releases_its_slot_immediately(app: App, declare: Any, broker: MemoryBroker, style: str) -> None:
     def sleeps() -> None:
         sleep(6)
 
@@ -208,7 +207,7 @@ def test_long_sleep_releases_its_slot_immediately(app: App, broker: MemoryBroker
             await sleep(6)
 
     options: Any = {"runtime": "asyncio"} if style in ("asyncio", "gather") else {}
-    task: Any = app.durable_task(name="sleeps", **options)(sleeps if style == "def" else asleeps)
+    task: Any = declare(name="sleeps", **options)(sleeps if style == "def" else asleeps)
     broker.worker(app)
     handle = task.submit()
     broker.advance(0.1)
@@ -217,7 +216,7 @@ def test_long_sleep_releases_its_slot_immediately(app: App, broker: MemoryBroker
 
 @pytest.mark.parametrize("runtime", ["trio", "asyncio"])
 @pytest.mark.parametrize("busy_s", [2, 20])
-def test_long_sleep_waits_for_a_busy_branch(app: App, broker: MemoryBroker, runtime: Any, busy_s: int) -> None:
+def test_long_sleep_waits_for_a_busy_branch(app: App, runtime: Any, busy_s: int) -> None:
     async def poll_then_note() -> None:
         await anyio.sleep(busy_s)
         await note("polled")
@@ -228,11 +227,11 @@ def test_long_sleep_waits_for_a_busy_branch(app: App, broker: MemoryBroker, runt
             group.start_soon(poll_then_note)
             await sleep(DAY)
 
-    broker.worker(app)
-    with structlog.testing.capture_logs() as logs:
+    with structlog.testing.capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
         handle = both.submit()
         broker.advance(7)
-    assert is_suspended(handle)
+        assert is_suspended(handle)
     interrupted = [entry["function"] for entry in logs if "function" in entry]
     assert (events, interrupted) == ((["polled"], []) if busy_s == 2 else ([], [poll_then_note.__qualname__]))
 

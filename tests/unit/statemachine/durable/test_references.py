@@ -142,3 +142,4 @@ def test_explain_reports_a_failed_compensation(broker: MemoryBroker) -> None:
     explanation = handle.explain()
     assert explanation.facts["failed_undos"] == [[undo.id, refund.name, "dead"]]
     assert refund.name in explanation.why
+    assert "'charge'" in explanation.why

@@ -1,0 +1,83 @@
+"""Mistakes that silently skip work produce a warning that names the step."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import structlog
+
+from tq import App, Retry, sleep, step
+from tq.testing import memory_broker
+from tq.worker.attempts.tracker import OVERTAKEN_EVENT
+
+app = App()
+approval = app.promise("approval", bool)
+
+
+@app.task(name="child")
+async def child() -> None: ...
+
+
+@step
+async def notify() -> None: ...
+
+
+@app.durable_task(runtime="asyncio")
+async def makes_mistake(mistake: str) -> None:
+    await sleep(0)
+    if mistake == "step":
+        notify()  # type: ignore[unused-coroutine, unused-ignore]
+    elif mistake == "child":
+        child.task()  # type: ignore[unused-awaitable, unused-ignore]
+    elif mistake == "promise":
+        approval.task()  # type: ignore[unused-awaitable, unused-ignore]
+    elif mistake == "dropped step":
+        _branch = asyncio.ensure_future(notify())  # noqa: RUF006
+    else:
+        timer = asyncio.ensure_future(sleep(3))
+        await asyncio.sleep(1)
+        if mistake == "none":
+            timer.cancel()
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    ("mistake", "names"),
+    [
+        ("step", ["notify"]),
+        ("child", ["child"]),
+        ("promise", ["approval"]),
+        ("dropped step", ["notify"]),
+        ("dropped sleep", ["sleep"]),
+        ("none", []),
+    ],
+)
+def test_mistake_is_logged_and_the_task_completes(mistake: str, names: list[str]) -> None:
+    with structlog.testing.capture_logs() as logs, memory_broker() as broker:
+        broker.run(app)
+        makes_mistake.submit(mistake).result(timeout=10)
+        broker.advance(2)
+    assert [entry["step"] for entry in logs if "step" in entry] == names
+
+
+@step(undo=child)
+async def stubborn() -> None:
+    for _ in range(2):
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(10)
+
+
+@app.durable_task(runtime="asyncio", timeout=1, retry=Retry(max_attempts=1))
+async def times_out() -> Any:
+    await stubborn()
+
+
+def test_step_that_its_compensation_may_overtake_is_logged() -> None:
+    with memory_broker() as broker, app.use(broker.client):
+        worker = broker.worker(app)
+        times_out.submit()
+        broker.advance(12)
+        assert [fields["step"] for event, fields in worker.notes if event == OVERTAKEN_EVENT] == ["stubborn"]

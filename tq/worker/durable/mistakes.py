@@ -1,0 +1,48 @@
+"""Warns about mistakes that make a task function skip work without failing."""
+
+from __future__ import annotations
+
+from types import FrameType
+from typing import TYPE_CHECKING
+
+from tq.util.discarded_result import is_result_discarded
+
+if TYPE_CHECKING:
+    from tq.worker.context import Context
+
+
+def check_awaited(context: Context, name: str, caller: FrameType) -> None:
+    """Warn if ``caller`` discards the coroutine of the step with this name."""
+    if is_result_discarded(caller):
+        hint = f"{caller.f_code.co_qualname} calls it without `await`. Write `await {name}(...)`."
+        _warn(context, "step was not awaited, so it did not run", step=name, hint=hint)
+
+
+def check_submitted(context: Context, name: str, caller: FrameType) -> None:
+    """Warn if ``caller`` discards a prepared call of the task or promise with this name."""
+    if is_result_discarded(caller):
+        hint = (
+            f"{caller.f_code.co_qualname} discards the result of `.task(...)`, which only prepares the call. Await it, "
+            "or call its `result()` or `submit()` method."
+        )
+        _warn(context, "prepared call was discarded, so nothing was submitted", step=name, hint=hint)
+
+
+def check_not_dropped(context: Context, name: str) -> None:
+    """Warn, once per run, if a branch needs this step or wait after the task function has returned."""
+    waits = None if context.step_log is None else context.step_log.waits
+    if waits is not None and waits.reports_dropped_branch:
+        waits.reports_dropped_branch = False
+        hint = "await the branch before the task function returns, or cancel it if it is no longer needed."
+        _warn(context, "task function returned before one of its branches, which was dropped", step=name, hint=hint)
+
+
+def warn_interrupted_branch(context: Context, function: str) -> None:
+    hint = "the branch restarts only when the task resumes. Move its work into a step, and sleep with `tq.sleep`."
+    _warn(context, "suspension interrupted a branch that was not in a durable wait", function=function, hint=hint)
+
+
+def _warn(context: Context, event: str, **fields: str) -> None:
+    from tq.worker.log import get_log  # Submit-only installations lack structlog.
+
+    get_log().warning(event, task_id=context.id, type=context.type, **fields)
