@@ -18,7 +18,7 @@ INTERNAL_MEMBERS = {
     "TaskHandle": ["aresult_here", "definition", "result_here", "submitted_as"],
     "Workflow": ["app", "asubmit_as", "asubmit_by", "known_as", "last", "submit_as", "submit_by"],
     "GroupHandle": ["blaming_member"],
-    "Context": ["ensure_step_log"],
+    "Context": ["ensure_step_log", "id_seed"],
     "AttemptState": ["cancel", "has_submitted", "side_state", "use_cancel_event"],
     "Promise": ["encoded", "question"],
     "Handlers": ["add", "get"],

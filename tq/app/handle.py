@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from tq.app.durable.continue_as_new import warn_if_self_duplicate
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.import_paths import CopiedByReference
 from tq.app.streams import Stream
@@ -53,6 +54,8 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._app = app
         self._submitted = submitted
         self._decode = decode
+        if submitted.outcome == "duplicate":
+            warn_if_self_duplicate(submitted.raw_id)
 
     def __reduce__(self) -> Any:
         """Pickle the handle with its task, which knows the result type, or else with its app."""

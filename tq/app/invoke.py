@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from tq.app.definition import BadArguments, BadResult, Definition
+from tq.app.durable.continue_as_new import ContinueAsNew, find_continuation
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects
 from tq.app.serialization.codecs import invalid_result_message
@@ -116,6 +117,8 @@ class _TaskInvoker:
             return self._encode_result(
                 materialize(value, self._definition.result_iterable_type)
             )  # A returned generator is consumed here.
+        except (ContinueAsNew, BaseExceptionGroup) as error:
+            return find_continuation(error)
         finally:
             if self._publisher is not None:
                 self._publisher.end(context)
@@ -146,6 +149,8 @@ class _TaskInvoker:
         enter_async_handler()
         try:
             value = await self._definition.function(*args, **kwargs, **resources)
+        except (ContinueAsNew, BaseExceptionGroup) as error:
+            return find_continuation(error)
         except (RuntimeError, TypeError) as error:
             if _ASYNCIO_ERROR_PATTERN.search(str(error)):
                 error.add_note(

@@ -8,9 +8,10 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
 from tq.app.definition import Definition
+from tq.app.durable.continue_as_new import continue_as_new
 from tq.app.durable.early_submits import note_submission
 from tq.app.durable.step_keys import submit_key, task_key
 from tq.app.handle import TaskHandle
@@ -368,6 +369,33 @@ class _DeclaredTask(BoundTask[P, R]):
 
     __qualname__: str
     stands_as = ""
+
+    def continue_as_new(self, /, *args: P.args, **kwargs: P.kwargs) -> NoReturn:
+        """End the current run of this task, and run it again with these arguments and an empty step history.
+
+        Call it from time to time in a long loop, before the history reaches its limits. It does not return, and it is
+        not awaited in an ``async def`` function. It raises an exception that ``except Exception`` does not catch, so
+        ``finally`` blocks run and concurrent branches are cancelled.
+
+        The task keeps its ID, options, unique key, deadline and unread signals, and its callers keep waiting for the
+        result of its last run. The compensations of the finished run are dropped. Steps get new ``step_id`` values.
+
+        Raises:
+            InvalidRequest: An argument does not match the function's signature or cannot be serialized.
+            PayloadTooLarge: The serialized arguments exceed the size limit of 10 MiB.
+            InvalidState: The call was made inside a step, or by a task of another type.
+            NotInHandler: No task is running.
+
+        Example:
+            ```python
+            @app.task(unique=lambda customer: customer)
+            def subscription(customer: str, period: int) -> None:
+                bill(customer, period)
+                sleep(timedelta(days=30))
+                subscription.continue_as_new(customer, period + 1)
+            ```
+        """
+        continue_as_new(self.definition, args, kwargs)
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its module-level name, like a function."""

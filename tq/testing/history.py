@@ -18,6 +18,7 @@ from tq.client.models import state_name
 from tq.errors import InvalidRequest, NotFound, PayloadTooLarge, Unsupported
 from tq.model.enums import (
     COMPLETE,
+    CONTINUE,
     CRON_HEADER,
     FAIL,
     FOLLOW,
@@ -36,7 +37,7 @@ from tq.model.positions import (
     SUBMIT_ITEM_OUTCOME,
     WAIT_MADE_PROGRESS,
 )
-from tq.model.task_spec import Spec, encode, parse
+from tq.model.task_spec import Spec, encode, parse, parse_each
 from tq.protocol import messages as m
 from tq.protocol.outcomes import AttemptOutcome
 from tq.sim.checkers import history_records
@@ -73,7 +74,8 @@ class HistoryRecorder:
         self._bulk_changes: list[tuple[str, int, int]] = []  # (operation, start, end) of changes by filter or group.
         self._queue_settings: set[tuple[str, str]] = set()  # (queue, setting) for every setting that was changed.
         self._successors: dict[str, str] = {}  # The replacement of each debounced task.
-        self._promises: set[str] = set()  # No worker runs promises, so they are not checked.
+        # The checkers do not model promises, tasks that a signal starts, or tasks that continue as new.
+        self._unchecked: set[str] = set()
         self._has_linked_tasks = False  # A task delegated to another task or waited for one.
 
     def next_timestamp(self) -> int:
@@ -109,6 +111,8 @@ class HistoryRecorder:
                         CLIENT, request.start, end, min_index, reply.index, id.hex(), task["state"], fence
                     )
                     self.records.reads.append(read)
+            case m.Signal(to=bytes(to)):
+                self._unchecked.update([spec.id.hex() for spec in parse_each([to]) if isinstance(spec, Spec)])
             case m.SetQueue(queue=queue, changes=changes):
                 self._queue_settings.update([(queue, name) for name in changes])
             case m.CancelTask() | m.RetryTasks() | m.PurgeTasks() | m.BeginJob():
@@ -128,7 +132,7 @@ class HistoryRecorder:
             except (InvalidRequest, PayloadTooLarge, Unsupported):
                 continue  # The broker rejects this spec too.
             if spec.promise:
-                self._promises.add(spec.id.hex())
+                self._unchecked.add(spec.id.hex())
             answer, holder = ("created", None) if item == 0 else (None, None)
             if isinstance(item, list):
                 answer = SUBMIT_OUTCOMES[item[SUBMIT_ITEM_OUTCOME]]
@@ -161,6 +165,8 @@ class HistoryRecorder:
     def _record_report(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
         id, fence, outcome, body = item
         self._has_linked_tasks |= outcome in (FOLLOW, WAIT)
+        if outcome == CONTINUE:
+            self._unchecked.add(id.hex())
         text = (
             bytes(body[COMPLETE_RESULT]).hex()
             if outcome == COMPLETE
@@ -241,7 +247,7 @@ class HistoryRecorder:
             self._record_change_for_all("cancel", 0)
             if any(change.verb == "retry" and change.error is None for change in history.changes):
                 self._record_change_for_all("retry", 0)
-        excluded = set(self._promises)
+        excluded = set(self._unchecked)
         bodies = {(report.id, report.fence): report.body for report in history.reports if report.outcome == "complete"}
         for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in excluded}.items():
             try:

@@ -16,7 +16,7 @@ import attrs
 
 from tq import limits
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
-from tq.model.enums import COMPLETE, FAIL
+from tq.model.enums import COMPLETE, CONTINUE, FAIL
 from tq.protocol import messages as m
 from tq.protocol.addresses import AddressRotation, parse
 from tq.protocol.outcomes import AttemptOutcome
@@ -60,7 +60,7 @@ class CrashInjector:
         self.count += sum([isinstance(message, m.Remember) for message in messages])
         reports = [item for message in messages if isinstance(message, m.TaskResult) for item in message.items]
         self.count += sum(
-            [id == self.task_id and outcome in (COMPLETE, FAIL) for id, _fence, outcome, _body in reports]
+            [id == self.task_id and outcome in (COMPLETE, CONTINUE, FAIL) for id, _fence, outcome, _body in reports]
         )
         return before < self._crash_at <= self.count
 

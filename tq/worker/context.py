@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
-from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
+from tq.model.enums import CRON_TIME_HEADER, FAIL, RUN_HEADER, STEP_HEADER
 from tq.model.positions import FAIL_IS_PERMANENT
 from tq.protocol.outcomes import replace_surrogates
 from tq.worker.attempts import checkpoints, state
@@ -125,6 +125,11 @@ class Context(AttemptState):
     def id(self) -> str:
         """The task's ID, as a UUID string. It is the same in every attempt."""
         return str(uuid.UUID(bytes=self.id_bytes))
+
+    @property
+    def id_seed(self) -> bytes:
+        """The seed for the IDs of steps and child tasks, which changes when the task continues as new."""
+        return self.id_bytes + self.headers.get(RUN_HEADER, "").encode()
 
     @property
     def step_id(self) -> str:

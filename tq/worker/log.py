@@ -124,6 +124,24 @@ def warn_unused_steps(context: Context) -> None:
         )
 
 
+def warn_self_duplicate(context: Context) -> None:
+    get_log().warning(
+        "submission was dropped as a duplicate of the task that made it",
+        **_task_fields(context),
+        hint="this task still holds the key. To run it again with new arguments, call its `continue_as_new(...)`.",
+    )
+
+
+def warn_invalid_signal(context: Context, name: str, error: str) -> None:
+    get_log().warning(
+        "signal was discarded because its value has the wrong type",
+        **_task_fields(context),
+        signal=name,
+        error=error,
+        hint="the task's step history has the value. Send the signal again with a value of the declared type.",
+    )
+
+
 def warn_ambiguous_calls(context: Context, name: str) -> None:
     get_log().warning(
         "concurrent step calls could swap results on replay",

@@ -112,7 +112,7 @@ class DurableOperation(Call):
 
     def step_id(self) -> bytes:
         """Return an ID that is unique to this operation in this task, and the same in every replay."""
-        return digest(self._context.id_bytes, self.key)
+        return digest(self._context.id_seed, self.key)
 
     @staticmethod
     def previous_key() -> bytes:
@@ -417,7 +417,7 @@ class DurableOperation(Call):
         The compensation sees ``step_id`` as its ``current().step_id``.
         """
         headers = {**(undo.headers or {}), STEP_HEADER: step_id}
-        undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_bytes, key, b"undo"))
+        undo_id = id_with_same_time(self._context.id_bytes, digest(self._context.id_seed, key, b"undo"))
         parent_key = b"" if key == self.key else self.key
         append = self.append if key == self.key else self.step_log.append
         append(

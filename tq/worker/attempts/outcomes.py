@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
-from tq.model.enums import COMPLETE, FAIL, FOLLOW, SNOOZE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, SNOOZE, WAIT
 from tq.model.positions import ERROR_TYPE, FAIL_ERROR, FAIL_IS_PERMANENT, OUTCOME_BODY
 from tq.protocol import outcomes
 from tq.protocol.outcomes import (
@@ -63,15 +63,24 @@ class Delegation(NamedTuple):
     to: str
 
 
+class Continuation(NamedTuple):
+    """A handler's return value that restarts the task with this payload and an empty step history."""
+
+    content_type: str
+    payload: bytes
+
+
 # ---- results and exceptions of handlers ---------------------------------------------------------------
 
 
 def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
-    """Return the outcome for a handler's return value: bytes, a ``Result``, a ``Delegation`` or None."""
+    """Return the outcome for a handler's return value: bytes, None, or one of the classes above."""
     if result is None:
         return (COMPLETE, [content_type, b""])
     if isinstance(result, Delegation):
         return (FOLLOW, list(result))
+    if isinstance(result, Continuation):
+        return (CONTINUE, list(result))
     if result.__class__ is Result:
         content_type, result = result
         if not is_valid_content_type(content_type):
@@ -221,7 +230,7 @@ def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
 
 def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOutcome | None:
     """Return a failure to report in place of a rejected outcome, or None if the lease must be left to expire."""
-    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (
+    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, CONTINUE, WAIT) or (
         kind == FAIL and body[FAIL_ERROR][ERROR_TYPE] == OUTCOME_REFUSED
     ):
         return None

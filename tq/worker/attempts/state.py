@@ -47,14 +47,23 @@ class SideState(OldSideStateNames):
         is_progress_queued: Whether the channel already has this context queued for a progress report.
         observed_errors: The errors that observers have seen, as the middleware's position and the error's name.
         blocked_waits: The waits of threads that are blocked on the broker, to be woken on cancellation.
+        has_duplicated_itself: Whether a submission was a duplicate of this very task, which is logged once.
     """
 
-    __slots__ = ("blocked_waits", "is_progress_queued", "log_capture", "observed_errors", "progress")
+    __slots__ = (
+        "blocked_waits",
+        "has_duplicated_itself",
+        "is_progress_queued",
+        "log_capture",
+        "observed_errors",
+        "progress",
+    )
 
     def __init__(self) -> None:
         self.log_capture: LogCapture | None = None
         self.progress: ProgressReport | None = None
         self.is_progress_queued = False
+        self.has_duplicated_itself = False
         self.observed_errors: list[tuple[int, str]] = []
         self.blocked_waits: list[checkpoints.InterruptibleWait] = []
 

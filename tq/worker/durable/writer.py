@@ -185,8 +185,8 @@ def _find_row_failure(statuses: list[Any]) -> BaseException | None:
                 return MemoryLost(
                     f"the task's step history is full. The limits are {limits.STEP_LOG_ROWS_MAX:,} steps, waits and "
                     f"submissions (`submit_many()` counts as one), {limits.STEP_LOG_BYTES_MAX:,} bytes and "
-                    f"{limits.UNDOS_MAX:,} compensations. To continue a long loop, submit a new task with the current "
-                    "state, as in `poll.submit(state)`, and return."
+                    f"{limits.UNDOS_MAX:,} compensations. In a long loop, restart the task with its current "
+                    "state from time to time, as in `poll.continue_as_new(state)`."
                 )
             return Stopped()  # The lease is stale, so another attempt may be running.
     return None

@@ -1,0 +1,142 @@
+"""Tests of ``continue_as_new`` in tasks that run on the in-memory broker."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from tq import App, Fatal, NotInHandler, TaskFailed, current, sleep, step
+from tq.testing import crash_at_each_step, inline
+
+app = App()
+calls: list[tuple[str, str]] = []
+
+
+@pytest.fixture(autouse=True)
+def _clear_calls() -> None:
+    calls.clear()
+
+
+@step
+def bill() -> None:
+    calls.append(("bill", current().step_id))
+
+
+@app.task
+def mail() -> None:
+    calls.append(("mail", current().id))
+
+
+@app.task(unique="customer")
+def subscription(period: int) -> int:
+    bill()
+    mail.submit()
+    sleep(3600)
+    if period < 3:
+        try:
+            subscription.continue_as_new(period + 1)
+        except Exception as error:
+            raise Fatal("the handler caught the restart") from error
+    return period
+
+
+@app.task
+async def on_trio(period: int, *, fails: bool = False) -> int:
+    async def restart() -> None:
+        on_trio.continue_as_new(period + 1)
+
+    async def other_branch() -> None:
+        try:
+            await sleep(3600)
+        finally:
+            if fails:
+                raise Fatal("cleanup failed")
+
+    if period < 3:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(other_branch)
+            nursery.start_soon(restart)
+    return period
+
+
+@app.task(runtime="asyncio")
+async def on_asyncio(period: int) -> int:
+    async def restart() -> None:
+        await sleep(1)
+        on_asyncio.continue_as_new(period + 1)
+
+    if period < 3:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(restart())
+    return period
+
+
+@app.task
+def one() -> int:
+    return 1
+
+
+@step
+def continue_in_step() -> None:
+    misuse.continue_as_new("again")
+
+
+@app.task
+def misuse(kind: str) -> str:
+    try:
+        if kind == "in a step":
+            continue_in_step()
+        elif kind == "another type":
+            one.continue_as_new()
+        misuse.continue_as_new()  # type: ignore[call-arg]
+    except Exception as error:  # noqa: BLE001 - the test checks the type
+        return type(error).__name__
+
+
+@app.task(unique="loop")
+def resubmits() -> None:
+    bill()
+    resubmits.submit()
+
+
+def test_each_run_repeats_equal_calls_under_new_ids() -> None:
+    with inline(app):
+        assert subscription.submit(1).result() == 3
+    assert sorted(name for name, _id in calls) == ["bill"] * 3 + ["mail"] * 3
+    assert len(set(calls)) == 6
+
+
+def test_crash_at_any_write_neither_skips_nor_adds_a_run() -> None:
+    crash_at_each_step(subscription, 2)
+
+
+def test_branch_of_an_async_task_can_continue() -> None:
+    with inline(app):
+        assert (on_trio.submit(1).result(), on_asyncio.submit(1).result()) == (3, 3)
+
+
+def test_failure_in_another_branch_fails_the_task() -> None:
+    with inline(app), pytest.raises(TaskFailed, match="cleanup failed"):
+        on_trio.submit(1, fails=True).result()
+
+
+def test_new_arguments_replace_the_result_of_a_parent() -> None:
+    with inline(app):
+        assert one.task().then(on_asyncio).submit().result() == 3
+
+
+def test_misplaced_or_invalid_call_raises() -> None:
+    with inline(app):
+        errors = [misuse.submit(kind).result() for kind in ("in a step", "another type", "missing argument")]
+    assert errors == ["InvalidState", "InvalidState", "InvalidRequest"]
+    with pytest.raises(NotInHandler):
+        one.continue_as_new()
+
+
+def test_submission_that_duplicates_its_own_task_warns_once() -> None:
+    with capture_logs() as logs, inline(app):
+        resubmits.submit().result()
+    assert sum("continue_as_new" in line.get("hint", "") for line in logs) == 1
