@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from tq.app.options import Options, TaskOptions
     from tq.app.promise import Promise, PromiseOptions
     from tq.app.serialization.codecs import Codec, JsonCodec
+    from tq.app.signal import Signal
     from tq.app.task import AsyncTask, BoundTask, Task
     from tq.app.workflows.handles import GroupHandle, WorkflowHandle
     from tq.app.workflows.workflow import Group, Workflow, group
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from tq.client.operations.groups import GroupInfo, GroupSpec
     from tq.client.operations.promises import Settled
     from tq.client.operations.schedules import CronInfo, CronSpec
+    from tq.client.operations.signals import Signalled
     from tq.client.operations.steps import StepInfo, StepPage
     from tq.client.operations.streams import Part, StreamPage
     from tq.client.specs import After, Debounce, Priority, Retry, TaskSpec, Unique
@@ -186,6 +188,8 @@ __all__ = [
     "Session",
     "SessionLost",
     "Settled",
+    "Signal",
+    "Signalled",
     "Snooze",
     "StaleFence",
     "StepInfo",
@@ -234,6 +238,7 @@ _NAMES_BY_MODULE = {
     "tq.app.options": ("Options", "TaskOptions"),
     "tq.app.promise": ("Promise", "PromiseOptions"),
     "tq.app.serialization.codecs": ("Codec", "JsonCodec"),
+    "tq.app.signal": ("Signal",),
     "tq.app.task": ("AsyncTask", "BoundTask", "Task"),
     "tq.app.workflows.handles": ("GroupHandle", "WorkflowHandle"),
     "tq.app.workflows.workflow": ("Group", "Workflow", "group"),
@@ -270,6 +275,7 @@ _NAMES_BY_MODULE = {
     "tq.client.operations.schedules": ("CronInfo", "CronSpec"),
     "tq.client.operations.durable_tasks": ("DurablePage", "Resolved"),
     "tq.client.task_records": ("DivergenceInfo", "RunningStep"),
+    "tq.client.operations.signals": ("Signalled",),
     "tq.client.operations.steps": ("StepInfo", "StepPage"),
     "tq.client.operations.streams": ("Part", "StreamPage"),
     "tq.client.specs": ("After", "Debounce", "Priority", "Retry", "TaskSpec", "Unique"),

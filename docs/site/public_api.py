@@ -21,6 +21,7 @@ INTERNAL_MEMBERS = {
     "Context": ["ensure_step_log", "id_seed"],
     "AttemptState": ["cancel", "has_submitted", "side_state", "use_cancel_event"],
     "Promise": ["encoded", "question"],
+    "Signal": ["check_raw", "contend"],
     "Handlers": ["add", "get"],
     "GroupSpec": ["row"],
     "JsonCodec": ["check"],
@@ -31,7 +32,7 @@ INTERNAL_MEMBERS = {
 }
 """Members without a leading underscore that only other parts of tq use, by class name."""
 INTERNAL_CONSTRUCTORS = """Task AsyncTask BoundTask TaskHandle Workflow Group WorkflowHandle GroupHandle Context Events
-    AsyncEvents Session AsyncSession Promise Inline MemoryBroker Cluster Worker Stopped OwnGroup"""
+    AsyncEvents Session AsyncSession Promise Signal Inline MemoryBroker Cluster Worker Stopped OwnGroup"""
 """Classes whose instances users receive from tq and never construct."""
 TEST_PARAMETERS = ("clock", "random")
 """Constructor parameters that only tq's own tests pass."""

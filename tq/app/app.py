@@ -20,6 +20,7 @@ from tq.app.invoke import make_handler
 from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS, TaskOptions, check_names, make_permanence_check
 from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
+from tq.app.signal import Signal
 from tq.app.streams import PartPublisher
 from tq.app.task import AsyncTask, Task
 from tq.app.workflows.handles import GroupHandle
@@ -367,6 +368,37 @@ class App(CopiedByReference):
             )
         promise = self._promises[name] = Promise(self, name, type, options)
         return promise
+
+    @overload
+    def signal(self, name: str, type: type[R], /) -> Signal[R]: ...
+    @overload
+    def signal(self, name: str, type: None = None, /) -> Signal[None]: ...
+    def signal(self, name: str, type: Any = None, /) -> Signal[Any]:
+        """Declare a signal: a kind of message that you can send to an unfinished task any number of times.
+
+        Args:
+            name: The signal's name. Senders and receivers must use the same name.
+            type: The type of the values. By default, the only value is None.
+
+        Returns:
+            A ``Signal``. Call its ``receive()`` in a task, and its ``send(...)`` anywhere.
+
+        Raises:
+            ConfigError: The type cannot be serialized.
+            InvalidRequest: The name is empty or too long.
+
+        Example:
+            ```python
+            item_added = app.signal("item-added", str)
+
+            @app.task(unique=lambda customer: f"cart-{customer}")
+            def cart(customer: str) -> list[str]:
+                return [item_added.receive() for _ in range(3)]
+
+            item_added.send_with_start(cart.task("ana"), "book")
+            ```
+        """
+        return Signal(self, name, type)
 
     def cron(self, expression: str, /, **options: Unpack[CronOptions]) -> Callable[[AnyTask], AnyTask]:
         """Return a decorator that runs a task periodically. Place it above ``@app.task``.

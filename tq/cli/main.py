@@ -18,6 +18,7 @@ COMMANDS = {
     "submit": ("submit",),
     "tasks": ("status", "list"),
     "complete": ("complete",),
+    "signal": ("signal",),
     "cancel": ("cancel",),
     "retry_purge": ("retry", "purge"),
     "run_again": ("run-again",),

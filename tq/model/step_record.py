@@ -26,6 +26,7 @@ import attrs
 from tq.limits import NAME_CHARS_MAX
 from tq.model import cbor
 from tq.model.divergence import FIRST_DURABLE_KIND, RESOLUTION_KIND
+from tq.model.signal_record import SIGNAL_KIND
 
 KEY_BYTES = 16
 REPEATED_NAMES_MAX = 20
@@ -69,6 +70,7 @@ class StepRecord:
         keys: For ``PASSED``, the keys of the unused records. For ``RETRY``, the keys of the failures to retry.
         has_failed: The task failed because the tasks in ``ids`` did not complete.
         is_open: The task is still waiting for ``ids``. A later record has the outcome.
+        is_signal: The result is the value of a signal (``signal_record.py``).
         action: For ``RESOLUTION``, the operator's choice (see ``tq.model.divergence.Action``).
         position: For ``RESOLUTION``, the number of the row that the choice refers to.
         by: For ``RESOLUTION``, the operator.
@@ -100,6 +102,7 @@ class StepRecord:
     keys: Sequence[bytes] = ()
     has_failed: bool = False
     is_open: bool = False
+    is_signal: bool = False
     action: str = ""
     position: int = 0
     by: str = ""
@@ -232,11 +235,14 @@ def decode(row: bytes) -> StepRecord:
     fields = cbor.loads(row)
     try:
         kind, key, name, ms, *rest = fields
+        is_signal = kind == SIGNAL_KIND
+        if is_signal:  # Only the broker needs the signal's name and number.
+            kind, rest = Kind.RESULT, [*rest[:2], *rest[4:]]
         kind = Kind(kind)
         extras = rest.pop() if len(rest) > len(_FIELDS[kind]) and isinstance(rest[-1], dict) else {}
         values = {_EXTRA_NAMES[stored]: value for stored, value in extras.items() if stored in _EXTRA_NAMES}
         values.update(zip(_FIELDS[kind], rest, strict=False))
-        return StepRecord(kind, key, name, ms, **values)
+        return StepRecord(kind, key, name, ms, is_signal=is_signal, **values)
     except (TypeError, ValueError) as error:
         raise ValueError(f"not a valid step record: {error}") from error
 

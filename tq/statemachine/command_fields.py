@@ -117,7 +117,8 @@ def is_wait(value: Any) -> bool:
     """
     if value.__class__ is not list or len(value) not in (3, 4, 5):
         return False
-    items, until_ms, has_progressed, other_children, signals, *_ = *value, [], []
+    fields: list[Any] = [*value, [], []]
+    items, until_ms, has_progressed, other_children, signals = fields[:5]
     has_wake_condition = is_number(until_ms) or (until_ms is None and bool(items or signals))
     return (
         _is_awaited_list(items)

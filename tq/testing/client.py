@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
 
 ENDPOINT = "client"
-WORK_CREATING_REQUESTS = (m.SubmitTask, m.RetryTasks, m.RunAgain, m.Resolve, m.BeginJob)
+WORK_CREATING_REQUESTS = (m.SubmitTask, m.RetryTasks, m.RunAgain, m.Resolve, m.BeginJob, m.Signal)
 
 
 @attrs.frozen(eq=False)

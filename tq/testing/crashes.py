@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
+from tq.app.signal import Signal
 from tq.errors import RemoteError, TqError
 from tq.model import step_record
 from tq.model.step_record import Kind
@@ -23,7 +24,9 @@ class _CrashRun(MemoryBroker):
         super().__enter__()
         return self
 
-    def run_task(self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], crash_at: int) -> tuple[Any, int]:
+    def run_task(
+        self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], signals: Mapping[Any, Any], crash_at: int
+    ) -> tuple[Any, int]:
         """Run the task, crashing at write number ``crash_at`` (0 for never).
 
         Return its outcome and number of writes.
@@ -34,6 +37,9 @@ class _CrashRun(MemoryBroker):
             self.worker(task.app).writes = injector
         handle = task.submit(*args, **kwargs)
         injector.task_id = bytes.fromhex(handle.id.replace("-", ""))
+        for signal, values in signals.items():
+            for value in values:
+                signal.send(handle, value)
         self.run_until_done(RUN_TIMEOUT_S)
         outcome: Any
         try:
@@ -83,7 +89,8 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     Args:
         task: A function decorated with ``@app.task``.
         *args: The task's positional arguments.
-        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``. For a
+            signal, give the list of values to send right after the submission, as in ``{item_added: ["a", "b"]}``.
         **kwargs: The task's keyword arguments.
 
     Raises:
@@ -96,12 +103,14 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
             crash_at_each_step(sell, "order-17", 4200)
         ```
     """
+    signals = {key: values for key, values in answers.items() if isinstance(key, Signal)}
+    answers = {key: value for key, value in answers.items() if key not in signals}
     with _CrashRun(1, check=False, answers=answers) as run:
-        expected, count = run.run_task(task, args, kwargs, 0)
+        expected, count = run.run_task(task, args, kwargs, signals, 0)
     for number in range(1, count + 1):
         with _CrashRun(1, check=False, answers=answers) as run:
             try:
-                outcome, _ = run.run_task(task, args, kwargs, number)
+                outcome, _ = run.run_task(task, args, kwargs, signals, number)
                 assert outcome == expected, (
                     f"the outcome was {outcome!r:.200} after a crash, but {expected!r:.200} without one"
                 )

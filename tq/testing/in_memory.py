@@ -7,10 +7,11 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, Final
 
-from tq.errors import NotFound
+from tq.errors import NotFound, TqError
 from tq.model.enums import State
 from tq.model.task_spec import Spec, parse_each
 from tq.protocol import messages as m
+from tq.statemachine.durable import signals, suspension_record
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
 from tq.testing.simulation import LEASE_DEFAULT, Simulation, default_queues
@@ -60,6 +61,9 @@ class Inline(Simulation):
         if runtime.is_in_handler:
             return
         submitted_ids = [id for message in requests for id in _submitted_ids(message)]
+        submitted_ids += [
+            id for message in requests if isinstance(message, m.Signal) for id in self._receivers(message)
+        ]
         if runtime.scheduler.is_late:  # A handler may be waiting for this thread, so do not wait for all handlers.
             runtime.drive(lambda: False, 0)
             runtime.scheduler.sleep_until(
@@ -82,6 +86,19 @@ class Inline(Simulation):
         drive(lambda: submitted_ids, INLINE_TIMEOUT_S)
         failed: list[bytes] = []
         drive(lambda: self._add_failed(failed), RETRY_TIMEOUT_S)
+
+    def _receivers(self, message: m.Signal) -> list[bytes]:
+        """Return the ID of the task that a signal was sent to in a list, which is empty if there is none."""
+        leader = self._runtime.leader()
+        try:
+            address, _spec = signals.parse_receiver(message.to)
+        except TqError:  # The broker has rejected the signal.
+            return []
+        if leader is None:
+            return []
+        broker = self._runtime.broker(leader)
+        id = signals.find_receiver(broker.txn, address, broker.replica.log_time.now_ms())
+        return [] if id is None else [id]
 
     def _has_work(self) -> bool:
         """Return whether a task is running or can start now."""
@@ -124,6 +141,9 @@ def _is_scheduled(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
         task = queries.get_task(txn, id, 0)
     except NotFound:
         return False
+    suspension = suspension_record.read(txn, id) if task["state"] == "waiting" else None
+    if suspension is not None and suspension.signals:
+        return False  # The test must get the chance to send a signal before the wait times out.
     due_ms = task["due_ms"]  # A waiting task has a due time while it is sleeping.
     return task["state"] in ("scheduled", "waiting") and due_ms is not None and due_ms <= end_ms
 
@@ -181,7 +201,7 @@ def inline(
 
     A task submitted by another task runs when the submitting task finishes or waits for it. If it has a delay, it runs
     only when the test calls ``advance`` or waits for it. ``submit`` returns after at most 1,000 task runs or 30 virtual
-    days, even if work remains.
+    days, even if work remains. It also returns when the task waits for a signal, and sending one runs the task again.
 
     Args:
         app: The ``App`` whose tasks to run.

@@ -132,6 +132,18 @@ def test_promise_is_completed_by_id_or_key(proto: Any, stub: Stub, queue: str) -
     assert_rejected(lambda: stub.CompletePromise(both), "INVALID_ARGUMENT", "INVALID", "both a result and an error")
 
 
+def test_signal_is_sent_by_id_or_key_and_can_start_its_task(proto: Any, stub: Stub, queue: str) -> None:
+    start = proto.SendSignalRequest(
+        name="pay", value=b"1", start=proto.Task(type="t", queue=queue, unique={"key": queue})
+    )
+    started = stub.SendSignal(start)
+    assert (started.has_started, stub.SendSignal(start).has_started) == (True, False)
+    assert stub.SendSignal(proto.SendSignalRequest(name="pay", unique=queue)).id == started.id
+    by_id = proto.SignalTaskRequest(id=started.id, name="pay", value=b"2", idempotency_key="k")
+    assert [stub.SignalTask(by_id).is_new for _ in range(2)] == [True, False]
+    assert_rejected(lambda: stub.SendSignal(proto.SendSignalRequest(name="pay")), "INVALID_ARGUMENT", "INVALID", "")
+
+
 def test_queues_and_schedules(proto: Any, stub: Stub, queue: str) -> None:
     assert stub.SetQueue(proto.SetQueueRequest(name=queue, max_length=0, rate="5/s")).max_length == 0
     settings = stub.SetQueue(proto.SetQueueRequest(name=queue, reset=["max_length"]))

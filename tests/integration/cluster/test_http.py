@@ -109,6 +109,21 @@ def test_worker_session_claims_and_reports_tasks(web: WebServer, queue: str) -> 
     assert web.request("POST", f"{path}/claims", {"seq": 2}).json["code"] == "SESSION_LOST"
 
 
+def test_signal_is_sent_by_id_or_key_and_can_start_its_task(web: WebServer, queue: str) -> None:
+    start = {"start": {"type": "t", "queue": queue, "unique": queue}, "value": {"cents": 5}}
+    id = web.request("POST", "/signals/pay", start).json["id"]
+    sent = {"id": id, "is_new": True, "has_started": False}
+    assert web.request("POST", "/signals/pay", {"unique": queue}).json == sent
+    for _ in range(2):
+        assert web.request("POST", f"/tasks/{id}/signals/pay", 1, Idempotency_Key=queue).json == sent
+    assert web.request("GET", f"/tasks/{id}/explain").json["facts"]["unread_signals"] == 3
+    assert web.request("POST", f"/tasks/{id}/signals/pay", body=b"yes").status == 400
+    assert web.request("POST", "/signals/pay", {**start, "unique": queue}).status == 400
+    assert web.request("POST", "/signals/pay", {"unique": f"{queue}-other"}).status == 404
+    web.request("POST", f"/tasks/{id}/cancel")
+    assert web.request("POST", f"/tasks/{id}/signals/pay", 1).status == 409
+
+
 def test_promise_is_completed_by_id_or_key(web: WebServer, queue: str) -> None:
     id = web.submit("allowed", queue, promise=True)
     assert web.request("POST", f"/tasks/{id}/complete", True).json == {

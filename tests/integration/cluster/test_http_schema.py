@@ -30,9 +30,10 @@ CONSTRAINED_FIELDS = {
     "create_key": "queues",
     "complete_task": "error",
     "complete_promise": "error",
+    "send_signal": "unique",
 }
 """Fields with constraints that a schema cannot express. Dependencies must exist, an admin key cannot be restricted to
-queues, and an error excludes a result.
+queues, an error excludes a result, and a signal has exactly one receiver.
 """
 
 

@@ -177,6 +177,8 @@ ROWS: dict[str, Arguments] = {
     "stream_parts": on_object(Shop.finished_task),
     "complete_task": on_object(Shop.promise),
     "complete_promise": lambda shop, _queue: ({"name": "wage", "key": shop.name()}, {}),
+    "signal_task": lambda shop, queue: ({"id": shop.task(queue), "name": "stop"}, {}),
+    "send_signal": lambda shop, queue: ({"name": "stop"}, {"start": {"type": "wage", "queue": queue, "unique": shop.name()}}),
     "cancel_task": on_object(Shop.task),
     "retry_task": on_object(Shop.finished_task),
     "run_task_again": on_object(Shop.finished_task),

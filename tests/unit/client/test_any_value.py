@@ -103,6 +103,8 @@ class Broker(MachineBroker):
                 return m.WaitReply(request.rid, 1, True, {**TASK, "state": "dead"})
             case m.Settle():
                 return m.SettleReply(request.rid, 1, 0, 4)
+            case m.Signal():
+                return m.SignalReply(request.rid, 1, bytes(16), True, False)
             case m.RunAgain():
                 return m.RunAgainReply(request.rid, 1, 2)
             case m.Ping():

@@ -160,7 +160,8 @@ class WorkerHandlers:
         size = awaited_count = 0
         for _id, _fence, outcome, body in items:
             if outcome == WAIT:
-                awaited, _wake_ms, _made_progress, other_children, signals, *_ = *body, (), ()
+                awaited, _wake_ms, _made_progress, *more = body
+                other_children, signals = [*more, (), ()][:2]
                 awaited_count += len(awaited) + len(signals)
                 size += limits.ID_BYTES * len(other_children)
             elif outcome in (COMPLETE, CONTINUE):

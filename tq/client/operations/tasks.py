@@ -39,6 +39,7 @@ from tq.client.operations.key_values import KeyValueOperations
 from tq.client.operations.promises import PromiseOperations
 from tq.client.operations.queues import QueueOperations
 from tq.client.operations.schedules import ScheduleOperations
+from tq.client.operations.signals import SignalOperations
 from tq.client.operations.steps import StepOperations
 from tq.client.operations.streams import StreamPage
 from tq.client.validation import check_bool, check_integer, check_list, check_text, check_texts, duration_ms
@@ -69,6 +70,7 @@ class Operations(
     DurableTaskOperations,
     GroupOperations,
     PromiseOperations,
+    SignalOperations,
     QueueOperations,
     BulkOperations,
     ScheduleOperations,

@@ -51,6 +51,7 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
     id = find_receiver(ctx.txn, address, ctx.time_ms)
     start = command.to if spec is not None and isinstance(command.to, bytes) else None
     has_started = id is None and start is not None
+    task: Task | TqError
     if id is not None:
         task = load(ctx, id) or task_not_found(ctx.txn, id)
     else:

@@ -54,6 +54,7 @@ UUID: Final = String(
     32, 36, "[0-9a-fA-F]{8}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{12}", "a UUID"
 )
 NAME: Final = Name()
+CONTENT_TYPE: Final = String(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type")
 
 
 def is_id(text: str) -> bool:
@@ -117,7 +118,7 @@ _VALIDATORS: Final[dict[str, Validator]] = {
     "type": NAME,
     "payload": AnyJson(),
     "payload_base64": Base64(),
-    "content_type": String(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
+    "content_type": CONTENT_TYPE,
     "queue": NAME,
     "priority": Integer(limits.PRIORITY_MIN, limits.PRIORITY_MAX),
     "not_before": TIMESTAMP,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tq.model.enums import COMPLETE, FAIL, FOLLOW, PAUSE, WAIT
+from tq.model.enums import COMPLETE, CONTINUE, FAIL, FOLLOW, PAUSE, WAIT
 from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
@@ -115,7 +115,7 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     if context.codec is None:  # The function was not called.
         return
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
-    if kind not in (COMPLETE, FOLLOW) and not step_log.is_stopping and not context.cancelled:
+    if kind not in (COMPLETE, CONTINUE, FOLLOW) and not step_log.is_stopping and not context.cancelled:
         step_log.record_failed_attempt(is_last=kind == FAIL and (body[1] or is_last_attempt(context)))
 
 

@@ -150,6 +150,10 @@ class History:
         entry = Entry(step, time_ms, number, event, event if step.is_end else None, step)
         if old is not None:
             entry = entry._replace(number=old.number, began=old.began, first=old.first)
+        if step.is_signal:
+            if old is None:
+                return  # The signal was discarded, so no call returned it.
+            entry = entry._replace(order=old.order or event)  # The wait ended before its signal was recorded.
         if step.kind in FAILURE_KINDS:
             previous = old.previous if old is not None and old.step.kind in FAILURE_KINDS else old
             entry = entry._replace(previous=previous, order=self._failure_orders.pop(key, event))

@@ -74,6 +74,7 @@ class WaitTracker:
 
     Attributes:
         suspension: The body of the WAIT outcome once the task is suspended, otherwise None.
+        claimed_signals: The numbers of the signals that this run has received or is about to receive.
         children: The tasks that the function submitted and is waiting for, or is about to wait for.
         watchers: The objects that order the waits of each event loop, by the ID of the loop's thread.
         failures: The errors that waits have raised.
@@ -86,6 +87,7 @@ class WaitTracker:
     def __init__(self, step_log: StepLog, lock: threading.RLock) -> None:
         self.suspension: list[Any] | None = None
         self.children: set[bytes] = set()
+        self.claimed_signals: set[int] = set()
         self.watchers: dict[int, object] = {}
         self.failures: list[WaitFailure] = []
         self.undelivered: dict[bytes, Callable[[], bytes | None]] = {}

@@ -1,0 +1,24 @@
+"""Tests for ``tq signal``."""
+
+from __future__ import annotations
+
+import json
+
+from tests.unit.cli.fake import ID, FakeClient, run
+from tq import Signalled, Unique
+
+
+def test_signal_sends_the_json_value_to_an_id() -> None:
+    client = FakeClient(signal=Signalled(ID, is_new=True, has_started=False))
+    result = run(client, "signal", ID, "plan", '{"a": 1}')
+    assert (result.exit_code, result.stdout) == (0, f"sent to {ID}\n")
+    options = {"content_type": "application/json", "idempotency_key": None}
+    assert client.requests == [("signal", (ID, "plan", b'{"a":1}'), options)]
+
+
+def test_signal_by_unique_key_reports_a_repeat() -> None:
+    client = FakeClient(signal=Signalled(ID, is_new=False, has_started=False))
+    result = run(client, "signal", "--unique", "customer-1", "stop", "--idempotency-key", "k", "-o", "json")
+    assert json.loads(result.stdout) == {"id": ID, "is_new": False, "has_started": False}
+    options = {"content_type": "application/json", "idempotency_key": "k"}
+    assert client.requests == [("signal", (Unique("customer-1"), "stop", b"null"), options)]

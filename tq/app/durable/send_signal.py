@@ -1,0 +1,60 @@
+"""Sends a signal. In a task, this is recorded like a submission (``submits.py``), so a replay does not repeat it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from tq.app.durable.context import context_outside_step
+from tq.app.durable.early_submits import note_submission
+from tq.app.durable.effects import flush_step_log
+from tq.app.durable.step_call import DurableOperation
+from tq.app.durable.step_keys import digest, task_key
+from tq.app.effects import Effects, client_call
+from tq.client.ids import TaskId, to_bytes, to_text
+from tq.client.task_records import TaskSpec, Unique
+from tq.model import step_record
+
+if TYPE_CHECKING:
+    from tq.app.signal import Signal
+
+Receiver = TaskId | Unique | TaskSpec
+
+
+def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | None) -> Effects[str]:
+    """Send a signal unless an earlier run of the calling task did, and return the receiver's ID."""
+    signal.check_raw(value)
+    content_type, data = signal.app.codec.encode(value, signal.hint)
+
+    def request(key: str | None) -> Effects[bytes]:
+        sent = yield client_call(
+            signal.app, "signal", to, signal.name, data, content_type=content_type, idempotency_key=key
+        )
+        return to_bytes("id", sent.id)
+
+    context = context_outside_step()
+    if context is None:
+        return to_text((yield from request(idempotency_key)))
+    name, key = f"send {signal.name}", digest(b"send\0", _receiver_key(to), task_key(signal.name, data))
+    if context.step_log is None:
+        id = yield from request(idempotency_key)
+        note_submission(context, (name, key, [id]))
+        return to_text(id)
+    operation = DurableOperation(context, name, key)
+
+    def send_and_record() -> Effects[bytes]:
+        yield flush_step_log(operation.step_log)
+        operation.step_log.check_open()
+        id = yield from request(idempotency_key or to_text(operation.step_id()))
+        operation.append(step_record.encode_tasks(operation.key, name, [id]))
+        return id
+
+    is_recorded = yield from operation.begin(is_step=False)
+    if operation.has_outcome:  # The task handled an error, such as a receiver that had finished.
+        operation.replay()
+    return to_text(operation.ids[0] if is_recorded else (yield from operation.perform(send_and_record())))
+
+
+def _receiver_key(to: Receiver) -> bytes:
+    if isinstance(to, TaskSpec):
+        return task_key(to.type, to.payload)
+    return digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to)

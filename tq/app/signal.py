@@ -1,0 +1,160 @@
+"""Signals: typed messages that a durable task receives from its mailbox."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from tq.app.durable.receive_signal import contend, receive
+from tq.app.durable.send_signal import Receiver, send
+from tq.app.effects import Effects, arun_effects, run_effects
+from tq.app.handle import TaskHandle
+from tq.app.serialization.codecs import JsonCodec
+from tq.app.workflows.nodes import TaskNode
+from tq.app.workflows.workflow import Workflow
+from tq.client.ids import TaskId
+from tq.client.operations.signals import check_signal_name
+from tq.client.task_records import Unique
+from tq.errors import ConfigError, InvalidRequest, InvalidState
+from tq.util.event_loop import current_loop_library
+
+if TYPE_CHECKING:
+    from tq.app.app import App
+    from tq.app.durable.first import Contender
+    from tq.worker.context import Context
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Signal(Generic[T]):
+    """A kind of message, with values of type ``T``, that you can send to an unfinished task any number of times.
+
+    Declare it with ``App.signal``. Each task has a mailbox that keeps its signals until it receives them, so you can
+    send a signal before the task waits for it. Signals with the same name are received in the order in which the
+    cluster stored them. Each is received by one call, and a replay of that call returns the same value.
+
+    Attributes:
+        name: The signal's name, which the CLI and the HTTP and gRPC APIs use.
+        hint: The type of the values.
+        app: The app that declared the signal.
+    """
+
+    def __init__(self, app: App, name: str, hint: Any) -> None:
+        self.app = app
+        self.name = check_signal_name(name)
+        self.hint = type(None) if hint is None else hint
+        if isinstance(app.codec, JsonCodec):
+            try:
+                app.codec.check(self.hint, "the value", may_be_unknown=True)
+            except InvalidRequest as error:
+                raise ConfigError(f"signal {name}: {error.message}") from error
+
+    def __repr__(self) -> str:
+        return f"<Signal {self.name}>"
+
+    def receive(self, timeout: float | None = None) -> T:
+        """Wait for the current task's next signal with this name, and return its value. In a coroutine, use
+        ``areceive``.
+
+        A long wait suspends the task. A signal whose value does not have the declared type is discarded with a warning.
+        To wait for several things, pass the signal to ``first``.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. It survives replays, and a signal counts if the cluster
+                stored it in time. With 0, only a signal that has already arrived is returned. By default, there is no
+                limit.
+
+        Raises:
+            WaitTimeout: No signal arrived in time. A signal that arrives later stays in the mailbox.
+            InvalidState: The call was made inside a step, or on an event loop.
+            NotInHandler: No worker is running this code.
+        """
+        if current_loop_library():
+            raise InvalidState(
+                f"cannot call `receive()` for signal {self.name!r} in an `async def` task, because it would block the "
+                "event loop. Use `await signal.areceive()`."
+            )
+        value: T = run_effects(receive(self, timeout))
+        return value
+
+    async def areceive(self, timeout: float | None = None) -> T:
+        """Await the current task's next signal with this name. See ``receive``.
+
+        If the call is cancelled, for example because it lost a race, the signal stays in the mailbox.
+        """
+        value: T = await arun_effects(receive(self, timeout))
+        return value
+
+    def send(
+        self, to: TaskHandle[Any] | TaskId | Unique, value: T, *, idempotency_key: str | None = None
+    ) -> TaskHandle[Any]:
+        """Add a signal to a task's mailbox, and return as soon as the cluster has stored it.
+
+        In a durable task, a replay does not send the signal again. In a coroutine, use ``asend``.
+
+        Args:
+            to: The task's handle or ID, or ``Unique(key)`` for the task that holds a unique key.
+            value: The signal's value, at most 1 MiB when serialized.
+            idempotency_key: A key that makes the call safe to repeat. During the deduplication window (one day by
+                default), another signal with the same key, name and ``to`` is dropped.
+
+        Returns:
+            A handle for the task that the signal was sent to.
+
+        Raises:
+            NotFound: The task does not exist, or no task holds the unique key.
+            InvalidState: The task has finished.
+            QueueFull: The mailbox already holds 1,000 unread signals or 16 MiB.
+            Conflict: The idempotency key was already used for a different value.
+            InvalidRequest: ``value`` does not have the declared type.
+        """
+        return run_effects(self._send(to, value, idempotency_key))
+
+    async def asend(
+        self, to: TaskHandle[Any] | TaskId | Unique, value: T, *, idempotency_key: str | None = None
+    ) -> TaskHandle[Any]:
+        """Send a signal from a coroutine. See ``send``."""
+        return await arun_effects(self._send(to, value, idempotency_key))
+
+    def send_with_start(self, call: Workflow[R], value: T, *, idempotency_key: str | None = None) -> TaskHandle[R]:
+        """Send a signal to the task that holds a call's unique key, and submit the call first if no task holds it.
+
+        If the task completes without receiving the signal, tq submits the call then and moves the signal to the new
+        task. The other arguments, the result and the exceptions are those of ``send`` and ``Task.submit``.
+
+        Args:
+            call: One call of a task that has the ``unique`` option, such as ``cart.task("customer-17")``.
+        """
+        return run_effects(self._send_with_start(call, value, idempotency_key))
+
+    async def asend_with_start(
+        self, call: Workflow[R], value: T, *, idempotency_key: str | None = None
+    ) -> TaskHandle[R]:
+        """Send a signal from a coroutine, and start its task if necessary. See ``send_with_start``."""
+        return await arun_effects(self._send_with_start(call, value, idempotency_key))
+
+    def check_raw(self, value: Any) -> None:
+        """Raise ``InvalidRequest`` if bytes or None do not fit the type. The default codec passes them unchecked."""
+        codec, hint = self.app.codec, self.hint
+        if isinstance(codec, JsonCodec) and hint is not Any and (value is None or isinstance(value, bytes)):
+            try:
+                codec.encode([value], list[hint])  # type: ignore[valid-type]  # The type is computed.
+            except InvalidRequest:
+                raise InvalidRequest.of("value", value, f"must have the type of signal {self.name!r}") from None
+
+    def contend(self, context: Context) -> Contender:
+        """Return this signal's part in a call of ``first``."""
+        return contend(self, context)
+
+    def _send(self, to: TaskHandle[Any] | Receiver, value: T, idempotency_key: str | None) -> Effects[TaskHandle[Any]]:
+        if isinstance(to, TaskHandle):
+            yield from send(self, to.id, value, idempotency_key)
+            return to
+        return self.app.handle((yield from send(self, to, value, idempotency_key)))
+
+    def _send_with_start(self, call: Workflow[R], value: T, idempotency_key: str | None) -> Effects[TaskHandle[R]]:
+        node = call.nodes[0] if isinstance(call, Workflow) and len(call.nodes) == 1 else None
+        if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
+            raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")
+        spec = node.task.call(node.args, node.kwargs, None)
+        return node.task.handle((yield from send(self, spec, value, idempotency_key)))

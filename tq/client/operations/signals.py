@@ -1,0 +1,133 @@
+"""Client methods that send signals to tasks, and that read a task's mailbox."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import attrs
+
+from tq import limits
+from tq.client.effects import Operation
+from tq.client.ids import KeyedIdGenerator, TaskId, to_bytes, to_text
+from tq.client.operations.base import BaseOperations
+from tq.client.specs import encode
+from tq.client.task_records import CONTENT_TYPE_DEFAULT, TaskSpec, Unique
+from tq.client.validation import as_bytes, check_text
+from tq.errors import InvalidRequest, PayloadTooLarge
+from tq.protocol import messages as m
+from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
+
+
+@attrs.frozen
+class Signalled:
+    """The result of sending a signal.
+
+    Attributes:
+        id: The ID of the task whose mailbox received the signal.
+        is_new: False if the same signal had already been sent with this idempotency key.
+        has_started: Whether the task was submitted together with the signal.
+    """
+
+    id: str
+    is_new: bool
+    has_started: bool
+
+
+class UnreadSignal(NamedTuple):
+    """A signal in a task's mailbox. ``time_ms`` is the log time at which it was stored."""
+
+    number: int
+    time_ms: int
+    content_type: str
+    data: bytes
+
+
+class SignalOperations(BaseOperations):
+    """The client methods for signals."""
+
+    def signal(
+        self,
+        to: TaskId | Unique | TaskSpec,
+        name: str,
+        data: bytes = b"",
+        *,
+        content_type: str = CONTENT_TYPE_DEFAULT,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> Operation[Signalled]:
+        """Add a signal to an unfinished task's mailbox, and resume the task if it is waiting for one.
+
+        Args:
+            to: The task's ID, or ``Unique(key)`` for the task that holds a unique key. With a ``TaskSpec`` that has a
+                unique key, the task is submitted first unless a task already holds that key.
+            name: The name under which the task receives the signal.
+            data: The signal's value, at most 1 MiB.
+            content_type: The media type of the value. Defaults to ``application/octet-stream``.
+            idempotency_key: A key that makes the call safe to repeat. During the deduplication window (one day by
+                default), another signal with the same key, name and ``to`` is dropped.
+            timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
+
+        Returns:
+            The receiver's ID, and whether the signal and the task are new.
+
+        Raises:
+            NotFound: The task does not exist, or no task holds the unique key.
+            InvalidState: The task has finished, or it is a promise.
+            QueueFull: The task's mailbox or the new task's queue is full.
+            Conflict: The idempotency key was already used for a different value.
+            PayloadTooLarge: The value exceeds 1 MiB.
+        """
+        name, data = check_signal_name(name), as_bytes("data", data)
+        if len(data) > limits.SIGNAL_BYTES_MAX:
+            raise PayloadTooLarge.of("data", len(data), limits.SIGNAL_BYTES_MAX, "the signal")
+        if not is_valid_content_type(content_type):
+            raise InvalidRequest.of("content_type", content_type, CONTENT_TYPE_RULE)
+        if idempotency_key is None:
+            operation = self.new_id()
+        else:
+            keyed_ids = KeyedIdGenerator(_check_key("idempotency_key", idempotency_key, limits.KEY_CHARS_MAX))
+            operation = keyed_ids.take(1)[0].to_bytes(limits.ID_BYTES, "big")
+        receiver = self._encode_receiver(to)
+        reply = yield from self.request(
+            lambda rid: m.Signal(rid, operation, receiver, name, content_type, data), m.SignalReply, timeout
+        )
+        # Without a key, only this call can have sent the signal before, over a connection that was then lost.
+        return Signalled(to_text(reply.id), reply.is_new or idempotency_key is None, reply.has_started)
+
+    def _encode_receiver(self, to: TaskId | Unique | TaskSpec) -> bytes | str:
+        if isinstance(to, Unique):
+            return _check_key("to", to.key, limits.KEY_CHARS_MAX)
+        if not isinstance(to, TaskSpec):
+            return to_bytes("to", to)
+        raw = encode(to, self.new_id() if to.id is None else to_bytes("id", to.id))
+        if len(raw) > limits.SPEC_BYTES_MAX:
+            raise PayloadTooLarge.of("payload", len(raw), limits.SPEC_BYTES_MAX, "the task")
+        return raw
+
+    def _peek_signal(
+        self, id: bytes, fence: int, name: str, after: int, wait_ms: int, until_ms: int | None
+    ) -> Operation[UnreadSignal | None]:
+        """Wait up to ``wait_ms`` for a running task's next signal, without removing it from the mailbox.
+
+        Return the oldest signal whose number is above ``after``, or None. Once the log time ``until_ms`` has passed,
+        None means that no signal can still arrive before it.
+        """
+        # The entry that granted this attempt follows all entries in which earlier attempts received signals.
+        min_index = self.read_index(fence // limits.FENCE_ORDINALS)
+        reply = yield from self.request(
+            lambda rid: m.PeekSignal(rid, id, name, after, wait_ms, until_ms, min_index),
+            m.PeekSignalReply,
+            (self.timeout_ms + wait_ms) / 1000,
+        )
+        return None if reply.signal is None else UnreadSignal(*reply.signal)
+
+
+def check_signal_name(name: str) -> str:
+    """Return the name of a signal. Raises ``InvalidRequest`` if it is empty or too long."""
+    return _check_key("name", name, limits.NAME_CHARS_MAX)
+
+
+def _check_key(field: str, value: str, chars_max: int) -> str:
+    if not 1 <= len(check_text(field, value)) <= chars_max:
+        raise InvalidRequest.of(field, value, f"must have 1 to {chars_max} characters")
+    return value
