@@ -181,6 +181,8 @@ ROWS: dict[str, Arguments] = {
     "send_signal": lambda shop, queue: ({"name": "stop"}, {"start": {"type": "wage", "queue": queue, "unique": shop.name()}}),
     "cancel_task": on_object(Shop.task),
     "retry_task": on_object(Shop.finished_task),
+    "resolve_task": lambda shop, queue: ({"id": shop.task(queue)}, {"action": "skip"}),
+    "list_durable_tasks": plain(),
     "run_task_again": on_object(Shop.finished_task),
     "purge_task": on_object(Shop.finished_task),
     "get_group": on_object(Shop.group),

@@ -272,6 +272,19 @@ def test_run_again(kind: ClientKind, broker: Broker, queue: str) -> None:
     kind.run(scenario)
 
 
+def test_durable_task_methods(kind: ClientKind, broker: Broker, queue: str) -> None:
+    async def scenario() -> None:
+        async with kind.client(broker.address) as client:
+            id = (await client.submit("t", b"x", queue=queue)).id
+            page = await client.durable_tasks(queue=queue, counts=True)
+            assert (page.tasks, page.cursor, page.counts["paused"]) == ([], None, 0)
+            assert (await client.export_history(id))["rows"] == []
+            with pytest.raises(InvalidState):
+                await client.resolve(id, "skip")
+
+    kind.run(scenario)
+
+
 def test_streamed(kind: ClientKind, broker: Broker, queue: str) -> None:
     async def scenario() -> None:
         async with kind.client(broker.address) as client:

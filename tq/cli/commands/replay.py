@@ -39,7 +39,11 @@ def replay(
     ],
     ids: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[ID]...", help="Tasks to replay, which may have finished.", show_default=False),
+        typer.Argument(
+            metavar="ID",
+            help="Tasks to replay, which may have finished. Omit them to replay all unfinished durable tasks.",
+            show_default=False,
+        ),
     ] = None,
     queue: Annotated[
         str | None, typer.Option("--queue", metavar="NAME", help="Replay only this queue's tasks.")

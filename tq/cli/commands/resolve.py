@@ -25,12 +25,12 @@ def register(app: typer.Typer) -> None:
 def resolve(
     context: typer.Context,
     id: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="ID of a paused task, or a unique prefix.", show_default=False)
+        str | None, typer.Argument(metavar="ID", help="ID of a paused task, or a unique prefix.", show_default=False)
     ] = None,
     action: Annotated[
         str | None,
         typer.Argument(
-            metavar="[ACTION]",
+            metavar="ACTION",
             help=f"One of {', '.join(ACTIONS)}.",
             show_default=False,
             autocompletion=completion.make_choice_completer(*ACTIONS),
