@@ -14,12 +14,12 @@ from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.retries import fail
 from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Advance, Timer
-from tq.statemachine.durable import step_copy, undo
+from tq.statemachine.durable import pause, step_copy, undo
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.tasks import bulk_jobs, cancel, retention, unique_ttl
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import must_load, save, stop_result_ttl, to_final, to_pending
-from tq.statemachine.workflows import dependencies, group_transitions, inputs, retention_refs
+from tq.statemachine.workflows import group_transitions, inputs, retention_refs
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -107,6 +107,6 @@ _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
     Timer.RESULT_TTL: _on_result_ttl,
     Timer.KEPT: retention.expire_task,
     Timer.UNDO: undo.on_timer,
-    Timer.WAKE: dependencies.resume,
+    Timer.WAKE: pause.on_wake_timer,
 }
 """Handlers that receive the task. They remove the timer row as part of the state change."""

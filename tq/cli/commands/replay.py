@@ -92,7 +92,7 @@ def replay(
             echo_line(f"{report.id} {report.type} {report.status}: {report.message}")
             for call in report.held_calls:
                 echo_line(f"  held: {call}")
-        summary = ", ".join([f"{count:,} {status}" for status, count in sorted(counts.items())])
+        summary = ", ".join([f"{status} {count:,}" for status, count in sorted(counts.items())])
         print_message(f"replayed {pluralize(len(reports), 'task')}{': ' if summary else ''}{summary}")
     else:
         render.print_document({"counts": dict(counts), "tasks": render.to_json(findings)}, common.output)

@@ -28,8 +28,8 @@ from tq.statemachine.durable import pause_record, step_log
 from tq.statemachine.durable.pause_record import Pause
 from tq.statemachine.tasks import retry_purge
 from tq.statemachine.tasks.cancel import task_not_found
-from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import emit, load, save, to_suspended
+from tq.statemachine.tasks.task import Event, Task
+from tq.statemachine.tasks.transitions import emit, load, save, to_pending, to_suspended
 from tq.statemachine.workflows.dependencies import resume
 
 BACKOFF_MS_MIN: Final = 15_000
@@ -63,6 +63,14 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
         seen = previous.divergence
         if _validate(task, pause.divergence, seen.position, seen.recorded, Action(action), call) is None:
             _apply(ctx, task, pause.divergence, Action(action), call, by)
+
+
+def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
+    """Make a suspended or paused task pending. An automatic try is likely to fail, so it goes behind other tasks."""
+    if pause_record.is_paused(task):
+        to_pending(ctx, task, Event.DEPENDENCY)
+    else:
+        resume(ctx, task)
 
 
 def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 PATIENCE_MS: Final = 5_000  # How long a replay waits for the next record's call. It diverges after twice as long.
 PATIENCE_DOUBLINGS_MAX: Final = 4  # A try occupies a slot while it waits.
+PATIENT_TRY_INTERVAL: Final = 8
 FAILURE_NOTES_MAX: Final = 20
 
 
@@ -81,7 +82,7 @@ class StepLog:
         log_ms, _rows, self.cursor, *tries = fields or (0, None, None)
         self.history = History()
         self.patches: dict[str, bool] = {}
-        self.patience_ms = PATIENCE_MS << min(tries[0] if tries else 0, PATIENCE_DOUBLINGS_MAX)
+        self.patience_ms = PATIENCE_MS << patience_doublings(tries[0] if tries else 0)
         self.is_dry_run = False
         self.divergence: Divergence | None = None
         self.held_calls: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
@@ -403,6 +404,17 @@ class StepLog:
             for error in failures[:FAILURE_NOTES_MAX]:
                 failure = step_record.decode(error.record)
                 self.append(step_record.encode_failure_note(failure), continues=False, error=failure.error)
+
+
+def patience_doublings(tries: int) -> int:
+    """Return how often the timers are doubled after this many runs have diverged.
+
+    Once the longest wait has not helped, the code has almost certainly changed. Only some of the later tries wait that
+    long, so that many paused tasks do not occupy all slots.
+    """
+    if tries <= PATIENCE_DOUBLINGS_MAX:
+        return tries
+    return 0 if tries % PATIENT_TRY_INTERVAL else PATIENCE_DOUBLINGS_MAX
 
 
 def ambiguous_owner_error() -> InvalidRequest:

@@ -104,6 +104,14 @@ def test_paused_task_keeps_its_unique_key_and_order_key() -> None:
     assert [id for id, _fence in d.claim(9)] == [id_of(3)]
 
 
+def test_automatic_try_does_not_overtake_pending_tasks() -> None:
+    d = start_paused()
+    d.submit(2)
+    d.now_ms += pause.BACKOFF_MS_MIN
+    d.advance(Timer.WAKE)
+    assert [id for id, _fence in d.claim(9)] == [id_of(2), TASK]
+
+
 def test_paused_task_dies_at_its_deadline() -> None:
     d = start_paused(deadline_ms=1_000)
     d.now_ms += pause.BACKOFF_MS_MIN
