@@ -11,6 +11,8 @@ SUITES: tuple[Suite, ...] = (
             "tests/unit/app/durable/test_step.py",
             "tests/unit/app/durable/test_await_tasks.py",
             "tests/unit/app/durable/test_step_random.py",
+            "tests/unit/app/durable/test_random_programs.py",
+            "tests/unit/app/durable/test_replay.py",
             "tests/unit/testing/test_crashes.py",
         )
     ),
@@ -32,15 +34,47 @@ MUTANTS = (
     ),
     _steps(
         "an error that ends the attempt is stored",
-        (
-            "app/durable/step_call.py",
-            "self.step_log.add_pending_error(self._describe_error(error))",
-            "self.step_log.append(self._describe_error(error).row)",
-        ),
+        ("app/durable/step_call.py", "step_log.list_end(self.key, has_failed=True)", "self.append(record)"),
     ),
     _steps(
         "step errors are never stored",
-        ("app/durable/step_call.py", "self.step_log.add_pending_error(self._describe_error(error))", "pass"),
+        ("worker/durable/step_log.py", "            if error.record:\n", "            if False:\n"),
+    ),
+    _steps(
+        "outcomes are replayed in call order",
+        (
+            "worker/durable/sequencer.py",
+            "            if loop is None or (is_due and",
+            "            if entry.step.kind is not Kind.CUT or (is_due and",
+        ),
+    ),
+    _steps(
+        "a durable task does not hold new calls",
+        (
+            "worker/durable/sequencer.py",
+            "        if not self._log.is_strict:\n            return None",
+            "        if True:\n            return None",
+        ),
+    ),
+    _steps(
+        "a retry forgets the results after the error",
+        ("worker/durable/history.py", "timeline.spare[key] = entry._replace(attempt=attempt)", "pass"),
+    ),
+    _steps(
+        "a retry does not check the failed attempt",
+        ("worker/durable/history.py", "if index in attempts]", "if False]"),
+    ),
+    _steps(
+        "the end of a sleep is not recorded",
+        ("app/durable/step_call.py", "            self.step_log.list_end(self.key)\n", "            pass\n"),
+    ),
+    _steps(
+        "a cancellation is not recorded",
+        (
+            "app/durable/step_call.py",
+            "            self._timeout_depth = expired_timeout_depth()\n",
+            "            return None\n",
+        ),
     ),
     _steps(
         "a branch stores its siblings' errors",
@@ -54,7 +88,7 @@ MUTANTS = (
         "any step result resets the attempt count",
         (
             "worker/durable/step_log.py",
-            "not self._is_attempt_count_settled and not self._unreplayed",
+            "not self._is_attempt_count_settled and not self.is_rerun",
             "not self._is_attempt_count_settled",
         ),
     ),
@@ -62,8 +96,8 @@ MUTANTS = (
         "a suspended task can start another step",
         (
             "worker/durable/step_log.py",
-            " or self.context.cancelled or self.waits.suspension is not None:\n            raise create_stop_error",
-            ":\n            raise create_stop_error",
+            "        if self.context.cancelled or self.is_stopping:\n",
+            "        if self.context.cancelled:\n",
         ),
     ),
     _steps(
@@ -71,8 +105,8 @@ MUTANTS = (
         ("app/durable/submits.py", "digest(operation.step_id(), index.to_bytes(4))", "digest(RealRandom().bytes(16))"),
         (
             "app/durable/submits.py",
-            "import CURRENT\n",
-            "import CURRENT\nfrom tq.system import RealRandom\n",
+            "from tq.model import step_record\n",
+            "from tq.model import step_record\nfrom tq.system import RealRandom\n",
         ),
         ("app/durable/submits.py", "        ids[index] = to_text(id)\n", "        pass\n"),
     ),
@@ -80,8 +114,8 @@ MUTANTS = (
         "each replay restarts a wait's timeout",
         (
             "app/durable/await_tasks.py",
-            "        deadline_ms = operation.ends_ms\n",
-            "        deadline_ms = step_log.log_ms + 20_000\n",
+            "deadline_ms = operation.ends_ms if is_resumed else None",
+            "deadline_ms = step_log.log_ms + 20_000 if is_resumed else None",
         ),
     ),
 )

@@ -111,9 +111,10 @@ class _BaseStep(Generic[P, R]):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         call = StepCall(self.identity, context, args, kwargs)
         call.has_undo = self.undo is not None
-        await arun_effects(call.begin())
-        if call.has_outcome:
-            return call.replay()  # type: ignore[no-any-return]
+        if not call.begin_immediately():
+            await arun_effects(call.begin())
+            if call.has_outcome:
+                return call.replay()  # type: ignore[no-any-return]
         try:
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
@@ -126,7 +127,8 @@ class _BaseStep(Generic[P, R]):
             if delivered is error:
                 raise
             raise delivered from delivered.__cause__
-        await arun_effects(call.deliver())
+        if not call.can_deliver_immediately:
+            await arun_effects(call.deliver())
         return value
 
     def result(self) -> R | None:
@@ -180,9 +182,10 @@ class Step(_BaseStep[P, R]):
         call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
         call.has_undo = self.undo is not None
         call.step_log.waits.note_thread()
-        run_effects(call.begin())
-        if call.has_outcome:
-            return call.replay()  # type: ignore[no-any-return]
+        if not call.begin_immediately():
+            run_effects(call.begin())
+            if call.has_outcome:
+                return call.replay()  # type: ignore[no-any-return]
         try:
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)

@@ -28,6 +28,7 @@ from tq.model.step_record import Kind, StepRecord
 from tq.verdicts import Fatal, Stopped, parts_of
 from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.context import Context
+from tq.worker.durable.advice import warn_shared_method
 from tq.worker.durable.branches import (
     CURRENT_STEP,
     PREVIOUS_STEP_KEY,
@@ -64,6 +65,7 @@ class DurableOperation(Call):
     is_step = False
     has_ended = False
     """Whether the history shows that the operation has ended, and its turn has come."""
+    _is_matched = False
     _started_ms: int | None = None
     _is_sleeping = False  # The latest record starts a sleep, whose end has no row.
     _has_row_of_end = False
@@ -130,7 +132,8 @@ class DurableOperation(Call):
         With ``is_step``, this key also becomes the previous key for the next step. A plain submission must not do that,
         because it can happen before the task is known to be durable.
         """
-        self._match(is_step=is_step)
+        if not self._is_matched:
+            self._match(is_step=is_step)
         try:
             if self.step_log.has_seen_errors(self._branch):
                 yield YIELD_TO_LOOP  # A nursery may be about to propagate these errors and cancel this branch.
@@ -143,7 +146,16 @@ class DurableOperation(Call):
             raise
         return self.entry is not None and self.entry.step.kind is not Kind.BEGUN
 
+    def begin_immediately(self) -> bool:
+        """Match a step, and return whether it is new and can start without ``begin``. This is the common case."""
+        self._match(is_step=True)
+        if self.entry is not None or self._errors.pending or self._sequencer.is_holding:
+            return False
+        self._branch.has_called_step = True
+        return True
+
     def _match(self, *, is_step: bool) -> None:
+        self._is_matched = True
         step_log = self.step_log
         step_log.check_open()
         step_log.match(self)
@@ -309,6 +321,11 @@ class DurableOperation(Call):
             extras["is_late"] = True
         return extras
 
+    @property
+    def can_deliver_immediately(self) -> bool:
+        """Whether ``deliver`` would have nothing to do. This is the common case."""
+        return self._sequencer.is_unopposed()
+
     def deliver(self) -> Effects[None]:
         """Wait for the turn of the outcome that was just recorded."""
         try:
@@ -461,8 +478,6 @@ class StepCall(DurableOperation):
         if self.step_log.is_durable:
             raise ambiguous_owner_error()
         if self.step_log.ambiguous_calls.record_shared_method(self.name):
-            from tq.worker.durable.advice import warn_shared_method  # Submit-only installations lack structlog.
-
             warn_shared_method(self._context, self.name)
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:

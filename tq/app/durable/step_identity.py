@@ -112,13 +112,13 @@ class StepIdentity:
         else:
             if content_type != JSON:
                 return payload, payload
-            arguments = json.loads(payload)
+            arguments = json.loads(payload.decode())
         defaults = self._defaults
         arguments = {
             name: value for name, value in arguments.items() if name not in defaults or defaults[name] != value
         }
         data = dump_canonical_json(arguments)
-        if all(type(value) in _SCALARS for value in arguments.values()):
+        if _SCALARS.issuperset(map(type, arguments.values())):
             return data, data
         bound = self._bind(args, kwargs)
         reduced = {name: without_default_fields(bound.get(name), value) for name, value in arguments.items()}

@@ -8,9 +8,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Final
 
 from tq.model.step_record import KEY_BYTES
+
+_CANONICAL_JSON: Final = json.JSONEncoder(sort_keys=True, ensure_ascii=False, separators=(",", ":"))
 
 
 def digest(*parts: bytes) -> bytes:
@@ -56,4 +58,4 @@ def submit_key(node_keys: Iterable[bytes]) -> bytes:
 
 def dump_canonical_json(value: Any) -> bytes:
     """Serialize a JSON value compactly and with sorted keys, so that equal values give equal bytes."""
-    return json.dumps(value, sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode()
+    return _CANONICAL_JSON.encode(value).encode()

@@ -2,15 +2,36 @@
 
 from __future__ import annotations
 
+from typing import Any, Final
+
 from tq.worker.context import Context
-from tq.worker.log import get_log
+
+_advised_types: Final[set[str]] = set()
+
+
+def recommend_durable_task(context: Context) -> None:
+    """Log that a plain task has a step history, once for each task type in this process."""
+    if context.type in _advised_types:
+        return
+    _advised_types.add(context.type)
+    _get_log().info(
+        "task uses steps without checked replay",
+        type=context.type,
+        hint="declare it with `@app.durable_task`, which pauses the task instead of repeating a step after a deploy",
+    )
 
 
 def warn_shared_method(context: Context, name: str) -> None:
-    get_log().warning(
+    _get_log().warning(
         "step method is called on several objects without a key",
         id=context.id,
         type=context.type,
         step=name,
         hint="a replay that visits the objects in another order would swap their results. Use `step(key=...)`.",
     )
+
+
+def _get_log() -> Any:
+    from tq.worker.log import get_log  # Submit-only installations lack structlog.
+
+    return get_log()

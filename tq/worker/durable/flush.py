@@ -12,7 +12,8 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
 from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
 from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
-from tq.worker.context import is_last_attempt
+from tq.worker.context import is_last_attempt, is_worker
+from tq.worker.durable.advice import recommend_durable_task
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Condition
 
@@ -114,6 +115,8 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
     context = step_log.context
     if context.codec is None:  # The function was not called.
         return
+    if not step_log.is_strict and is_worker():
+        recommend_durable_task(context)
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
     if kind not in (COMPLETE, CONTINUE, FOLLOW) and not step_log.is_stopping and not context.cancelled:
         step_log.record_failed_attempt(is_last=kind == FAIL and (body[1] or is_last_attempt(context)))

@@ -157,16 +157,20 @@ class _TrioLoop:
         self._trio: Any = sys.modules["trio"]
         self._token = self._trio.lowlevel.current_trio_token()
         self._context = context
+        self._current = _current_variable()
         self._instrument: _ReadyTasks | None = None
         self._timer: Any = None
 
     def is_current(self) -> bool:
-        return current_loop_library() == "trio" and self._trio.lowlevel.current_trio_token() is self._token
+        try:
+            return self._trio.lowlevel.current_trio_token() is self._token
+        except RuntimeError:  # The caller is not running on trio.
+            return False
 
     def is_alone(self) -> bool:
         task = self._trio.lowlevel.current_task()
         parent = task.parent_nursery.parent_task
-        return not task.child_nurseries and parent.context.get(_current_variable()) is not self._context
+        return not task.child_nurseries and parent.context.get(self._current) is not self._context
 
     def create_event(self) -> Event:
         event: Event = self._trio.Event()

@@ -132,14 +132,14 @@ class Sequencer:
 
     def hold(self, call: Call) -> Ticket | None:
         """Wait until the call may start, or until it is bound to an entry."""
+        if not self._log.is_strict:
+            return None
         with self._lock:
-            if not self._log.is_strict:
-                return None
             if call.entry is not None and call.entry.first.resolution is not None and not self._log.is_dry_run:
                 call.resolution = call.entry.first.resolution
                 self.released.add(call)
                 return None
-            if not (self.is_replaying or self.matcher.unused_spare or self._held or self._log.is_dry_run):
+            if not self.is_holding:
                 return None
             ticket = self._held[call] = self._issue(call, self._own_loop())
             return ticket
@@ -191,6 +191,18 @@ class Sequencer:
     def is_replaying(self) -> bool:
         """Whether recorded outcomes remain to be matched or delivered."""
         return self.is_check or bool(self.matcher.unmatched) or _peek(self._recorded) is not None
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether a new call has to wait."""
+        log = self._log
+        return log.is_strict and bool(self.is_replaying or self.matcher.unused_spare or self._held or log.is_dry_run)
+
+    def is_unopposed(self) -> bool:
+        """Return whether the caller can receive a new outcome without a ticket."""
+        with self._lock:
+            loop = self._own_loop()
+            return not self.released and (loop is None or self._is_unopposed(loop))
 
     @property
     def has_waiting_calls(self) -> bool:
