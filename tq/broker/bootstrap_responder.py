@@ -72,6 +72,7 @@ class BootstrapResponder:
         return receive_data(self, connection, data)
 
     def handle_request(self, connection: Connection, message: m.Message) -> None:
+        """Serve HELLO, PING and CLUSTER_STATUS. Reject any other request, and tell the client to try another node."""
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
         match message:
             case m.Hello():
@@ -128,6 +129,7 @@ class BootstrapResponder:
         )
 
     def status(self) -> ClusterStatus:
+        """Return the cluster status as this node sees it before it has joined or formed a cluster."""
         config = self.config
         own_report = waiting_node(
             config.node.id,
@@ -149,6 +151,9 @@ class BootstrapResponder:
     # ---- internals ---------------------------------------------------------------------------------
 
     def _handle_hello(self, connection: Connection, message: m.Hello) -> None:
+        """Accept or reject a client's HELLO. Without replicated state, only keys in the admin key file can be
+        validated.
+        """
         try:
             key = parse_credential(message.auth)
             if key is None and self.config.requires_api_keys and not is_exempt(self.config, connection):
@@ -169,4 +174,5 @@ class BootstrapResponder:
 
 
 def _wait_reason(state: Mapping[str, Any]) -> str:
+    """Return why this node is still waiting for a peer, given the state of the connection to that peer."""
     return str(state.get("refused") or state.get("reason") or "it has not confirmed yet that it belongs to the cluster")

@@ -292,7 +292,8 @@ class Broker:
     def flush(self) -> None:
         """Write all queued responses to their sockets."""
         while self.unflushed:
-            # Iterate over a copy: repeatedly taking a dict's first key is quadratic.
+            # Iterate over a copy, because repeatedly taking a dict's first key is quadratic. The dict's values are all
+            # None, so ``pop`` returns None unless the connection was removed in the meantime.
             for connection in list(self.unflushed):
                 if self.unflushed.pop(connection, connection) is None:
                     connection.flush()
@@ -358,7 +359,10 @@ class Broker:
     # ---- internals ---------------------------------------------------------------------------------
 
     def _check_removal(self) -> None:
-        """Send clients to a member when this node is removed. Their waits and event streams would never end here."""
+        """If this node has just been removed from the cluster, redirect its clients to a current member.
+
+        A removed node receives no more log entries, so their waits and event streams would never end here.
+        """
         is_new, self._was_removed = self.router.is_removed and not self._was_removed, self.router.is_removed
         if not is_new:
             return
@@ -432,7 +436,11 @@ class Broker:
         return connection
 
     def _serve_relayed(self) -> None:
-        """Handle buffered relayed requests. All relayed clients together get the time slice of one local client."""
+        """Handle the buffered requests that followers have forwarded, taking their connections in round-robin order.
+
+        All forwarded connections together get ``TURN_S`` seconds per event loop turn, like one direct client. The
+        remaining requests wait for the next turn.
+        """
         while self._relayed_with_requests:
             now_s = self.clock.monotonic_s()
             if self._relay_deadline_s is None:

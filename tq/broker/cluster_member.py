@@ -137,12 +137,16 @@ class Member:
         self._table.broadcast_tokens()
 
     def _disconnect_removed(self, id: str) -> None:
+        """Disconnect from a removed node, after it has had time to learn that its removal was committed."""
         self._leaving.pop(id, None)
         self._connect_all()
         self._drop_outdated_peers()
 
     def _drop_outdated_peers(self) -> None:
-        """Close the connections of peers whose data directory is no longer admitted."""
+        """Disconnect peers that were removed from the cluster, or whose data directory has been replaced.
+
+        A node that was only just removed stays connected, so that it learns about its removal.
+        """
         self._table.disconnect_rejected(
             lambda ident: ident.node_id not in self._leaving and self._identity.should_disconnect(ident)
         )
@@ -164,6 +168,7 @@ class Member:
         self._connect(list((self._unlisted_peers.entries | joining | self._leaving | self._peer_entries()).values()))
 
     def _peer_entries(self) -> dict[str, PeerEntry]:
+        """Return the addresses of the other members, by node ID."""
         address_book = self.broker.router.address_book
         return {entry.id: entry for entry in address_book.nodes if entry.id in address_book.peer_ids}
 

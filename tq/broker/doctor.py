@@ -76,6 +76,7 @@ def check_node(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Findi
 
 
 def _check_open_file_limit(config: Config) -> Finding:
+    """Check that the hard limit on open files allows the configured number of client connections."""
     descriptors, configured = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
     if descriptors == resource.RLIM_INFINITY:
         return Finding("descriptors", "there is no open file limit")
@@ -94,6 +95,7 @@ def _check_open_file_limit(config: Config) -> Finding:
 
 
 def _check_certificates(config: Config, clock: Clock) -> Iterator[Finding]:
+    """Yield the warnings about TLS certificates or, if there are none, the time until the earliest expiry."""
     certificates = CertificateMonitor(config, None, None, clock)
     if not certificates.expiry_times_s:
         return
@@ -118,6 +120,7 @@ def _check_owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
 
 
 def _check_file_system(disk: RealDisk) -> Finding:
+    """Report the data directory's file system. Network file systems and tmpfs are problems, because they can lose data."""
     if disk.is_remote:
         text = (
             f"{disk.file_system} is a network file system, so accepted tasks may be lost. Move {disk.root} to a local "
@@ -221,6 +224,7 @@ def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
 
 
 def _check_store(disk: RealDisk, *, is_stopped: bool) -> Finding:
+    """Check the structure of the LMDB store, unless a running broker is using it."""
     if not is_stopped:
         return Finding(
             "store",

@@ -139,6 +139,10 @@ def skip_cause(id: bytes) -> bytes:
 
 
 def child(parent: bytes, kind: int, position: bytes, id: bytes, on: int) -> bytes:
+    """Return the key of the dependency edge from task ``parent`` to its dependent task ``id``.
+
+    The edges of one parent sort by ``kind`` and then by ``position``. ``on`` is the dependency's condition.
+    """
     return CHILD.pack(b"c", parent, kind, position, id, on)
 
 
@@ -148,6 +152,7 @@ def children(parent: bytes, kind: int) -> bytes:
 
 
 def inputs(id: bytes) -> bytes:
+    """Return the key that stores which tasks' results task ``id`` takes as its inputs."""
     return b"j\0" + id
 
 
@@ -254,6 +259,10 @@ def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
 
 
 def limit_parked(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
+    """Return the key or prefix for tasks that are set aside until a per-key limit lets them run.
+
+    ``pair`` (queue and task type) and ``position`` (priority and submission order) are the two halves of a READY key.
+    """
     return b"la" + limit + pair + position
 
 
@@ -295,6 +304,10 @@ def fair_mark(queue: int | None = None) -> bytes:
 
 
 def fair_round(queue: int, priority: int) -> bytes:
+    """Return the key of the current round number of a queue's fair scheduling at one priority.
+
+    Fair scheduling serves the tasks of different fairness keys, such as tenants, in rounds.
+    """
     return b"fk" + U32.pack(queue) + bytes((priority,))
 
 
@@ -349,6 +362,7 @@ def members(group: bytes) -> bytes:
 
 
 def group_work(position: bytes) -> bytes:
+    """Return the key of a task group's unfinished background work. These keys sort by ``position``."""
     return GROUP_WORK + position
 
 

@@ -77,7 +77,11 @@ class Authenticator:
         secrets: Sequence[bytes],
         handle_request: Callable[[Requester, m.Message], None],
     ) -> None:
-        """``secrets`` is passed to ``LoginSigner``, and ``handle_request`` to ``FollowerRead``."""
+        """Create an authenticator that has no connections yet.
+
+        ``secrets`` are the cluster secrets that sign login tokens. ``handle_request`` dispatches the request with which
+        this node catches up with the leader before it rejects a credential.
+        """
         clock, random = context.clock, context.random
         self.is_required = context.config.requires_api_keys
         self._config = context.config
@@ -266,6 +270,7 @@ class Authenticator:
         return FILE_ADMIN if self._matching_admin_keys(key) else None
 
     def _matching_admin_keys(self, key: ApiKey | Login) -> list[ApiKey]:
+        """Return the keys in the admin key file that match this API key, or for which this login token was signed."""
         return [
             admin_key
             for admin_key in self._admin_keys()
@@ -273,12 +278,17 @@ class Authenticator:
         ]
 
     def _matches_hash(self, key: ApiKey | Login, secret_hash: bytes) -> bool:
+        """Return whether an API key has this secret hash, or a login token is unexpired and was signed for the hash."""
         return self._signer.is_valid(key, secret_hash) if isinstance(key, Login) else key.matches_hash(secret_hash)
 
     # ---- relayed clients --------------------------------------------------------------------------------
 
     def authenticate_relayed(self, requester: Requester, relayed_id: PrincipalId) -> None:
-        """Set the principal of a client that another node has authenticated."""
+        """Set the identity and rights of a client whose requests another node has authenticated and forwarded.
+
+        ``relayed_id`` is an API key ID, or a constant for a client without a stored key. The key is looked up again
+        here, so a client with an unknown, expired or revoked key gets no permissions.
+        """
         stored_key = self._keyring.keys.get(relayed_id)
         if relayed_id == FILE_ADMIN_ID:
             requester.principal = FILE_ADMIN
@@ -338,6 +348,7 @@ class Authenticator:
             requester.on_close[self] = lambda: self._unregister(requester, key_id)
 
     def _unregister(self, requester: Requester, key_id: PrincipalId) -> None:
+        """Stop tracking a closed connection, and record the current time as the last use of its API key."""
         connections = self._requesters[key_id]
         del connections[requester]
         if not connections:
@@ -413,10 +424,12 @@ def is_admin_key(key: ApiKey | PasswordKey | Login, admin_keys: Sequence[ApiKey]
 
 
 def _has_secret(key: ApiKey, stored_key: StoredKey) -> bool:
+    """Return whether the secret that the client presented matches any secret of the stored API key."""
     return True in [key.matches_hash(secret_hash) for _, secret_hash, _ in stored_key.secrets]
 
 
 def _principal_for(key: StoredKey, secret: bytes) -> Principal:
+    """Build a client's identity and rights from its stored API key. ``secret`` is the hash of the presented secret."""
     return Principal(key.name, key.id, from_names(key.permissions), QueueScope(key.queues), key.rate, secret)
 
 

@@ -74,6 +74,7 @@ class KeyExpiryMonitor:
         return warnings
 
     def statistics(self) -> dict[str, int]:
+        """Return whether API keys are required, how many clients have no key, and how many keys in use expire soon."""
         authenticator = self._authenticator
         return {
             "required": int(authenticator.is_required),

@@ -89,6 +89,7 @@ class PasswordChecker:
         self._was_correct = self._verify(secret, secret_hash)
 
     def _fingerprint(self, secret: str) -> bytes:
+        """Return a fast salted hash of a password, so that the cache of correct passwords holds no plain text."""
         return hmac.digest(self._salt, secret.encode(), "sha256")
 
 

@@ -83,7 +83,10 @@ class Auditor:
     def _record_rejected_items(
         self, requester: Requester, command: Command, done: Callable[[object, int], None], result: object, index: int
     ) -> None:
-        """Record the tasks that a command rejected. The outcome is an error only if it rejected all of them."""
+        """Add an audit record for the tasks that a batch command rejected, then pass the command's result to ``done``.
+
+        The record has an error code only if every task was rejected.
+        """
         items = result if isinstance(result, list) else []
         errors = [from_wire(error) for _state, error in items if error is not None]
         # The client resends items with retryable errors.
@@ -98,6 +101,11 @@ class Auditor:
         )
 
     def _is_enabled(self) -> bool:
+        """Return whether changes are recorded in the audit log.
+
+        Older tq versions cannot read audit records. Auditing is therefore on only if the Raft log already uses a format
+        that has them, or if auditing is required and every node supports that format.
+        """
         return self._applied_format() >= Audited.SINCE or (
             self.is_required and self._check_format(Audited.SINCE) is None
         )

@@ -37,11 +37,15 @@ def _promise_queues(message: Any) -> Sequence[str]:
 
 
 def _receiver_queues(message: Any) -> Sequence[str]:
+    """Return the queue that a signal request names, which it does only if the receiver is given as an encoded task."""
     return () if isinstance(message.to, str) else _spec_queues(message.to)
 
 
 def _spec_queues(id_or_spec: bytes) -> Sequence[str]:
-    """Return the queue of a task that is given as a spec. The request's handler checks one that is given by ID."""
+    """Return the queue of an encoded task, for the access check.
+
+    Return no queue for a task ID, because the request's handler checks access to that task itself.
+    """
     try:
         return () if len(id_or_spec) == limits.ID_BYTES else (task_spec.parse(id_or_spec).queue,)
     except TqError:

@@ -131,7 +131,9 @@ def merge_hidden(items: Items, hidden: Mapping[int, Any]) -> Items:
 def find_hidden_leases(
     txn: ReadTxn, leases: LeaseTable, requester: Requester, items: Sequence[Sequence[Any]]
 ) -> dict[int, Any]:
-    """Return a "stale" result, by position, for each ``[id, fence, ...]`` item whose task is hidden from the caller.
+    """Return a "stale" result, by position, for each reported task that the worker's API key may not see.
+
+    Each item starts with a task ID and the fencing token of its lease.
 
     Raises:
         PermissionDenied: One of the visible tasks is leased to a worker with another API key.
@@ -192,6 +194,11 @@ def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Item
 
 
 def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> Sequence[Any]:
+    """Rewrite one outcome that a worker reported, so that tasks outside its API key's queues appear not to exist.
+
+    Delegating the result to such a task (FOLLOW) becomes a failure. Waiting for one (WAIT) becomes waiting for an ID
+    that no task has.
+    """
     id, fence, outcome, body = item
     if outcome == FOLLOW:
         target_id, *_ = body

@@ -107,7 +107,12 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
 
 
 def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.Spec, error: TqError) -> TqError:
-    """Return the error that the caller may see after it failed to complete the promise that it described."""
+    """Return the error to send after an attempt to complete a promise has failed.
+
+    If the promise's ID belongs to a queue that the caller's API key may not see, Conflict and NotFound become a generic
+    conflict that reveals nothing about that task. NotFound is kept if a purged task had exactly the content of
+    ``promise``.
+    """
     if requester.principal.queues.is_unrestricted or is_task_visible(txn, requester, promise.id):
         return error
     if isinstance(error, NotFound) and queries.purged_content(txn, promise.id) == content_hash(promise):

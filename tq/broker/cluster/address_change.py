@@ -94,7 +94,9 @@ class AddressAnnouncer:
 
     @property
     def _has_unlogged_change(self) -> bool:
-        """Whether this node's address has changed and the log records no address for it."""
+        """Whether this node's address differs from the one saved in its data directory, and the Raft log has no address
+        for the node.
+        """
         return self._own_address != self._saved_address and not self._is_in_log
 
     def _load_saved_address(self) -> bytes:

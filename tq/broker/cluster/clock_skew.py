@@ -58,19 +58,28 @@ class ClockSkewMonitor:
         self.state = ClockState.OK
 
     def run_once(self) -> None:
+        """Request the other nodes' times once per ``POLL_INTERVAL_MS``, and evaluate the skew when they have responded."""
         now_ms = self._clock.monotonic_ms()
         if self._peer_ids and now_ms >= self._next_poll_ms:
             self._requested_ms, self._next_poll_ms = now_ms, now_ms + POLL_INTERVAL_MS
             self._request_status(lambda _reports: self.evaluate())
 
     def on_report(self, peer: str, wall_ms: int) -> None:
-        """Record a peer's wall time, unless its response was too slow."""
+        """Record a peer's wall time, unless its response was too slow to be precise.
+
+        The time is stored relative to the local monotonic clock, so that it stays comparable as time passes.
+        """
         now_ms = self._clock.monotonic_ms()
         if peer in self._peer_ids and now_ms - self._requested_ms <= RESPONSE_AGE_MS_MAX:
             self._peer_epochs_ms[peer] = wall_ms - now_ms
 
     def evaluate(self) -> None:
-        """Update ``offset_ms`` and ``state`` from all known clocks."""
+        """Update this clock's offset from the median of the voters' clocks, and call ``on_change`` if the severity
+        changes.
+
+        With fewer than ``CLOCKS_MIN`` clocks, the median cannot show which one is wrong. The severity then depends on
+        the largest difference to a peer, and is at most a warning.
+        """
         offsets_ms = self._offsets_ms()
         self.offset_ms = -self._median_ms(offsets_ms)
         distance_ms = abs(self.offset_ms)
@@ -96,6 +105,7 @@ class ClockSkewMonitor:
         return {peer: peer_epochs_ms[peer] - own_epoch_ms for peer in self._voters if peer in peer_epochs_ms}
 
     def _median_ms(self, offsets_ms: dict[str, int]) -> int:
+        """Return the median of the peers' clock offsets and this node's own offset, which is 0."""
         return statistics.median_low([0, *offsets_ms.values()])
 
     def _classify(self, distance_ms: int, *, is_known: bool) -> ClockState:

@@ -34,6 +34,7 @@ FORMATS_FIELD: Final = "formats"
 
 
 def _ignore_no_node(_id: str) -> bool:
+    """Return False for every node. This is the default ``can_ignore``, under which all voters must support a format."""
     return False
 
 

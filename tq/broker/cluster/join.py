@@ -156,6 +156,7 @@ class JoinClient:
         self._connect([*configured.values(), *self._unlisted_peers.values()])
 
     def _on_join_response(self, response: JoinResponse) -> None:
+        """Join the cluster if the leader has added this node. Otherwise, store the cluster's ID and keep waiting."""
         if response.voters is None:
             self.leader_address = response.leader
             self._identity.wait_for_cluster(response.cluster_id)

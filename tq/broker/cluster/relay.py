@@ -197,6 +197,10 @@ class Relay:
     # ---- internals --------------------------------------------------------------------------------
 
     def _open(self, leader: str, requester: Requester) -> OutgoingRelay:
+        """Create the follower's end of a connection that forwards one client's requests to the leader.
+
+        The connection's ID is a random per-process prefix and a counter, so it is not reused after a restart.
+        """
         self._count += 1
         id = self._epoch + self._count.to_bytes(COUNTER_BYTES)
         outgoing = OutgoingRelay(id, leader, requester, FrameReader(limits.FRAME_BYTES_MAX))
@@ -228,10 +232,14 @@ class Relay:
         self._send_close(outgoing.leader, CLOSED, outgoing.id)
 
     def _send_close(self, peer: str, kind: int, id: bytes) -> None:
+        """Tell a peer that a relayed connection has closed. If the message cannot be sent, keep it for
+        ``resend_closes``.
+        """
         if not self._send(peer, cbor.dumps([kind, id])):
             self._unsent_closes[peer, kind, id] = None
 
     def _remove(self, outgoing: OutgoingRelay) -> None:
+        """Stop tracking a client's forwarded connection and its unanswered requests. This sends nothing."""
         self._in_flight_count -= len(outgoing.in_flight) - len(outgoing.long_polls)
         del self._outgoing[outgoing.id]
         del self._by_requester[outgoing.requester]
@@ -277,6 +285,7 @@ class Relay:
         return connection
 
     def _on_incoming_closed(self, key: tuple[str, bytes]) -> None:
+        """Forget the leader's end of a relayed connection that has closed, and notify the follower."""
         self._incoming.pop(key, None)
         peer, id = key
         self._send_close(peer, DROPPED, id)

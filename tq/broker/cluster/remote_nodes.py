@@ -29,7 +29,14 @@ class RemoteNodes:
         on_status: Callable[[str, PeerReport], None],
         own_history: Callable[[Any], PeerReport],
     ) -> None:
-        """``open_connection`` is passed to ``Relay``. The other callbacks are passed to ``StatusFanout``."""
+        """Build the components that communicate with other nodes.
+
+        Args:
+            open_connection: Creates the leader's end of a client connection that a follower relays.
+            own_status: Returns this node's status report.
+            on_status: Receives each status report from another node.
+            own_history: Returns this node's recent statistics for another node's query.
+        """
         node, send, peer_ids = context.node, context.send, context.peer_ids
         self._peer_ids = peer_ids
         self._log = context.log

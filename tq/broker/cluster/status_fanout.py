@@ -75,6 +75,10 @@ class StatusFanout:
         self._broadcast([HISTORY_REQUEST, query], peers, done)
 
     def _broadcast(self, fields: list[Any], peers: Sequence[str], done: ReportsCallback) -> None:
+        """Send a query to ``peers``, and call ``done`` when all have responded or the timeout has passed.
+
+        ``fields`` is the message kind followed by its arguments. A node that did not respond has None as its report.
+        """
         self._last_query_id += 1
         query_id = self._last_query_id
         kind, *arguments = fields
@@ -104,6 +108,7 @@ class StatusFanout:
     def _on_response(
         self, peer: str, query_id: int, status: PeerReport, on_report: Callable[[str, PeerReport], None]
     ) -> None:
+        """Store a peer's response, and finish the query if it was the last one. Ignore late and duplicate responses."""
         pending = self._queries.get(query_id)
         if pending is None or peer not in pending.missing:
             return
@@ -114,6 +119,7 @@ class StatusFanout:
             self._finish(query_id)
 
     def _finish(self, query_id: int) -> None:
+        """End a query and pass the reports that have arrived to its callback."""
         pending = self._queries.pop(query_id)
         if pending.deadline is not None:
             pending.deadline.cancel()

@@ -47,6 +47,7 @@ class UnlistedPeers:
             self._on_change()
 
     def _expire_if_silent(self, id: str) -> None:
+        """Forget a peer if it has sent nothing since the previous check. Otherwise, schedule another check."""
         if id in self._active:
             self._active.remove(id)
             self._deadlines.call_later(SILENCE_TIMEOUT_MS, partial(self._expire_if_silent, id))

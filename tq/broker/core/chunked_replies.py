@@ -91,7 +91,11 @@ class ChunkedReplies:
         self._start(None, chunks)
 
     def run_once(self) -> None:
-        """Run one chunk of the job that has waited longest, or finish several short jobs. Called at each turn."""
+        """Run one chunk of the response that has waited longest, or finish several short responses.
+
+        This is called once per event loop turn. Responses for clients with too much unread output are skipped. If no
+        response can make progress, a timer triggers the next try.
+        """
         self._budget_used = 0
         if self._poll_deadline is not None:
             self._poll_deadline.cancel()
@@ -130,7 +134,11 @@ class ChunkedReplies:
     def _send_when_possible(
         self, requester: Requester, build: Callable[[], tuple[Message, int]], built: tuple[Message, int] | None
     ) -> Iterator[object]:
-        """Send a message. If it is large, first wait until other large responses have been read."""
+        """Send a message. If it is large, first wait until clients have read enough of the earlier large responses.
+
+        ``build`` returns the message and its size in bytes. ``built`` is the result of an earlier call, if there was
+        one. The generator yields while it waits, so that other clients are served.
+        """
         built = built or build()
         if built[1] > LARGE_BYTES and not self._unread.has_capacity():
             built = None  # Discard it, or every waiting job would hold a large message.
@@ -200,6 +208,7 @@ class UnreadReplies:
 
 
 def _is_backlogged(requester: Requester | None) -> bool:
+    """Return whether a client has so much unread output that no more responses should be computed for it."""
     return requester is not None and requester.unsent_bytes > READ_PAUSE_BYTES
 
 

@@ -117,6 +117,7 @@ class Connection:
         return True
 
     def accept_hello(self, reply: HelloReply) -> None:
+        """Admit the client and send the reply to its HELLO. Raise Backpressure if the connection limit is reached."""
         if self.is_closed:
             return  # The client disconnected while its key was being checked.
         if self.admit is not None:
@@ -135,6 +136,10 @@ class Connection:
             self.send(ErrorReply(rid, to_wire(error)))
 
     def send_events(self, subscription: int, events: bytes) -> None:
+        """Queue an ``Event`` frame for a subscription. ``events`` is already encoded as CBOR.
+
+        Large ``events`` are queued as a separate buffer, so that all subscribers share one copy.
+        """
         if self.protocol.state in (State.OPEN, State.LEAVING) and not self.is_closed:
             head = _EVENT_HEAD + cbor.dumps(subscription)
             if len(events) < SHARED_BUFFER_MIN_BYTES:
@@ -145,6 +150,11 @@ class Connection:
                 self._enqueue(_NOT_LAST)
 
     def send_items(self, reply: Message, items: Sequence[bytes]) -> None:
+        """Queue a reply whose last field is an empty list, after splicing these CBOR-encoded items into that list.
+
+        Raises:
+            PayloadTooLarge: The items do not fit into one frame.
+        """
         size = sum(map(len, items)) + _LIST_HEAD_BYTES
         if size > limits.FRAME_BYTES_MAX - REPLY_OVERHEAD_BYTES:
             raise PayloadTooLarge(
@@ -158,6 +168,10 @@ class Connection:
             self._enqueue(encode_frame(reply.TYPE, b"".join((data[HEADER_BYTES:-1], head, *items))))
 
     def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
+        """Reply to a worker's claim with the tasks that were leased to it (``grants``).
+
+        The leases are tracked until the reply is written, so that they can be released if the connection closes first.
+        """
         is_queued = self.send(ClaimReply(rid, index, grants))
         if grants and is_queued:
             self._unsent_grants.append((self._sent_bytes + self._unsent_bytes, session, grants))

@@ -58,6 +58,12 @@ class AdminHandlers:
     _router: Router
 
     def hello(self, requester: Requester, message: m.Hello) -> None:
+        """Authenticate a new client and reply with this broker's features and limits.
+
+        The features also report whether this node was removed from the cluster, and whether its state was restored from
+        a backup. A client that supports it is subscribed to the members' addresses.
+        """
+
         def accept() -> None:
             reply = self._status.hello_reply(message.rid)
             removed = [REMOVED] if self._router.is_removed else []
@@ -78,6 +84,7 @@ class AdminHandlers:
         )
 
     def log_in(self, requester: Requester, message: m.LogIn) -> None:
+        """Reply with a login token for the connection's API key, or with None if the connection cannot get one."""
         login = self._authenticator.create_login(requester)
         requester.send(m.LogInReply(message.rid, None if login is None else login.text))
 
@@ -85,7 +92,11 @@ class AdminHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_workers_reply(requester, message.rid))
 
     def _build_workers_reply(self, requester: Requester, rid: int) -> Iterator[None]:
-        """Encode the workers that use any visible queue, in chunks, and send them."""
+        """Send the list of workers, yielding regularly so that other clients are served in between.
+
+        If the caller's API key is restricted to some queues, the list has only workers that serve one of them, and
+        omits what those workers do in other queues.
+        """
         visible = requester.principal.queues
         sessions = [
             worker

@@ -33,7 +33,11 @@ class ApiKeyHandlers:
     _last_used: Callable[[], dict[str, int]]
 
     def manage_keys(self, requester: Requester, message: m.Keys) -> None:
-        """Handle a KEYS request. The "index" operation returns only the commit index, for ``FollowerRead``."""
+        """List, create, rotate or revoke API keys.
+
+        The "index" operation lists no keys. Followers use it to learn the leader's commit index. While a revocation is
+        waiting to be applied, the key is in ``_revoking_keys``, so that its requests are already rejected.
+        """
         change = message.change
         if change in ("list", "index"):
             self._list_keys(requester, message.rid, is_empty=change == "index")
@@ -82,6 +86,7 @@ class ApiKeyHandlers:
         self._confirm_leader(requester, rid, confirmed)
 
     def read_audit_log(self, requester: Requester, message: m.Audit) -> None:
+        """Send one page of the audit log, optionally filtered by actor (``by``), action (``what``) and start time."""
         fields = message.filter
         if not fields.keys() <= {"by", "what", "since_ms"}:
             raise InvalidRequest.of("filter", sorted(fields), "must contain only by, what and since_ms")

@@ -43,6 +43,7 @@ class JobHandlers:
     _clock: Clock
 
     def begin(self, requester: Requester, message: m.BeginJob) -> None:
+        """Start a bulk operation that retries, purges or cancels all tasks that match the request's filter."""
         rid = message.rid
         command = commands.JobBegin(
             message.operation, _parse_verb(message.verb), queries.filter_to_command(message.filter), message.limit,
@@ -87,6 +88,7 @@ class JobHandlers:
         self._auditor.propose(requester, legacy_command if use_legacy else command, 1, COMMAND_BYTES, on_applied)
 
     def stop(self, requester: Requester, message: m.StopJob) -> None:
+        """Stop a bulk operation and reply with its status. Raise NotFound if the caller may not see it."""
         rid = message.rid
         _check_job_visible(requester, bulk_jobs.find(self._replica.txn, message.id), message.id)
         self._auditor.propose(
@@ -190,18 +192,24 @@ def job_to_array(job: bulk_jobs.Status) -> list[Any]:
 
 
 def _parse_verb(name: str) -> int:
+    """Return the number that represents a bulk action, such as "retry", in log commands. Reject an unknown name."""
     if name not in JOB_OPERATIONS:
         raise InvalidRequest.of("verb", name, f"must be one of {', '.join(JOB_OPERATIONS)}")
     return JOB_OPERATIONS.index(name)
 
 
 def _is_job_visible(requester: Requester, job: bulk_jobs.Status) -> bool:
+    """Return whether the caller's API key may see a bulk operation, based on the queue in the operation's filter."""
     queues = requester.principal.queues
     return queues.is_unrestricted or job_to_dict(job).get("filter", {}).get("queue", "") in queues
 
 
 def _redact_job(requester: Requester, job: bulk_jobs.Status) -> dict[str, Any]:
-    """Return the status for the caller. For a restricted caller, the scanned count would reveal hidden tasks."""
+    """Return a bulk operation's status as a dictionary that the caller may see.
+
+    The number of scanned tasks (``looked``) includes other queues. For an API key that is restricted to some queues, it
+    is replaced with the number of matching tasks.
+    """
     row = job_to_dict(job)
     return (
         row if requester.principal.queues.is_unrestricted or "looked" not in row else row | {"looked": row["matched"]}

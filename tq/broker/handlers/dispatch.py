@@ -216,6 +216,10 @@ class Dispatcher:
             self.held.release(self.dispatch)
 
     def _needs_leader(self, message: m.Message) -> bool:
+        """Return whether only the leader can handle this request.
+
+        Besides the leader-only request types, this applies to linearizable reads and to abandoning a worker's claim.
+        """
         if type(message) in self._leader_only:
             return True
         if isinstance(message, m.GiveUp):

@@ -31,6 +31,7 @@ class DurableTaskHandlers:
     _prepare_task: Callable[[Requester, dict[str, Any]], dict[str, Any]]
 
     def list_tasks(self, requester: Requester, message: m.ListDurable) -> None:
+        """Send one page of the durable tasks that match the request, once this node has applied ``min_index``."""
         rid, replica = message.rid, self._replica
         if message.status not in (None, *DURABLE_STATUSES):
             raise InvalidRequest.of("status", message.status, f"must be one of {', '.join(DURABLE_STATUSES)}")
@@ -48,6 +49,10 @@ class DurableTaskHandlers:
         )
 
     def resolve(self, requester: Requester, message: m.Resolve) -> None:
+        """Propose an operator's decision on how paused durable tasks continue, and reply with a result for each task.
+
+        Tasks in queues that the caller's API key may not see are left out of the command and reported as not found.
+        """
         rid = message.rid
         check_range("tasks", len(message.tasks), 1, limits.BATCH_TASKS_MAX)
         not_found = queue_filter.find_hidden_tasks(

@@ -46,6 +46,11 @@ class FailureHandlers:
 
 
 def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) -> dict[str, Any]:
+    """Build the response row for a group of tasks that failed with the same error.
+
+    ``lately`` holds the failure counts of the last ``TREND_BUCKETS`` time buckets, oldest first. ``compensated`` is
+    included only if the client requested it.
+    """
     row = attrs.asdict(group)
     counts = row.pop("steps")
     if not request.compensated:

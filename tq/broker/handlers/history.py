@@ -83,10 +83,12 @@ class HistoryHandlers:
         }
 
     def _run_times(self) -> list[list[Any]]:
+        """Return this node's task run time statistics, in rows that start with the queue name and the task type name."""
         machine = self._replica.machine
         return self._statistics.run_times.export(lambda kind: (machine.queue_name(kind[0]), machine.type_name(kind[1])))
 
     def _last_minute_counts(self) -> dict[str, list[int]]:
+        """Return this node's event counts for the last minute, by queue name."""
         machine = self._replica.machine
         return {
             machine.queue_name(queue): counts

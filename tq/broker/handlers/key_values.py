@@ -48,6 +48,10 @@ class KeyValueHandlers:
         self._watched_key_count = 0
 
     def change(self, requester: Requester, message: m.ChangeNotes) -> None:
+        """Validate the size of a batch of key-value writes, propose it, and reply with a result for each write.
+
+        The request lists the optional rank of each write separately, whereas the log command stores it in the item.
+        """
         items, rid = message.items, message.rid
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
         if message.ranks is not None:
@@ -63,6 +67,9 @@ class KeyValueHandlers:
         )
 
     def read(self, requester: Requester, message: m.ReadNotes) -> None:
+        """Send the values of the requested keys, once this node has applied ``min_index``. The read may wait for a
+        write.
+        """
         check_range("keys", len(message.keys), 1, limits.BATCH_TASKS_MAX)
         self._replica.when_applied(
             requester, message.rid, message.min_index, lambda: self._reply_or_wait(requester, message)
@@ -87,7 +94,11 @@ class KeyValueHandlers:
     # ---- waiting reads -----------------------------------------------------------------------------
 
     def _reply_or_wait(self, requester: Requester, message: m.ReadNotes) -> None:
-        """Respond immediately if the read does not wait or a key is already newer. Otherwise, register a waiter."""
+        """Respond to a key-value read now, or register it to wait up to ``wait_ms`` for a write to one of its keys.
+
+        The read does not wait if a key was already written after the log index ``message.after``. Raise Backpressure if
+        too many reads are waiting.
+        """
         unchecked = deque(message.keys)
         if not message.wait_ms or self._find_newer(unchecked, message.after):
             self._reply(requester, message)
@@ -125,6 +136,7 @@ class KeyValueHandlers:
             yield
 
     def _wake(self, waiter: KeyWaiter) -> None:
+        """End a waiting read and send the current values of its keys."""
         self._remove_waiter(waiter)
         self._reply(waiter.requester, waiter.message, is_admitted=True)
 

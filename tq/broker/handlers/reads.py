@@ -50,6 +50,8 @@ class ReadHandlers:
         return CronNameIndex(self._replica)
 
     def get_task(self, requester: Requester, message: m.GetTask) -> None:
+        """Send the requested parts of one task, once this node's state is as recent as the request demands."""
+
         def reply() -> tuple[m.Message, int]:
             task = self._read_task(requester, message.id, message.parts)
             return m.GetReply(message.rid, self._replica.applied_index, task), view_bytes(task)
@@ -63,6 +65,8 @@ class ReadHandlers:
         )
 
     def get_states(self, requester: Requester, message: m.GetStates) -> None:
+        """Send the state of each requested task. A task that the caller's API key may not see has the state None."""
+
         def respond() -> None:
             txn = self._replica.txn
             hidden = find_hidden_tasks(txn, requester, message.ids)
@@ -75,6 +79,11 @@ class ReadHandlers:
         self._when_readable(requester, message.rid, message.min_index, respond)
 
     def list_tasks(self, requester: Requester, message: m.ListTasks) -> None:
+        """Send one page of the tasks that match a filter.
+
+        For an API key that is restricted to some queues, the page is built in chunks, because many tasks may have to be
+        skipped.
+        """
         rid, visible = message.rid, requester.principal.queues
         page = message.filter, message.limit, message.cursor
         view_options: dict[str, Any] = {"oldest_first": message.oldest_first, "payload_bytes": message.payload_bytes}
@@ -128,6 +137,9 @@ class ReadHandlers:
         requester.send(m.InputsReply(message.rid, self._replica.applied_index, rows, cursor))
 
     def get_steps(self, requester: Requester, message: m.GetSteps) -> None:
+        """Send one page of a durable task's step history. The rows are None if the caller's API key may not see the
+        task.
+        """
         id, rid = message.id, message.rid
 
         def reply() -> tuple[m.Message, int]:
@@ -142,6 +154,10 @@ class ReadHandlers:
         )
 
     def explain(self, requester: Requester, message: m.ExplainTask) -> None:
+        """Send an explanation of why a task is in its current state, without revealing tasks that the caller may not
+        see.
+        """
+
         def respond() -> None:
             txn = self._replica.txn
             check_task(txn, requester, message.id)
@@ -160,6 +176,8 @@ class ReadHandlers:
         self._replica.when_applied(requester, message.rid, message.min_index, respond)
 
     def list_group_members(self, requester: Requester, message: m.GroupMembers) -> None:
+        """Send one page of the tasks in a group."""
+
         def respond() -> None:
             txn = self._replica.txn
             check_task(txn, requester, message.id)
@@ -171,6 +189,7 @@ class ReadHandlers:
         self._replica.when_applied(requester, message.rid, message.min_index, respond)
 
     def list_queues(self, requester: Requester, message: m.Queues) -> None:
+        """Send the cached summary of each queue that the caller's API key may see."""
         rid, queues = message.rid, requester.principal.queues
 
         def build_reply() -> Iterator[None]:
@@ -241,6 +260,9 @@ class ReadHandlers:
     # ---- task views --------------------------------------------------------------------------------
 
     def _read_task(self, requester: Requester, id: bytes, parts: int) -> dict[str, Any]:
+        """Return a task's view for the caller. ``parts`` selects the optional fields. Raise NotFound if it is not
+        visible.
+        """
         check_task(self._replica.txn, requester, id)
         return self.prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
 

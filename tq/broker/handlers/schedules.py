@@ -201,6 +201,9 @@ def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleS
 
 
 def _run_times(plan: ScheduleSpec) -> cron.Timetable:
+    """Return the timetable that computes a schedule's run times. Raise InvalidRequest for a bad expression or time
+    zone.
+    """
     return cron.get_timetable(plan.expression, plan.zone, plan.start_ms, plan.end_ms)
 
 
