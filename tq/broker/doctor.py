@@ -120,7 +120,7 @@ def _check_owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
 
 
 def _check_file_system(disk: RealDisk) -> Finding:
-    """Report the data directory's file system. Network file systems and tmpfs are problems, because they can lose data."""
+    """Report the data directory's file system. Network file systems and tmpfs can lose data, so they are problems."""
     if disk.is_remote:
         text = (
             f"{disk.file_system} is a network file system, so accepted tasks may be lost. Move {disk.root} to a local "

@@ -231,11 +231,15 @@ class BrokerProcess:
             nursery.cancel_scope.cancel()
 
     async def _end_contact_wait(self) -> None:
+        """End the initial period in which a new node waits to hear from its peers before it forms a cluster."""
         await trio.sleep(limits.BOOTSTRAP_WAIT_MS / 1000)
         self.identity.end_contact_wait()
 
     def _describe_conflict(self, node: Node) -> str | None:
-        """Return why the node must not serve although it has a cluster, or None."""
+        """Return an explanation if peers of this node belong to another cluster, in which case it must not serve.
+
+        Return None if there is no such conflict.
+        """
         peers = self.identity.find_conflicting_peers(node.membership.members)
         return describe_peer_conflict(self.config.node.id, peers) if peers else None
 
@@ -378,6 +382,10 @@ class BrokerProcess:
         self.endpoints.visible_queues = self._visible_queues_without_broker
 
     def _visible_queues_without_broker(self, _key: object) -> QueueScope | None:
+        """Return the queues that an HTTP caller may see before the broker is running. None denies access.
+
+        API keys cannot be validated yet, so access is denied whenever they are required.
+        """
         return None if self.config.requires_api_keys else ALL_QUEUES
 
     def _new_broker(self, store: LmdbStore, node: Node) -> Broker:
@@ -447,6 +455,7 @@ async def _accept(
     connection_limits: ConnectionLimits,
     tls: ClientTls | None,
 ) -> None:
+    """Accept client connections until ``scope`` is cancelled. Open connections keep running in ``nursery``."""
     with scope:
         await listen.accept_clients(broker, listeners, nursery, connection_limits, tls)
 
@@ -543,6 +552,8 @@ def _bootstrap_routes(identity: Identity) -> health.Routes:
 
 
 def _broker_routes(broker: Broker) -> health.Routes:
+    """Return the HTTP handlers for ``/metrics`` and the liveness and readiness probes of a running broker."""
+
     def metrics(visible: QueueScope) -> Generator[None, None, health.HttpResponse]:
         return (
             200,

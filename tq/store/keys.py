@@ -272,6 +272,7 @@ def debounced(queue: str, type_: str, key: str) -> bytes:
 
 
 def replaced(id: bytes) -> bytes:
+    """Return the key that links a debounced task to the chain of newer tasks that replaced it."""
     return b"ls" + id
 
 
@@ -286,6 +287,11 @@ def late(queue: int) -> bytes:
 
 
 def subqueue(id: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
+    """Return the key or prefix for the pending tasks that wait in line behind the same per-key limits.
+
+    ``id`` identifies that line. ``pair`` (queue and task type) and ``position`` (priority and submission order) are the
+    two halves of a READY key.
+    """
     return b"lw" + id + pair + position
 
 

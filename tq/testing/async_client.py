@@ -156,6 +156,10 @@ class SimulatedAsyncEvents(AsyncEvents):
         self._sync_driver = sync_driver
 
     async def _wait_for_row(self) -> bool:
+        """Advance the simulation until an event arrives or the subscription closes, and return True.
+
+        Return False when the timeout has passed. Without a timeout, return False once nothing can happen any more.
+        """
         sync_driver, timeout = self._sync_driver, self._timeout
         end_ms = None if timeout is None else sync_driver.now_ms + round(timeout * 1000)
         with sync_driver.waiting(timeout):

@@ -36,6 +36,7 @@ class AsyncioLoop(HandoffLoop):
         self._loop.call_soon_threadsafe(function)
 
     def external_work(self) -> int:
+        """Return the number of real threads and sockets that this loop's coroutines are waiting for."""
         loop = getattr(self, "_loop", None)
         return loop.external_work if isinstance(loop, VirtualEventLoop) else 0
 
@@ -54,6 +55,7 @@ class AsyncioLoop(HandoffLoop):
         self._tasks[attempt] = self._loop.create_task(self._run(attempt))
 
     async def _run(self, attempt: RunningAttempt) -> None:
+        """Run one attempt's handler and report its outcome. A cancelled attempt is reported as stopped."""
         outcome = STOPPED_OUTCOME
         try:
             if not attempt.context.cancelled:
@@ -116,6 +118,10 @@ class VirtualSelector(selectors.DefaultSelector):
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> Any:
+        """Return the sockets that are ready. If the loop would have to wait, first let the simulation run.
+
+        The simulation receives the virtual time of the loop's next timer, and returns the real timeout to use.
+        """
         ready = super().select(0)
         if ready:
             self._loop.has_run = True

@@ -121,6 +121,7 @@ class SimulatedDriver(Runner):
         return is_done()
 
     def _wake_sleepers(self) -> None:
+        """Wake the waiting coroutines of task handlers whose condition now holds or whose deadline has passed."""
         for sleeper in list(self._sleepers):
             if sleeper.is_done() or (sleeper.deadline_ms is not None and sleeper.deadline_ms <= self._runtime.now_ms):
                 del self._sleepers[sleeper]
@@ -129,6 +130,7 @@ class SimulatedDriver(Runner):
     # ---- blocking and async callers -------------------------------------------------------------------
 
     def begin(self, make_request: RequestFactory, deadline_ms: int | None) -> Call:
+        """Start a request and record it in the history. A request that can create work is also saved for ``inline``."""
         with self._runtime.driving():
             request = self._history.begin_request(make_request)
             if isinstance(request.message, WORK_CREATING_REQUESTS):
@@ -136,6 +138,9 @@ class SimulatedDriver(Runner):
             return self._core.start(make_request, deadline_ms, request)
 
     def _await_reply(self, call: Call) -> Any:
+        """Advance the simulation until the call has a response or its deadline passes. Return the reply or raise the
+        error.
+        """
         try:
             self._runtime.drive_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:
@@ -167,6 +172,7 @@ class SimulatedDriver(Runner):
             self._core.unsubscribe(subscription)
 
     def is_quiescent_since(self, started_ms: int) -> bool:
+        """Return whether a wait that began at ``started_ms`` would never end, because nothing can make progress."""
         return bool(self._quiescence_reason(started_ms))
 
     def check_quiescence(self, started_ms: int) -> None:
@@ -238,6 +244,8 @@ class SimulatedDriver(Runner):
         return {}  # The test sends the heartbeats of its own sessions.
 
     def due_ms(self) -> int | None:
+        """Return the virtual time at which this client next has something to do, or None if it has nothing scheduled.
+        """
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
         wake_ms = self._wake_ms
         is_quiet = self._runtime.is_single_node and self._core.is_ready
@@ -297,6 +305,7 @@ class SimulatedDriver(Runner):
             self._connection = None
 
     def _flush(self) -> bool:
+        """Write the client's queued bytes to the simulated connection, and return whether there were any."""
         if self._connection is None or not self._core.has_output:
             return False
         self._connection.write(self._core.take_output())

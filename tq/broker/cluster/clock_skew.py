@@ -58,7 +58,8 @@ class ClockSkewMonitor:
         self.state = ClockState.OK
 
     def run_once(self) -> None:
-        """Request the other nodes' times once per ``POLL_INTERVAL_MS``, and evaluate the skew when they have responded."""
+        """Request the other nodes' times once per ``POLL_INTERVAL_MS``, and evaluate the skew when they have responded.
+        """
         now_ms = self._clock.monotonic_ms()
         if self._peer_ids and now_ms >= self._next_poll_ms:
             self._requested_ms, self._next_poll_ms = now_ms, now_ms + POLL_INTERVAL_MS
@@ -74,8 +75,7 @@ class ClockSkewMonitor:
             self._peer_epochs_ms[peer] = wall_ms - now_ms
 
     def evaluate(self) -> None:
-        """Update this clock's offset from the median of the voters' clocks, and call ``on_change`` if the severity
-        changes.
+        """Update this clock's offset from the voters' median, and call ``on_change`` if the severity changes.
 
         With fewer than ``CLOCKS_MIN`` clocks, the median cannot show which one is wrong. The severity then depends on
         the largest difference to a peer, and is at most a warning.

@@ -83,7 +83,7 @@ class HistoryHandlers:
         }
 
     def _run_times(self) -> list[list[Any]]:
-        """Return this node's task run time statistics, in rows that start with the queue name and the task type name."""
+        """Return this node's run time histograms, in rows that start with the queue name and the task type name."""
         machine = self._replica.machine
         return self._statistics.run_times.export(lambda kind: (machine.queue_name(kind[0]), machine.type_name(kind[1])))
 

@@ -53,7 +53,11 @@ class WriteHandlers:
     _format_error: Callable[[int], TqError | None]  # See ``FormatGate.format_error``.
 
     def submit_restricted(self, requester: Requester, message: m.SubmitTask) -> None:
-        """Submit for an API key that is bound to queues."""
+        """Submit tasks for an API key that is restricted to some queues.
+
+        Tasks that name another queue, or that depend on or collide with a task in one, are rejected. The response
+        reveals nothing about tasks in other queues.
+        """
         txn = self._replica.txn
         groups = message.groups or []
         queue_filter.check_groups(txn, requester, groups)
@@ -114,7 +118,11 @@ class WriteHandlers:
             self._notify_claims(specs)
 
     def _restrict(self, requester: Requester, command: commands.Submit | commands.SubmitGroups) -> commands.Command:
-        """Return the command that also checks the caller's queues when it is applied, if that is needed and allowed."""
+        """Return a variant of a submission that checks the API key's allowed queues again when it is applied.
+
+        Return ``command`` unchanged if the key may use all queues, the submission needs no such check, or some node is
+        too old to read the variant.
+        """
         scope, has_groups = requester.principal.queues, isinstance(command, commands.SubmitGroups)
         if (
             scope.is_unrestricted
@@ -165,6 +173,10 @@ class WriteHandlers:
             requester.send(reply([], self._replica.applied_index))
 
     def run_again(self, requester: Requester, message: m.RunAgain) -> None:
+        """Propose a rerun of the durable task ``message.task`` as a new task with the ID ``message.id``.
+
+        ``message.rows`` lists the step history rows that the new task reuses.
+        """
         rid, rows = message.rid, message.rows
         queue_filter.check_task(self._replica.txn, requester, message.task)
         queue_filter.check_new_id(requester, message.id)
@@ -179,6 +191,10 @@ class WriteHandlers:
         )
 
     def cancel(self, requester: Requester, message: m.CancelTask) -> None:
+        """Propose the cancellation of tasks by ID, and reply with a result for each task.
+
+        Tasks in queues that the caller's API key may not see are reported as not found.
+        """
         rid = message.rid
         check_range("ids", len(message.ids), 1, limits.BATCH_TASKS_MAX)
         check_range("grace_ms", message.grace_ms, 0, limits.DAY_MS)
@@ -195,6 +211,7 @@ class WriteHandlers:
         )
 
     def retry(self, requester: Requester, message: m.RetryTasks) -> None:
+        """Retry the tasks with the given IDs, or start a bulk operation that retries all tasks that match a filter."""
         operation, delay_ms = queue_filter.scope_operation_id(requester, message.operation), message.delay_ms
         if message.alone and message.ids is None:
             raise InvalidRequest.of("alone", True, "can be used only with task IDs, not with a filter")
@@ -204,12 +221,14 @@ class WriteHandlers:
         )
 
     def purge(self, requester: Requester, message: m.PurgeTasks) -> None:
+        """Delete the tasks with the given IDs, or start a bulk operation that deletes all tasks that match a filter."""
         operation = queue_filter.scope_operation_id(requester, message.operation)
         self._propose_by_ids_or_filter(
             requester, message, m.PurgeReply, lambda ids: commands.Purge(operation, ids), JOB_PURGE
         )
 
     def set_queue(self, requester: Requester, message: m.SetQueue) -> None:
+        """Propose and audit changes to a queue's settings, and reply with the resulting settings."""
         rid = message.rid
         changes: list[list[object]] = [[name, message.changes[name]] for name in sorted(message.changes)]
         actor = requester.principal.name or message.by
@@ -244,7 +263,10 @@ class WriteHandlers:
         return queue_filter.merge_hidden(queue_filter.redact_errors(self._replica.txn, requester, items), hidden)
 
     def _notify_claims(self, specs: list[bytes]) -> None:
-        """Tell the claim manager about these tasks, so that waiting claims can join the same log entry."""
+        """Announce a submission to workers that are waiting for tasks, so that their claims join the same log entry.
+
+        The first task stands for the whole batch. Nothing is announced if it is delayed or has dependencies.
+        """
         try:
             first = task_spec.parse(specs[0])
         except TqError:
@@ -294,6 +316,7 @@ class WriteHandlers:
 
 
 def _rejected_item(error: TqError) -> list[Any]:
+    """Return the ``[outcome, state, id, error]`` item of a submission's reply for a task that was rejected."""
     outcome = _OUTCOMES.get(type(error), SubmitOutcome.INVALID)
     return [int(outcome), None, None, to_wire(error)]
 

@@ -66,7 +66,10 @@ continue soon.
 
 
 class ClaimManager:
-    """Proposes, parks and wakes the claims of all workers. Its length is the number of parked claims."""
+    """Handles claims (workers' requests for tasks), and parks them as long polls while no task is ready.
+
+    Its length is the number of parked claims.
+    """
 
     def __init__(
         self,
@@ -76,7 +79,8 @@ class ClaimManager:
         confirm_leader: ConfirmLeader,
         lease_holders: LeaseHolders,
     ) -> None:
-        """``confirm_leader`` checks with a quorum that this node is still the leader."""
+        """Create a manager without claims. ``confirm_leader`` checks with a quorum that this node is still the leader.
+        """
         self._clock = context.clock
         self._deadlines = context.deadlines
         self._applier = applier
@@ -206,6 +210,7 @@ class ClaimManager:
         self._lease_holders.release(session, self._tasks_held_from(session, seq))
 
     def on_session_ended(self, session: bytes, error: TqError) -> None:
+        """Fail the waiting claim of a worker session that has ended, if it has one."""
         request = self._parked.get(session)
         if request is not None:
             self._unpark(request)
@@ -233,6 +238,7 @@ class ClaimManager:
     # ---- session state in the store ----------------------------------------------------------------
 
     def _last_seq(self, session: bytes) -> int:
+        """Return the sequence number of the last claim with which this worker session was granted tasks."""
         return queries.last_seq(self._applier.txn, session)
 
     def _tasks_held_from(self, session: bytes, seq: int) -> list[tuple[bytes, int]]:
@@ -256,9 +262,12 @@ class ClaimManager:
     def _propose_claim(
         self, request: ParkedClaim, pair: QueueAndType | None = None, *, has_others: bool = False
     ) -> int:
-        """Propose a claim, and return the maximum number of tasks that it may take.
+        """Propose a claim to the Raft log, and return the maximum number of tasks that it may take.
 
-        ``pair`` is the queue and type that woke it. ``has_others`` means that other claims are parked for that pair.
+        ``pair`` is the queue and task type whose ready tasks woke the claim. ``has_others`` means that other claims are
+        waiting for that pair. A prefetching claim (``ClaimAhead``) is then limited to its worker's free slots, so that
+        it takes no task that another worker could start. The same limit applies while the log format does not support
+        prefetching.
         """
         claim = request.claim
         if isinstance(claim, ClaimAhead) and claim.slots and (has_others or not self._can_prefetch):
@@ -278,7 +287,11 @@ class ClaimManager:
         return claim.max_n
 
     def _untrack_proposal(self, request: ParkedClaim) -> None:
-        """Stop tracking a proposed claim, and schedule a recheck of the pair that woke it."""
+        """Stop tracking a claim that was proposed to the Raft log, because it was applied or has failed.
+
+        If ready tasks of some queue and task type woke the claim, it may have left some of them. That pair is therefore
+        marked to be checked again for other waiting claims.
+        """
         session = request.claim.session
         session_claims = self._proposed[session]
         pair = session_claims.pop(request)
@@ -319,12 +332,16 @@ class ClaimManager:
             self._park(request, remaining_ms)
 
     def _park(self, request: ParkedClaim, remaining_ms: int) -> None:
+        """Let a claim wait until a matching task is ready, ``remaining_ms`` have passed or its connection closes."""
         self._parked[request.claim.session] = request
         self._parked_index.add(request)
         request.deadline = self._deadlines.call_later(remaining_ms, lambda: self._on_timeout(request))
         request.requester.on_close[request] = lambda: self._unpark(request)
 
     def _unpark(self, request: ParkedClaim) -> None:
+        """Remove a claim from the waiting claims and cancel its timeout, without replying. Do nothing if it is not
+        waiting.
+        """
         session = request.claim.session
         if self._parked.get(session) is not request:
             return
@@ -339,11 +356,16 @@ class ClaimManager:
         self._confirm_and_reply_empty(request)
 
     def _confirm_and_reply_empty(self, request: ParkedClaim) -> None:
+        """Reply that no task is ready, after a quorum has confirmed that this node is still the leader.
+
+        A partitioned leader cannot know which tasks are ready.
+        """
         self._confirm_leader(
             request.requester, request.rid, lambda _index: self._reply(request, [], self._applier.applied_index)
         )
 
     def _reply(self, request: ParkedClaim, grants: list[Any], index: int) -> None:
+        """Send a worker the tasks that its claim was granted, with their inputs, and record how long it waited."""
         if grants:
             grants = queries.attach_inputs(self._applier.txn, grants)
             self.wait_times.observe((self._clock.monotonic_ms() - request.started_ms) / 1000)

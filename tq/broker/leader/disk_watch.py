@@ -140,7 +140,13 @@ class DiskWatch:
         return self._trend.full_in_ms(self._clock.monotonic_ms())
 
     def _measure(self) -> None:
-        """Measure the free space, and recompute every limit that is derived from it."""
+        """Measure the free disk space, and recompute the limits that are derived from it.
+
+        The watermark is the configured minimum of free space. The disk is *tight* within ``TIGHT_BYTES`` of it, which
+        limits how much Raft log is retained. The disk is *low*, and submissions are rejected, if it is below the
+        watermark even when reclaimable space counts as free. It then stays low until it is 5% above the watermark.
+        ``_slack_bytes`` is how much data may be accepted before the next measurement.
+        """
         self._next_check_ms = self._clock.monotonic_ms() + CHECK_INTERVAL_MS
         accepted_bytes, self._accepted_bytes = self._accepted_bytes, 0
         watermark = self._free_bytes_min
@@ -193,7 +199,12 @@ class DiskWatch:
     # ---- command admission ------------------------------------------------------------------------------
 
     def guard(self, propose: Propose, followers: Collection[str], reachable: Collection[str]) -> Propose:
-        """Wrap ``propose`` so that it raises DiskFull for commands that do not fit."""
+        """Wrap ``propose`` so that it raises DiskFull for commands with user data that the disks cannot hold.
+
+        Small commands are always accepted. A large one needs twice its size, because it is written to the log and to
+        the store. Results and other data from workers must also leave the reserve for purges and cancellations
+        untouched, both here and on the followers that a quorum needs.
+        """
 
         def guarded(command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
             self._accepted_bytes += size

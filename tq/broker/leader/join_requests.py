@@ -146,6 +146,8 @@ class JoinRequests:
     # ---- internals --------------------------------------------------------------------------------
 
     def _describe(self, request: JoinRequest) -> JoiningNode:
+        """Return the cluster status row of a node that is waiting to be added, including why a member cannot reach it.
+        """
         entry, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
         if obstacle is not None:
             member, member_reason = obstacle
@@ -201,7 +203,10 @@ class JoinRequests:
         return True
 
     def _forward_to_members(self, pending: PendingJoin) -> None:
-        """Forward a request to the other members, at most once per round, although it arrives through each of them."""
+        """Forward a new node's join request to the other members, so that each checks whether it can reach the node.
+
+        The leader receives a copy of each request through every member, so it forwards at most one per half interval.
+        """
         if pending.last_seen_ms - pending.forwarded_ms >= JOIN_INTERVAL_MS // 2:
             pending.forwarded_ms = pending.last_seen_ms
             message = pending.request.encode()

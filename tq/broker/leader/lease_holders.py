@@ -60,6 +60,7 @@ class LeaseHolders:
             return
 
     def _on_connection_closed(self, session: bytes, requester: Requester) -> None:
+        """Forget a worker session's closed connection, unless the session has already moved to a new one."""
         if self._connections.get(session) is requester:
             del self._connections[session]
 

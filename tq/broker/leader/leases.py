@@ -243,6 +243,8 @@ class LeaseTable:
                 self._running_steps.pop(fence, None)
 
     def running_steps_of(self, fence: int) -> list[dict[str, Any]]:
+        """Return the durable steps that the latest heartbeat reported as running for the lease with this fencing token.
+        """
         return self._running_steps.get(fence, [])
 
     def progress_of(self, fence: int) -> dict[str, Any] | None:
@@ -252,8 +254,9 @@ class LeaseTable:
     # ---- expiry ------------------------------------------------------------------------------------
 
     def expired_leases(self, limit: int) -> list[list[object]]:
-        """Return up to ``limit`` expired leases as ``[id, fence]``, unless their or their session's expiry is
-        proposed.
+        """Return up to ``limit`` expired leases as ``[task ID, fencing token]``.
+
+        A lease is skipped if its own expiry, or that of its session, was recently proposed to the Raft log.
         """
         now_ms = self._advance_time()
         expired: list[list[object]] = []
@@ -307,16 +310,19 @@ class LeaseTable:
         return len(self._leases)
 
     def _decrement_count(self, session: bytes, count: int) -> None:
+        """Reduce a session's number of leases by ``count``, and drop the counter when it reaches zero."""
         if count:
             self._lease_counts[session] -= count
             if not self._lease_counts[session]:
                 del self._lease_counts[session]
 
     def _is_ending(self, session: bytes, now_ms: int) -> bool:
+        """Return whether this session's expiry was proposed so recently that it must not be proposed again yet."""
         worker = self.sessions.get(session)
         return worker is not None and worker.ending_until_ms > now_ms
 
     def _forget_cancels(self, fences: Iterable[int]) -> None:
+        """Stop repeating cancellations in heartbeat replies for the leases with these fencing tokens."""
         for fence in fences:
             lease = self._leases.get(fence)
             if lease is not None and lease.session in self._cancel_grace_ms:

@@ -85,6 +85,7 @@ class ParkedClaims:
                 _add_to_list(self._by_types.setdefault(queue, {}), parked.types, parked, was_parked)
 
     def remove(self, parked: ParkedClaim) -> None:
+        """Remove a claim from all its wait lists, which are either per queue and type or per queue and set of types."""
         if _has_few_pairs(parked):
             for queue in parked.queues:
                 for type_ in parked.types:
@@ -122,10 +123,12 @@ def _first_with_features(wait_list: WaitList, features: list[Feature]) -> Parked
 
 
 def _has_few_pairs(parked: ParkedClaim) -> bool:
+    """Return whether a claim covers so few combinations of queue and task type that each can have a wait list."""
     return len(parked.queues) * len(parked.types) <= PAIRS_MAX
 
 
 def _add_to_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim, was_parked: bool) -> None:
+    """Add a claim to the wait list for ``key``. A claim that has waited before goes to the front, to keep its turn."""
     wait_list = wait_lists.get(key)
     if wait_list is None:
         wait_list = wait_lists[key] = OrderedDict()

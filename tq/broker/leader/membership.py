@@ -142,7 +142,9 @@ class MembershipManager:
                     self.add(request.entry.id, _ignore_result)
 
     def _find_empty_directory(self, name: str) -> bytes | None:
-        """Return the incarnation of the empty data directory with which a member is currently trying to connect.
+        """Return the ID (incarnation) of the new, empty data directory with which a member is trying to connect.
+
+        This happens after a member has lost its disk. Return None if no such connection is being rejected.
 
         Raises:
             InvalidRequest: the member is also running with its own directory.

@@ -76,9 +76,10 @@ class NameAdmission:
         self._sweeps_started += 1
 
     def on_sweep_finished(self, *, is_last: bool = False) -> None:
-        """Try the waiting commands again.
+        """Try the delayed commands again, after a garbage collection (sweep) of unused queue and task type names.
 
-        ``is_last`` means that this node will run no further sweep, so none may wait.
+        A command that has waited through a whole sweep is proposed even if its names still do not fit. ``is_last``
+        means that this node will run no further sweep, so all commands are proposed.
         """
         waiting, self._waiting = self._waiting, []
         for queued in waiting:
@@ -129,6 +130,7 @@ class NameAdmission:
 
 
 def _is_new(machine: StateMachine, name: Name) -> bool:
+    """Return whether the state machine has not yet assigned a number to this queue name or task type name."""
     kind, text = name
     return (machine.queue_number(text) if kind == "queues" else machine.lane_number(text)) is None
 

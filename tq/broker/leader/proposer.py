@@ -187,6 +187,7 @@ class Proposer:
         return batch
 
     def _requeue(self, items: list[Proposal]) -> None:
+        """Put commands that did not fit into a log entry back at the front of the queue, in their original order."""
         self._queue.extendleft(reversed(items))
         self._queued_bytes += sum(size for _command, _operations, size, _done in items)
 

@@ -59,6 +59,7 @@ def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Co
 
 
 def _can_merge(command: Submit) -> bool:
+    """Return whether a submission may be merged with others: it is small, not atomic, and needs no newer log format."""
     return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == 1
 
 

@@ -184,7 +184,10 @@ def _is_interrupted(record: bootstrap.IdentityRecord | None) -> bool:
 
 
 def _clear(disk: Disk) -> None:
-    """Remove what an unfinished restore has written, except for its mark."""
+    """Remove the log and store that an unfinished restore has written.
+
+    The identity file stays. It marks the restore as unfinished, so that no broker starts on the directory.
+    """
     for name in _data_files(disk):
         if name in DIRECTORIES:
             for part in disk.list(name):
@@ -194,7 +197,10 @@ def _clear(disk: Disk) -> None:
 
 
 def _abandon(disk: Disk, old_identity: bytes | None) -> None:
-    """Undo a failed restore. The mark stays if its files cannot be removed."""
+    """Undo a failed restore: delete what it wrote, then put the previous identity file back.
+
+    If the deletion fails, the directory stays marked as being restored, so that no broker starts on it.
+    """
     _clear(disk)
     _reset_identity(disk, old_identity)
 
@@ -234,7 +240,10 @@ def _restore(
 
 
 def finish(disk: Disk, random: Random, index: int) -> None:
-    """Create the empty log and remove the mark, so that a broker can start. Raise OSError if the disk fails."""
+    """Complete a restore by creating an empty Raft log after ``index`` and marking the directory as ready for a broker.
+
+    Raises OSError if the disk fails.
+    """
     create_restored_journal(disk, random, index)
     bootstrap.finish_restoring(disk, index)
 

@@ -132,6 +132,8 @@ class Applier:
         )
 
     def _apply(self, entry: LogEntry) -> ApplyResult | None:
+        """Apply one log entry and return its result, or None if it is empty. If the store is full, grow it and retry.
+        """
         if not entry.data:
             return None
         try:

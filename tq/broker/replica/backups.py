@@ -106,6 +106,9 @@ class BackupManager:
     # ---- internals --------------------------------------------------------------------------------
 
     def _create(self, index: int, *, includes_members: bool) -> Backup:
+        """Register a new backup that must include the log up to ``index``. Raise Backpressure if too many are in
+        progress.
+        """
         if len(self._backups) >= limits.BACKUPS_MAX:
             raise Backpressure(
                 f"cannot start a backup: this node is already sending {limits.BACKUPS_MAX} backups, which is its "
@@ -174,6 +177,9 @@ class BackupManager:
             raise LowDiskSpace
 
     def _start_copy(self, backup: Backup) -> None:
+        """Start copying the store's checkpoint to the backup's file in the background. Raise LowDiskSpace if it cannot
+        fit.
+        """
         self._check_disk_space(self._store.statistics().used_bytes)
         self._disk.make_directory(DIRECTORY)
         try:
@@ -215,6 +221,10 @@ class BackupManager:
             self._send_chunk(backup, backup.source, rid, 0)
 
     def _send_chunk(self, backup: Backup, source: FileSource, rid: int, offset: int) -> None:
+        """Send the part of the backup file at ``offset`` to its reader. An empty part marks the end of the file.
+
+        The first part also lists the cluster's members, if the client requested them.
+        """
         try:
             data = source.read(offset, limits.SNAPSHOT_PART_BYTES)
         except OSError as error:
@@ -231,6 +241,7 @@ class BackupManager:
             backup.expires_ms = 0  # The reader has everything, so the next tick discards the backup.
 
     def _fail(self, backup: Backup, error: TqError) -> None:
+        """Log a backup's failure, send the error to a waiting reader, and discard the backup."""
         self._log.warning("backup failed", reason=error.message)
         if backup.pending_request is not None and backup.reader is not None:
             (rid, _), backup.pending_request = backup.pending_request, None

@@ -262,9 +262,11 @@ class EventStream:
     def _send(
         self, subscription: Subscription, batch: EntryEvents, frame_cache: FrameCache, rows: list[Row] | None = None
     ) -> int:
-        """Send a batch to one subscription, and return the cost in the units of ``CHUNK_COST``.
+        """Send one log entry's events to one subscription, skipping those that it has already seen or filters out.
 
-        ``rows`` are the events of the subscription's task, or None if it follows all tasks.
+        ``rows`` are the events of the subscription's task, or None if it follows all tasks. ``frame_cache`` shares the
+        encoded frames among subscribers with the same queues and filter. A subscriber with too much unread output is
+        unsubscribed. Return an estimate of the work done, in the units of ``CHUNK_COST``.
         """
         index, ordinal = subscription.after
         if batch.index < index or (subscription.requester, subscription.rid) not in self._subscriptions:

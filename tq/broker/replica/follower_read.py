@@ -51,6 +51,7 @@ class FollowerRead:
             self._send_next()
 
     def _send_next(self) -> None:
+        """Request the leader's commit index on behalf of all queued callers, if there are any."""
         self._in_flight, self._queued = self._queued, []
         if self._in_flight:
             self._rid += 1

@@ -41,7 +41,11 @@ class LogTime:
         return int(self._last_ms)
 
     def next_cutoff_ms(self) -> int:
-        """Return a cutoff time. No earlier entry is newer than it, and every entry that this node proposes later is."""
+        """Return a time that separates the existing log entries from the future ones.
+
+        All existing entries have this timestamp or an earlier one. Every entry that this node proposes afterwards has a
+        later one.
+        """
         time_ms = self.next_ms()
         self.observe(time_ms + 1)
         return time_ms
@@ -65,5 +69,6 @@ class LogTime:
         return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
 
     def _median_wall_ms(self) -> int:
+        """Return the median of all voters' wall clocks, so that one wrong clock has no effect."""
         offset_ms = statistics.median_low([0, *self._offsets_ms()])
         return self._clock.wall_ms() + offset_ms

@@ -185,6 +185,7 @@ class PubSub:
     # ---- subscribers --------------------------------------------------------------------------------------
 
     def _add_subscriber(self, subscriber: Subscriber) -> Subscriber:
+        """Register a subscriber under its topics and return it. Raise Backpressure at the limit of subscribers."""
         if len(self._subscribers) >= limits.PUBSUB_SUBSCRIBERS_MAX:
             raise Backpressure(
                 f"this node has reached its limit of {limits.PUBSUB_SUBSCRIBERS_MAX:,} publish/subscribe subscribers. Try again "
@@ -231,6 +232,7 @@ class PubSub:
         return sent
 
     def _drop_oldest(self, subscriber: Subscriber) -> None:
+        """Remove a subscriber's oldest buffered message, because it was acknowledged or the buffers are too large."""
         size, _data = subscriber.messages.popleft()
         subscriber.size -= size
         self._size -= size

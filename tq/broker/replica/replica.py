@@ -32,9 +32,10 @@ class Replica:
         on_applied: Callable[[LogEntry, ApplyResult | None], None],
         on_replaced: Callable[[], None],
     ) -> None:
-        """``on_applied`` is passed to ``Applier``.
+        """Build the state machine on this node's store, and the components that follow it.
 
-        ``on_replaced`` is called after a snapshot has replaced the state.
+        ``on_applied`` is called after each log entry is applied. ``on_replaced`` is called after a snapshot has
+        replaced the state.
         """
         config, store, node, clock = context.config, context.store, context.node, context.clock
         self._context = context

@@ -65,6 +65,10 @@ class WaitRegistry:
         self._finish_all(self._by_task, (id, name), True)
 
     def _wait_for(self, key: object, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
+        """Register a wait for the task or signal that ``key`` identifies, and return a function that cancels it.
+
+        ``callback`` receives True when the event happens, or False after ``wait_ms``.
+        """
         wait = self._create(callback)
         self._by_task.setdefault(key, {})[wait] = None
         wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(self._by_task, key, wait, False))
@@ -146,5 +150,6 @@ class WaitRegistry:
             wait.callback(happened)
 
     def _finish_all(self, table: WaitTable, key: object, happened: bool) -> None:
+        """End all waits for ``key``. Their callbacks receive ``happened``, which is False for a timeout."""
         for wait in list(table.get(key, ())):
             self._finish(table, key, wait, happened)

@@ -100,6 +100,9 @@ class SnapshotCreator:
         self._remove_leftovers()
 
     def before_turn(self) -> None:
+        """Count a turn of the Raft node. A withdrawn snapshot is deleted only after the node has had turns to release
+        it.
+        """
         self._turns += 1
 
     @property
@@ -146,6 +149,10 @@ class SnapshotCreator:
     # ---- creating a snapshot ------------------------------------------------------------------------
 
     def _start_write(self) -> None:
+        """Start copying the store's last checkpoint to a snapshot file in the background.
+
+        If the disk lacks space or the copy cannot start, log the failure and delay the next attempt.
+        """
         node, store = self._node, self._store
         index, base_index = store.checkpointed_index, node.journal.base_index
         if index < base_index:

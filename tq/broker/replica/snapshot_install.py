@@ -51,6 +51,7 @@ class SnapshotLoader:
             raise StorageFailed(f"cannot install snapshot {source.path}: {error.strerror or error}") from error
 
     def _copy(self, source: FileSource) -> None:
+        """Stream the snapshot file into the store's staging copy. Raise DataDamaged if its digest does not match."""
         digest = new_digest()
         offset = 0
         while offset < source.id.size:
@@ -152,6 +153,7 @@ class SnapshotInstaller:
             self._loader = None
 
     def _start_load(self, installation: PendingSnapshot) -> None:
+        """Start copying a fully received snapshot next to the store, in the background."""
         name = installation.path.rpartition("/")[2].removesuffix(COMPLETE_SUFFIX)
         try:
             source = FileSource(self._disk, installation.path, SnapshotId.from_name(name))
@@ -163,6 +165,8 @@ class SnapshotInstaller:
         self._background.start(self._loader.run)
 
     def _install(self, loader: SnapshotLoader) -> None:
+        """Switch the store to the loaded snapshot, rebuild the derived state, and let Raft continue applying entries.
+        """
         loader.source.close()
         self._store.adopt(loader.intake)
         self._on_installed()

@@ -11,7 +11,8 @@ from tq.broker.replica.snapshot_install import SnapshotInstaller
 
 class SnapshotManager:
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
-        """``on_installed`` is passed to ``SnapshotInstaller``."""
+        """Create both components. ``on_installed`` is called after a received snapshot has replaced the store's state.
+        """
         self._node = context.node
         self._log = context.log
         self._logged_rejection: str | None = None

@@ -60,6 +60,11 @@ class SubscriptionHandlers:
     def _subscribe(
         self, requester: Requester, message: m.Subscribe, resume_after: list[int] | None, *, has_gap: bool = False
     ) -> None:
+        """Register an event subscription, reply, and replay the buffered events after ``resume_after``.
+
+        ``resume_after`` is a ``[log index, ordinal]`` position, or None for only new events. The reply reports whether
+        any events since that position are unavailable. ``has_gap`` forces that report.
+        """
         after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
         if after is None and committed_index > applied_index:
             after = [committed_index, ORDINAL_MAX]  # Entries that this node has yet to apply are not new events.

@@ -125,6 +125,7 @@ class CertificateMonitor:
         return client_context, peer_contexts, self._read_expiry_times(), problems
 
     def _read_expiry_times(self) -> dict[str, float]:
+        """Return when each configured certificate expires, as a Unix time, by the name of its setting."""
         files = self._config.tls
         expiry_times_s = {}
         if files.ca_file:

@@ -179,6 +179,7 @@ def _host_of(peer: str) -> str:
 
 
 def _evict(connection: Connection) -> None:
+    """Close a connection that has never sent a request, to make room for another one, after telling the client why."""
     reason = "the broker reached its connection limit and closed this connection because it had not sent a request"
     if connection.protocol.state is State.OPEN:
         connection.send(GoAway(reason, None))

@@ -133,6 +133,7 @@ class _Listener:
         self.log(connection, "client rejected", rejection.message)
 
     async def accept(self, listener: socket.socket) -> None:
+        """Accept connections until cancelled. Pause briefly whenever one had to be rejected, to slow down a flood."""
         while True:
             accepted = await accept(listener, ACCEPTS_MAX)
             opened = [self._open(sock, peer) for sock, peer in accepted]
@@ -178,6 +179,11 @@ class _HelloHandler:
         self._transport = transport
 
     def handle_request(self, connection: Connection, message: Message) -> None:
+        """Pass a new connection's request on, unless it arrived in plaintext although TLS is required.
+
+        For HELLO, first determine where the client is. On the Unix socket, the web UI reports the address of the client
+        that it acts for. On TCP, only a plaintext connection from this machine counts as local.
+        """
         if self._listener.tls is not None and connection.protocol.state is State.NEGOTIATING:
             try:
                 self._listener.tls.check_transport(is_secure=self._transport.is_secure)
@@ -216,6 +222,7 @@ async def _serve_connection(
 async def _read_then_close(
     server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
 ) -> None:
+    """Handle a connection's requests until its stream ends, and then close it without losing the final message."""
     if not connection.is_closed:  # It may have been evicted by others from the same batch.
         await _read_requests(server, connection, transport, writer, visit)
     await _close_gracefully(connection, transport, writer)
@@ -224,9 +231,12 @@ async def _read_then_close(
 async def _read_requests(
     server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
 ) -> None:
-    """Read and handle requests until the stream ends.
+    """Read and handle requests until the stream ends. After a timeout or an error, queue a final message with the
+    reason.
 
-    After a timeout or an error, queue a final message with the reason.
+    The client must complete TLS and HELLO within the HELLO timeout, and ``visit`` limits the CPU time that it gets
+    until then. Afterwards, the idle timeout applies. Reading pauses while the client has too much unread output. Large
+    requests take turns, so that their total memory is limited (``server.uploads``).
     """
     owner = server.owner
     handler: framing.RequestHandler = _HelloHandler(server, transport)
@@ -352,6 +362,7 @@ class _Writer:
         self._connection = connection
 
     def start(self, _connection: Connection) -> None:
+        """Start the task that writes the remaining output, unless it is already running."""
         if self.idle.is_set():
             self.idle = trio.Event()
             self._nursery.start_soon(self._write)

@@ -95,9 +95,10 @@ class PeerNetwork:
             await trio.sleep(JOIN_INTERVAL_MS / 1000)
 
     async def _rotate_rollback_tokens(self) -> None:
-        """Periodically rotate the rollback token if the log has grown.
+        """Periodically replace the token with which peers detect that this data directory was reverted to an older
+        copy.
 
-        An unchanged directory can safely be copied back.
+        The token stays while the log has not grown, because an unchanged directory can safely be copied back.
         """
         last_index = 0
         while True:
@@ -163,7 +164,7 @@ class PeerNetwork:
         self._transport.set_peers(_addresses(entries))
 
     def _connect_member(self, node: Node, entries: list[PeerEntry]) -> None:
-        """Also connect to configured peers that may turn out to belong to another cluster."""
+        """Connect to ``entries``, and also to configured peers that may turn out to belong to another cluster."""
         unchecked = self._identity.find_peers_to_check(node.membership.members)
         self._connect([*(entry for entry in self._configured if entry.id in unchecked), *entries])
 
@@ -195,6 +196,9 @@ class PeerNetwork:
         self._identity_event = trio.Event()
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
+        """Pass a peer's message to the cluster member, or to the join client while this node is not serving as a
+        member.
+        """
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
         else:
@@ -211,6 +215,9 @@ class PeerNetwork:
             node.run_now()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
+        """Tell the broker whether a peer is reachable. A node without a cluster instead sends a join request on
+        connecting.
+        """
         self._log.info("peer connected" if is_reachable else "peer disconnected", peer=peer)
         if self._member is not None:
             self._member.broker.on_peer(peer, is_reachable)

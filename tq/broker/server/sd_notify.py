@@ -72,6 +72,9 @@ class SystemdNotifier:
         return turns != self._turns and (sync is None or sync != self._sync_seen)
 
     def _notify(self, state: str) -> None:
+        """Send a state such as ``READY=1`` to systemd's socket, and log a failure. A leading "@" means an abstract
+        socket.
+        """
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:

@@ -127,6 +127,9 @@ class WebLauncher:
         return [listener.fileno() for listener in self.listeners]
 
     def _build_command(self, pipe: int) -> list[str]:
+        """Return the ``tq web`` command line for the child. ``pipe`` is the descriptor that tells it when the broker
+        exits.
+        """
         config = self._config
         command = [
             sys.executable, "-P", "-m", "tq", "web", "--brokers", self._broker_address, "--parent", str(pipe), "--listen", "",

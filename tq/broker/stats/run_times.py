@@ -111,7 +111,10 @@ def merge_run_times(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dic
 
 
 def _summarize(queue: str, type_: str, steps: StepHistograms, last: int) -> dict[str, Any]:
-    """Return the median and p95 of the whole hour, and the median of each step."""
+    """Return a task type's median and p95 run time over the last hour, and its median for each five-minute period.
+
+    ``steps`` maps the number of each period to its histogram. ``last`` is the current period.
+    """
     total: Counter[int] = Counter()
     for counts in steps.values():
         total.update(counts)
@@ -133,4 +136,5 @@ def _quantile(counts: Mapping[int, int], quantile: float) -> int:
 
 
 def _bucket_of(duration_ms: int) -> int:
+    """Return a duration's bucket in the logarithmic histogram. Bucket 0 is for durations below one millisecond."""
     return 0 if duration_ms < 1 else 1 + round(math.log2(duration_ms) * BUCKETS_PER_DOUBLING)

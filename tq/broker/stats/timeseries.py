@@ -92,6 +92,9 @@ class _Resolution:
         self.last = max(self.last, step)
 
     def add(self, step: int, queue: int, series: int, count: int) -> None:
+        """Add ``count`` to one series of a queue at time step ``step``, unless the queue is untracked or the step is
+        too old.
+        """
         ring = self.rings.get(queue)
         if ring is not None and self.last is not None and step > self.last - self.steps:
             ring.counts[step % self.steps * len(SERIES) + series] += count
@@ -107,6 +110,10 @@ class _Resolution:
         return None if total_ring is None else self._sum(total_ring.first, rings)
 
     def _sum(self, first: int, rings: Sequence[_Ring]) -> NodeHistory | None:
+        """Add up these ring buffers, for each series and each time step from ``first`` to the current one.
+
+        Steps that the buffers no longer hold are omitted. Return None if nothing has been recorded yet.
+        """
         if self.last is None:
             return None
         first = max(first, self.last - self.steps + 1)
@@ -164,7 +171,10 @@ class TimeSeries:
         self._until_ms = self._since_ms + step_ms
 
     def _flush(self) -> None:
-        """Move the buffered counts into the rings."""
+        """Move the buffered event counts into the ring buffers of the total and of each queue, at both resolutions.
+
+        A new queue gets its own ring buffers while fewer than ``QUEUES_MAX`` queues are tracked.
+        """
         for (kind, queue), count in self._buffered.items():
             if queue not in self._activity and len(self._levels[HOUR].rings) <= QUEUES_MAX:
                 self._track_queue(queue, 0)
@@ -176,6 +186,7 @@ class TimeSeries:
         self._buffered.clear()
 
     def _gauges(self) -> array[int]:
+        """Return the current number of pending tasks and the age of the oldest ready task, as 32-bit values."""
         return array("I", (self._pending_count(), min(self.oldest_ms, GAUGE_MAX)))
 
     def add_marker(self, time_ms: int, kind: str, **facts: str | int | None) -> None:

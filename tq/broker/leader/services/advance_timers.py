@@ -71,6 +71,7 @@ class TimerService:
         return min(due_times) - self._now_ms() if due_times else math.inf
 
     def _advance(self, kind: Timer) -> None:
+        """Propose a command that fires a limited batch of the due timers of one kind. It carries a random seed."""
         command = Advance(int(kind), limits.ADVANCE_SLICE_TASKS, self._random.below(1 << 32))
         try:
             self._propose(
@@ -81,6 +82,7 @@ class TimerService:
         self._in_flight.add(kind)
 
     def _on_applied(self, kind: Timer, result: object) -> None:
+        """Propose the next batch of timers immediately if the applied one was full, because more may be due."""
         self._in_flight.discard(kind)
         if isinstance(result, int) and result >= limits.ADVANCE_SLICE_TASKS:
             self._advance(kind)

@@ -65,6 +65,9 @@ class NameCollector:
             self._propose_step()
 
     def _propose_step(self) -> None:
+        """Propose the next slice of the garbage collection (sweep) of unused names, starting a sweep if none is
+        running.
+        """
         if self._sweep_started_ms is None:
             self._sweep_started_ms = self._clock.monotonic_ms()
             if not self._machine().is_sweeping:
@@ -81,9 +84,10 @@ class NameCollector:
         self._is_in_flight = True
 
     def _on_applied(self, result: object) -> None:
-        """Continue the sweep if the result is False.
+        """Handle the result of one slice of the garbage collection (sweep) of unused names.
 
-        Otherwise, the sweep has finished or failed, and a pause begins.
+        False means that the sweep is unfinished, so the next slice is proposed. Otherwise, the sweep has finished or
+        failed. The next one is then delayed, and the commands that were waiting for free names are tried again.
         """
         self._is_in_flight = False
         if result is False:

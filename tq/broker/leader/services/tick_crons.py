@@ -103,6 +103,9 @@ class CronService:
 def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | CronMove:
     """Return the command for a due schedule: a run (``CronTick``), or a skip to a later time (``CronMove``).
 
+    A run is missed if it is overdue by more than the schedule's grace period. The misfire policy decides how many
+    missed runs are still submitted, and the others are skipped. ``id`` is the ID for the task of a run.
+
     Raises:
         InvalidRequest: This node cannot parse the schedule's expression or time zone.
     """
