@@ -1002,6 +1002,7 @@ def _suggest(name: str, valid_names: Iterable[str]) -> str:
 
 
 def _convert_integer(value: Any, _type: type) -> int:
+    """Return an integer setting. Only an environment variable may give it as a string of digits."""
     if isinstance(value, _EnvironmentValue):
         digits = value.removeprefix("-")
         if digits.isascii() and digits.isdigit() and len(digits) <= INTEGER_DIGITS_MAX:
@@ -1020,6 +1021,7 @@ def _convert_string(value: Any, _type: type) -> str:
 
 
 def _convert_choice(value: Any, kind: Any) -> Any:
+    """Return the normalized value of a ``Literal`` setting. TOML booleans count as "true" and "false"."""
     choices = kind.__args__
     if isinstance(value, bool) and "true" in choices:
         value = str(value).lower()

@@ -738,6 +738,7 @@ def _validate_expires(expires: float | datetime.datetime) -> float:
 
 
 def _compute_countdown(eta: datetime.datetime) -> float:
+    """Return the seconds from now until ``eta``, or 0 if it has passed. Raise Unsupported if it has no time zone."""
     if eta.tzinfo is None:
         raise Unsupported(f"eta={eta!r} has no time zone. Pass a timezone-aware datetime, or use countdown=")
     return max(0.0, (eta - datetime.datetime.now(eta.tzinfo)).total_seconds())

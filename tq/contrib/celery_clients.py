@@ -47,6 +47,7 @@ def create_client(url: str, options: Mapping[str, Any], ssl: object = None) -> C
 
 
 def _build_client_arguments(url: str, options: Mapping[str, Any], ssl: object) -> tuple[str, dict[str, Any]]:
+    """Return the broker addresses and the keyword arguments for ``Client``, from Celery's URL and options."""
     brokers, key = parse_url(url)
     arguments = {name: options[name] for name in CLIENT_OPTIONS if name in options}
     if key is not None:

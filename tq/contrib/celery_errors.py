@@ -75,4 +75,5 @@ def _format_message(error: Any) -> str:
 
 
 def _reduce(error: Any) -> Any:
+    """Pickle a converted error as its original tq error (``said``), because its class was created at run time."""
     return convert_error, (error.said,)

@@ -179,12 +179,14 @@ class TracingWorker(Observer):
         span.set_status(Status(StatusCode.ERROR, f"{failure.type}: {failure.message}"))
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
+        """Record a span for a failure that the attempt could not record itself, such as a killed process."""
         if not saw_error:  # otherwise the attempt already has a span with an error
             with self._start_span(failure.context, (RealClock().wall_ms() - failure.duration_ms) * 1_000_000):
                 self.failed_inside(failure)
 
     @contextmanager
     def _trace_attempt(self, ctx: Context) -> Iterator[None]:
+        """Record a span around an attempt. A suspension or snooze becomes an event instead of an error."""
         with self._start_span(ctx) as span:
             try:
                 yield

@@ -83,6 +83,11 @@ class SentryWorker(Observer):
                 raise
 
     def _should_report(self, ctx: Context, error: BaseException) -> bool:
+        """Return whether to send an attempt's exception to Sentry.
+
+        Cancellation, a lost lease, suspension and snoozing are not failures. An error that will be retried is reported
+        only with ``retried=True``.
+        """
         was_stopped = ctx.cancelled and not isinstance(error, Exception)
         if was_stopped or ctx.lost or is_suspended(ctx) or isinstance(deciding(error), Snooze):
             return False
@@ -91,6 +96,7 @@ class SentryWorker(Observer):
 
 @contextmanager
 def _task_scope(ctx: Context) -> Iterator[None]:
+    """Open a separate Sentry scope that continues the submitter's trace and tags events with the task."""
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         scope.set_new_propagation_context()

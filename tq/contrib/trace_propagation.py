@@ -32,6 +32,7 @@ def add_trace_context(spec: TaskSpec, context: Mapping[str, str]) -> TaskSpec:
 
 
 def _merge_baggage(old: str, new: str) -> str:
+    """Merge two comma-separated ``baggage`` headers. If both have the same key, the value in ``new`` wins."""
     members = [member.strip() for member in f"{old},{new}".split(",")]
     return ",".join({member.partition("=")[0]: member for member in members if member}.values())
 

@@ -244,8 +244,7 @@ class SimulatedDriver(Runner):
         return {}  # The test sends the heartbeats of its own sessions.
 
     def due_ms(self) -> int | None:
-        """Return the virtual time at which this client next has something to do, or None if it has nothing scheduled.
-        """
+        """Return the virtual time at which this client next has something to do, or None."""
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
         wake_ms = self._wake_ms
         is_quiet = self._runtime.is_single_node and self._core.is_ready

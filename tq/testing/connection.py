@@ -159,6 +159,7 @@ class ReconnectingConnection:
         return True
 
     def _read(self, data: bytes) -> None:
+        """Decode received bytes and handle each message, stopping if one of them closes the connection."""
         connection = self._connection
         try:
             for message in receive_messages(self._protocol, data):
@@ -171,6 +172,10 @@ class ReconnectingConnection:
                 raise lost.error from None  # Both ends are tq's own code, so a protocol error is a bug.
 
     def _handle_message(self, message: m.Message) -> None:
+        """Pass a message on if the connection is open. Otherwise, treat it as the response to HELLO.
+
+        If the broker rejected HELLO, disconnect, and prefer the leader that it named for the next attempt.
+        """
         if self.is_open:
             self._on_message(message)
             return

@@ -124,6 +124,7 @@ class HistoryRecorder:
                     self._record_report(request.start, end, item, status)
 
     def _record_submit(self, request: PendingRequest, raw_specs: list[bytes], reply: Any, end: int | None) -> None:
+        """Record each task of a submission with the broker's response, which is None if no reply arrived."""
         items = reply.items if isinstance(reply, m.SubmitReply) else [None] * len(raw_specs)
         index = getattr(reply, "index", None)
         for raw, item in zip(raw_specs, items, strict=True):
@@ -140,6 +141,10 @@ class HistoryRecorder:
             self.records.submits.append(_submit_record(request.start, end, index, raw, spec, answer, holder))
 
     def _record_change(self, request: PendingRequest, call: Call, end: int | None) -> None:
+        """Record a request to cancel, retry or purge tasks, with its result for each task.
+
+        The tasks that a filter or a group selects are not known, so such a request counts as a possible change to all.
+        """
         message: Any = request.message
         operation = OPERATION_NAMES.get(type(message)) or message.verb
         items = getattr(call.reply, "items", None)
@@ -163,6 +168,7 @@ class HistoryRecorder:
         self.records.changes += [history_records.Change(operation, CLIENT, start, None, id) for id in ids]
 
     def _record_report(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
+        """Record the outcome that a worker reported for an attempt. ``answer`` is the broker's response, if known."""
         id, fence, outcome, body = item
         self._has_linked_tasks |= outcome in (FOLLOW, WAIT)
         if outcome == CONTINUE:
@@ -286,6 +292,11 @@ class HistoryRecorder:
 def _submit_record(
     start: int, end: int | None, index: int | None, raw: bytes, spec: Spec, answer: str | None, holder: str | None
 ) -> history_records.Submit:
+    """Build the record of one submitted task for the guarantee checkers.
+
+    ``answer`` is the broker's response, and ``holder`` is the task ID in that response. A task counts as timed if a
+    delay, dependency, limit or similar option can affect when it runs.
+    """
     has_limits = spec.order_key or spec.concurrency_key or spec.fair_key or spec.rate_key
     is_timed = bool(
         spec.delay_ms
@@ -306,6 +317,11 @@ def _submit_record(
 def _final_record(
     id: str, task: dict[str, Any], bodies: dict[tuple[str, int], str | None]
 ) -> history_records.FinalState:
+    """Build the record of a task's final state for the guarantee checkers.
+
+    ``bodies`` holds the results that workers reported, by task ID and fencing token. It supplies the result of a
+    completed task if the broker no longer stores it.
+    """
     rows = [row for row in task["history"] if row["fence"] and row["outcome"] != "stale"]
     body = bodies.get((id, task["fence"])) if task["result"] is None else bytes(task["result"]).hex()
     if task["state"] != "completed":

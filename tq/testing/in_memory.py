@@ -108,7 +108,10 @@ class Inline(Simulation):
         return leader is None or self._worker.could_take(self._runtime.broker(leader).replica.applier.machine)
 
     def _has_scheduled(self, ids: list[bytes], end_ms: float) -> bool:
-        """Return whether one of the tasks is due by ``end_ms``. Trailing IDs that are not are removed from the list."""
+        """Return whether any of these tasks is delayed or sleeping, and becomes due by the time ``end_ms``.
+
+        IDs that do not qualify are popped from the end of ``ids``, so that later calls skip them.
+        """
         leader = self._runtime.leader()
         txn = None if leader is None else self._runtime.broker(leader).txn
         while ids and txn is not None and not _is_scheduled(txn, ids[-1], end_ms):

@@ -81,6 +81,7 @@ class HandoffLoop(ABC):
         self._hand_over()
 
     def start(self, attempt: RunningAttempt, done: FinishCallback) -> None:
+        """Queue an attempt to start at the loop's next turn. ``done`` receives its outcome in the simulation's thread."""
         self.attempt_count += 1
         self._callbacks[attempt] = done
         if attempt.context.channel is not None:
@@ -128,7 +129,12 @@ class HandoffLoop(ABC):
 
     @property
     def is_stuck(self) -> bool:
-        """Whether the loop cannot make progress on its own. Unknown threads get some real time to change that."""
+        """Whether no coroutine on the loop can make progress unless the simulation does something.
+
+        A timer, a queued call, or an awaited socket or thread means that the loop is not stuck. A thread that the
+        simulation does not know about might still wake a coroutine. While one exists, this sleeps briefly in real time
+        and returns False, for at most ``UNKNOWN_THREAD_WAIT_S_MAX`` in total.
+        """
         scheduler = self.runtime.scheduler
         if not self.attempt_count:
             return True
@@ -155,6 +161,7 @@ class HandoffLoop(ABC):
         return self.has_run
 
     def _deliver_finished(self) -> None:
+        """Pass the outcomes of the attempts that finished on the loop to their callbacks."""
         while self._finished:
             attempt, outcome = self._finished.popleft()
             self.attempt_count -= 1
@@ -182,7 +189,10 @@ class HandoffLoop(ABC):
         return self._deadline_ms is not None and self._deadline_ms <= self.runtime.now_ms
 
     def _can_have_external_events(self) -> bool:
-        """Return whether there are sockets or unknown threads, or may have been since the last call."""
+        """Return whether a real socket or thread might have woken a coroutine, so that the loop must be polled.
+
+        This stays true for one more call after the last socket or thread is gone, because it may have left an event.
+        """
         had_external = self._had_external
         self._had_external = self._has_external_work or threading.active_count() > 1 + len(self.runtime.loops)
         return had_external or self._had_external
@@ -277,6 +287,7 @@ class HandoffLoop(ABC):
         self._finished.append((attempt, outcome))
 
     def _main(self) -> None:
+        """Run the event loop in its own thread, and return control to the simulation when it exits or crashes."""
         self._to_loop.acquire()
         try:
             self.run()

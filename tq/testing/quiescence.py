@@ -46,9 +46,10 @@ def is_quiescent(runtime: SimRuntime) -> bool:
 
 
 def _is_deadlocked(runtime: SimRuntime) -> bool:
-    """Return whether the caller is a handler, and it, all coroutines and the test are waiting without timeouts.
+    """Return whether the calling task handler, all handler coroutines and the test are waiting without timeouts.
 
-    Only a handler is told about the deadlock. The test then sees that handler's failure.
+    Return False if the caller is the test itself. Only a handler gets the deadlock error, and the test then sees that
+    handler's failure.
     """
     if not (runtime.is_in_handler or runtime.scheduler.is_late):
         return False

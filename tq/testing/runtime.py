@@ -261,6 +261,12 @@ class SimRuntime(SimCluster):
             raise
 
     def _drive(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
+        """Alternate between doing all ready work and advancing virtual time, until ``is_done`` or ``end_ms``.
+
+        Return whether ``is_done`` became true. Time does not advance while another thread is ready to continue, or
+        while real sockets or threads are waking coroutines.
+        """
+
         def is_over() -> bool:
             return end_ms is not None and self.now_ms >= end_ms
 
@@ -359,6 +365,7 @@ class SimRuntime(SimCluster):
         )
 
     def _due_ms(self) -> int | None:
+        """Return the earliest virtual time at which a node, client, worker or event loop has work, or None."""
         due = [self._node_due_ms(), *[actor.due_ms() for actor in self.actors]]
         due += [loop.due_ms() for loop in self.loops.values()]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
@@ -421,6 +428,7 @@ class SimRuntime(SimCluster):
 
     @contextmanager
     def _release_turn(self) -> Iterator[None]:
+        """Let other threads use the simulation during the block, and regain exclusive access afterwards."""
         self.scheduler.release()
         try:
             yield

@@ -287,6 +287,7 @@ class Simulation:
         return self._runtime.leader() is not None
 
     def _is_idle(self) -> bool:
+        """Return whether the broker and all workers are idle, and no task is ready that a worker could take."""
         runtime = self._runtime
         leader = runtime.leader()
         if leader is None or runtime.has_attempts or not all(worker.is_idle for worker in self._workers):

@@ -118,6 +118,11 @@ class SyncHandlers:
             raise Stopped
 
     def _run(self, attempt: RunningAttempt, thread_id: int) -> AttemptOutcome:
+        """Run one attempt's ``def`` handler in this thread and return its outcome.
+
+        The handler's waits advance virtual time instead of blocking. Ctrl-C, and a handler that waits forever, raise in
+        the test instead of only failing the attempt.
+        """
         if attempt.context.cancelled:
             return STOPPED_OUTCOME
         attempt.context.use_cancel_event(VirtualEvent(self._idle))

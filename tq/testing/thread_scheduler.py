@@ -63,7 +63,10 @@ class Waiter:
 
 
 class ThreadScheduler:
-    """Decides which thread has the turn. ``count_handlers`` returns the number of running ``def`` handlers."""
+    """A scheduler that gives one thread at a time exclusive access to the simulation, which is called the turn.
+
+    ``count_handlers`` returns the number of running ``def`` handlers.
+    """
 
     def __init__(self, count_handlers: Callable[[], int]) -> None:
         self.holder = 0  # The ID of the thread that has the turn, or 0.
@@ -112,7 +115,11 @@ class ThreadScheduler:
             self._hand_to((self._find_ready() or self._find_driver()) if self._waiting else None)
 
     def yield_turn(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> None:
-        """Yield to threads that are ready or have priority. Return when this thread is ready or may drive."""
+        """Let other threads run first if their wait is over, or if they arrived earlier and may advance time.
+
+        Return when ``is_ready`` is true or this thread may advance virtual time. ``deadline_ms`` is the virtual time at
+        which this thread's wait expires.
+        """
         thread_id = threading.get_ident()
         while (self._waiting or not self._can_drive(thread_id)) and not is_ready():
             with self._mutex:
@@ -191,7 +198,10 @@ class ThreadScheduler:
         return next((waiter for waiter in list(self._waiting.values()) if waiter.is_ready()), None)
 
     def _find_driver(self, before: int = 0) -> Waiter | None:
-        """Return the earliest waiting thread that may drive, among those that arrived before the thread ``before``."""
+        """Return the waiting thread that arrived first and may advance virtual time, or None.
+
+        If ``before`` is a thread ID, only threads that arrived before that thread are considered.
+        """
         for thread_id in list(self._callers):
             if thread_id == before:
                 return None
@@ -200,10 +210,16 @@ class ThreadScheduler:
         return None
 
     def _can_drive(self, thread_id: int) -> bool:
+        """Return whether a thread may advance virtual time now.
+
+        It may not while more ``def`` handlers are running than when it arrived, so that time does not run ahead of
+        them. A thread that a handler started also needs at least one running ``def`` handler.
+        """
         caller = self._callers.get(thread_id)
         return caller is None or caller.is_from_handler <= self._count_handlers() <= caller.handlers_on_entry
 
     def _hand_to(self, waiter: Waiter | None) -> None:
+        """Give the turn to a waiting thread and wake it. With None, no thread holds the turn."""
         self.record_activity()
         self.holder = 0
         if waiter is not None:

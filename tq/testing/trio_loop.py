@@ -39,6 +39,7 @@ class TrioLoop(HandoffLoop):
         self._token.run_sync_soon(function)
 
     def external_work(self) -> int:
+        """Return the number of real threads and sockets that this loop's coroutines are waiting for."""
         if not hasattr(self, "_limiter"):
             return 0
         io: Any = trio.lowlevel.current_statistics().io_statistics
@@ -80,6 +81,10 @@ class TrioClock(trio.abc.Clock):
         return self._loop.time_s()
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Return how many real seconds trio may sleep. If its tasks are all waiting, first let the simulation run.
+
+        After a task has run, trio polls for I/O once more without sleeping before it counts as idle.
+        """
         if deadline <= self.current_time():
             return 0
         if self._loop.was_active:

@@ -247,6 +247,10 @@ class Worker:
         )
 
     def pump(self) -> bool:
+        """Exchange messages with the broker, start and stop handlers, and return whether anything happened.
+
+        If the test has asked for a crash at a certain write, the worker is killed instead of sending that write.
+        """
         if not self.is_up or self._is_frozen:
             return False
         core, connection = self.core, self._connection
@@ -335,6 +339,7 @@ class Worker:
         self._heartbeat_session = None
 
     def _on_heartbeat_reply(self, message: m.Message) -> None:
+        """Pass a heartbeat's response to the worker core. On an error other than a lost session, reconnect."""
         session, self._heartbeat_session = self._heartbeat_session, None
         if session is None:
             return
@@ -379,6 +384,7 @@ class Worker:
         return loop
 
     def _crash(self) -> None:
+        """Simulate a killed process: drop both connections without notice, and cancel the running attempts."""
         self._connection.abort()
         self._heartbeat_connection.abort()
         for attempt in self.core.attempts.running.values():

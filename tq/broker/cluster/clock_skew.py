@@ -58,8 +58,7 @@ class ClockSkewMonitor:
         self.state = ClockState.OK
 
     def run_once(self) -> None:
-        """Request the other nodes' times once per ``POLL_INTERVAL_MS``, and evaluate the skew when they have responded.
-        """
+        """Request the other nodes' times once per ``POLL_INTERVAL_MS``, and then evaluate the skew."""
         now_ms = self._clock.monotonic_ms()
         if self._peer_ids and now_ms >= self._next_poll_ms:
             self._requested_ms, self._next_poll_ms = now_ms, now_ms + POLL_INTERVAL_MS

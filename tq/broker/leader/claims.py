@@ -79,8 +79,7 @@ class ClaimManager:
         confirm_leader: ConfirmLeader,
         lease_holders: LeaseHolders,
     ) -> None:
-        """Create a manager without claims. ``confirm_leader`` checks with a quorum that this node is still the leader.
-        """
+        """Store the dependencies. ``confirm_leader`` checks with a quorum that this node is still the leader."""
         self._clock = context.clock
         self._deadlines = context.deadlines
         self._applier = applier

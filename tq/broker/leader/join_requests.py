@@ -146,8 +146,7 @@ class JoinRequests:
     # ---- internals --------------------------------------------------------------------------------
 
     def _describe(self, request: JoinRequest) -> JoiningNode:
-        """Return the cluster status row of a node that is waiting to be added, including why a member cannot reach it.
-        """
+        """Return the status row of a node that is waiting to be added, with any reason why it is unreachable."""
         entry, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
         if obstacle is not None:
             member, member_reason = obstacle

@@ -243,8 +243,7 @@ class LeaseTable:
                 self._running_steps.pop(fence, None)
 
     def running_steps_of(self, fence: int) -> list[dict[str, Any]]:
-        """Return the durable steps that the latest heartbeat reported as running for the lease with this fencing token.
-        """
+        """Return the running steps that the latest heartbeat reported for the lease with this fencing token."""
         return self._running_steps.get(fence, [])
 
     def progress_of(self, fence: int) -> dict[str, Any] | None:

@@ -103,8 +103,7 @@ class LeadershipTransfer:
         ]
 
     def _start(self, target: str | None, eligible: list[str], reason: str) -> str:
-        """Start the Raft transfer to ``target``, or to the best of ``eligible`` if it is None. Return the chosen node.
-        """
+        """Start a transfer to ``target``, or to the best of ``eligible`` if it is None. Return the chosen node."""
         target = self._node.transfer_leadership(target, among=eligible)
         self._log.info("transferring leadership", to=target, reason=reason)
         self._wake()

@@ -132,8 +132,7 @@ class Applier:
         )
 
     def _apply(self, entry: LogEntry) -> ApplyResult | None:
-        """Apply one log entry and return its result, or None if it is empty. If the store is full, grow it and retry.
-        """
+        """Apply a log entry and return its result, or None for an empty entry. Grow a full store and retry."""
         if not entry.data:
             return None
         try:

@@ -165,8 +165,7 @@ class SnapshotInstaller:
         self._background.start(self._loader.run)
 
     def _install(self, loader: SnapshotLoader) -> None:
-        """Switch the store to the loaded snapshot, rebuild the derived state, and let Raft continue applying entries.
-        """
+        """Switch the store to the loaded snapshot, rebuild the derived state, and let Raft continue."""
         loader.source.close()
         self._store.adopt(loader.intake)
         self._on_installed()

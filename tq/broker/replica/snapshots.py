@@ -11,8 +11,7 @@ from tq.broker.replica.snapshot_install import SnapshotInstaller
 
 class SnapshotManager:
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
-        """Create both components. ``on_installed`` is called after a received snapshot has replaced the store's state.
-        """
+        """Create both components. ``on_installed`` is called after a snapshot has replaced the store's state."""
         self._node = context.node
         self._log = context.log
         self._logged_rejection: str | None = None

@@ -114,8 +114,7 @@ class HealthConnections:
 async def _serve_connection(
     transport: SocketTransport, endpoints: HealthEndpoints, connections: HealthConnections, scope: trio.CancelScope
 ) -> None:
-    """Serve one HTTP request within ``scope``, which a timeout or an eviction cancels, and then close the connection.
-    """
+    """Serve one HTTP request and close the connection. A timeout or an eviction cancels ``scope``."""
     try:
         with scope:
             await _handle_request(transport, endpoints, connections, scope)

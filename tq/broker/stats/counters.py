@@ -42,8 +42,7 @@ class Counters:
     connections_rejected: int = 0
 
     def count(self, queue: str, kind: int, count: int) -> None:
-        """Add ``count`` task events of one kind to a queue's counters, and to the totals of crashes and stale results.
-        """
+        """Add task events of one kind to a queue's counters, and to the totals of crashes and stale results."""
         if kind in QUEUE_EVENTS or kind in GROUP_EVENTS:
             return  # Only task events are counted.
         events = self.events.get(queue)

@@ -110,6 +110,7 @@ class Scheduler(beat.Scheduler):
         )
 
     def merge_inplace(self, entries: Mapping[str, Any]) -> None:
+        """Merge the configured schedule entries as Celery does, but log and skip invalid ones."""
         valid = {}
         for name, entry in entries.items():
             try:

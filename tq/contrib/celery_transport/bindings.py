@@ -57,6 +57,11 @@ class Bindings:
             self._unsaved[exchange, binding] = None
 
     def _save(self, exchange: str, binding: Binding) -> None:
+        """Store a binding in the cluster's key-value store, under the next number of its exchange.
+
+        Nothing is stored for an existing binding, or for the implicit one whose queue and routing key equal the
+        exchange.
+        """
         if binding != (exchange, None, exchange) and binding not in self._read(exchange).bindings:
             text = json.dumps(binding)
             (number,) = self._client.change_notes(
@@ -103,6 +108,10 @@ class Bindings:
             return queues
 
     def _read(self, exchange: str) -> ExchangeSnapshot:
+        """Return an exchange's bindings from the cluster's key-value store, cached for ``CACHE_TTL_S``.
+
+        The exchange's key holds the number of bindings, and each binding is stored under its own number.
+        """
         now_s = self._clock.monotonic_s()
         snapshot = self._cache.get(exchange)
         if snapshot is None or now_s - snapshot.read_s >= CACHE_TTL_S:
@@ -118,6 +127,10 @@ class Bindings:
 
 
 def _match_queues(snapshot: ExchangeSnapshot, exchange: str, routing_key: str) -> list[str]:
+    """Return the queues whose binding matches a routing key.
+
+    Without a match, a routing key that equals the name of a non-fanout exchange selects the queue of that name.
+    """
     queues = [
         queue
         for key, pattern, queue in snapshot.bindings

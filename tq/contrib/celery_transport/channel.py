@@ -88,6 +88,10 @@ class Channel(virtual.Channel):
         arguments: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> queue_declare_ok_t:
+        """Record a queue's options, subscribe to it if it is transient, and return its name and length.
+
+        With ``passive``, only check that the queue exists, which means that it has tasks, settings or bindings.
+        """
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         if passive:
             size = self._size(queue)
@@ -108,6 +112,11 @@ class Channel(virtual.Channel):
         return dict(to_rabbitmq_queue_arguments(arguments, **kwargs))
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
+        """Bind a queue to an exchange.
+
+        A durable queue's binding is stored in the cluster, where publishers look it up. A transient queue instead
+        subscribes to the exchange through publish/subscribe.
+        """
         kind, bindings = self.typeof(exchange), self.connection.bindings
         is_fanout = kind.type == "fanout"
         # Senders declare the control exchanges themselves.
@@ -133,6 +142,7 @@ class Channel(virtual.Channel):
         self.connection.bindings.remove(exchange, (key, ANY_KEY if kind.type == "fanout" else pattern, queue))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
+        """Close a transient queue, or cancel a durable queue's waiting tasks and remove its bindings."""
         if if_empty and self._size(queue):
             return
         if not self.connection.unsubscribe(queue) and queue not in self.connection.deleted_queues:
@@ -314,6 +324,7 @@ class Channel(virtual.Channel):
         return message
 
     def _wrap_delivery(self, delivery: Delivery) -> ReceivedMessage:
+        """Convert a claimed tq task to a kombu message, and track it until it is acknowledged or rejected."""
         message = self._build_message(decode_message(delivery.grant.payload, delivery.grant.id))
         grant = delivery.grant
         message.delivery_info["redelivered"] = grant.attempt > 1 or grant.crashes > 0 or grant.checkpoint is not None

@@ -258,6 +258,7 @@ class TaskConsumer:
         self._enqueue_report(delivery, [*id_and_fence(delivery.grant), *failure])
 
     def _release_slot(self) -> None:
+        """Count one delivery as settled, so that the claim thread may prefetch another task."""
         with self._changed:
             self._unacked_count -= 1
             self._changed.notify_all()
@@ -347,7 +348,11 @@ class TaskConsumer:
                 )
 
     def _admit(self, delivery: Delivery) -> bool:
-        """Return whether to deliver a claimed task. Otherwise, this method has already rejected or requeued it."""
+        """Return whether to pass a claimed task to Celery. If not, reject or requeue it here.
+
+        A task with ``STARTED_MARKER`` was acknowledged by a worker that then died, so it fails instead of running
+        again. A task from a queue that is no longer consumed is requeued.
+        """
         with self._changed:
             self._unacked_count += 1
             is_consuming = delivery.grant.spec.queue in self._queues and not self._closed.is_set()
@@ -384,7 +389,11 @@ class TaskConsumer:
     def _send_reports(
         self, session: Session, markers: list[tuple[Grant, bytes | None]], items: list[OutcomeItem]
     ) -> None:
-        """Store markers and report outcomes, retrying until success or closing. Both are idempotent."""
+        """Store the tasks' checkpoints (``markers``) and report their outcomes (``items``) to the broker.
+
+        A marker tells the next worker that a task was already started or requeued. Both requests are idempotent, so
+        transient errors are retried until the consumer has closed and its deadline has passed.
+        """
         retry_log, pause = RetryLog(log, "reporting task outcomes"), threading.Event()
         while True:
             try:
@@ -436,6 +445,10 @@ class TaskConsumer:
         client.close()
 
     def _renew(self, session: Session, retry_log: RetryLog) -> None:
+        """Send a session's heartbeat to renew its leases, and pass on any cancellations.
+
+        A session that no longer claims tasks (a retired one) is closed once it holds none.
+        """
         try:
             beat = session.heartbeat()
             retry_log.record_success()

@@ -31,6 +31,8 @@ def exempt_continuations() -> None:
 
 
 def _wrap_to_bypass_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method of Celery's ``Task`` so that it publishes directly instead of writing to an outbox."""
+
     @wraps(original)
     def method(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         if task.request.is_eager:  # The replacement runs inside this call, and its own submissions are transactional.

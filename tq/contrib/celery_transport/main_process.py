@@ -179,6 +179,10 @@ class MainProcess:
 
 
 def _run_main_process(control: socket.socket, parent: int, create_lifecycle: Callable[[], WorkerLifecycle]) -> NoReturn:
+    """Run Celery's main process in this fork: send its signals, fork task processes on request, and exit.
+
+    One byte on ``control`` tells the worker that startup succeeded.
+    """
     code = 1
     try:
         die_with_parent(parent)
@@ -275,7 +279,10 @@ class ForkLoop:
         return True
 
     def _report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
-        """Report from a short-lived fork. Events queued in this process would be sent again by every later fork."""
+        """Log a task whose process died, and report it to Sentry, from a short-lived fork.
+
+        If this process queued the telemetry events itself, every later fork would inherit them and send them again.
+        """
         if len(self._reporters) >= REPORTERS_MAX:
             os.waitpid(self._reporters.pop(0), 0)
         main = os.getpid()
@@ -296,6 +303,7 @@ class ForkLoop:
             _exit_process(code)
 
     def _reap(self) -> None:
+        """Collect the child processes that have exited, and send each task process's exit code to the worker."""
         self._reporters = [pid for pid in self._reporters if not os.waitpid(pid, os.WNOHANG)[0]]
         for pid in list(self._running):
             ended, status = os.waitpid(pid, os.WNOHANG)

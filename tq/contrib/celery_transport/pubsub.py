@@ -57,6 +57,7 @@ class Publisher:
             self._thread = None
 
     def _run(self) -> None:
+        """Publish the queued messages in batches until ``close`` queues None. A batch that fails is dropped."""
         retry_log = RetryLog(log, "sending events")
         while (message := self._pending.get()) is not None:
             batch = [message]
@@ -113,6 +114,7 @@ class Subscriber:
         threading.Thread(target=self._run, args=(put,), daemon=True).start()
 
     def _run(self, put: Callable[[bytes], None]) -> None:
+        """Poll the broker until the subscription is closed, and pass each matching message to ``put``."""
         pause, retry_log = threading.Event(), RetryLog(log, f"listening to queue {self.name}")
         while not self.is_closed:
             try:

@@ -49,6 +49,10 @@ class QueueDeclaration:
 def parse_declaration(
     name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Mapping[str, Any]
 ) -> QueueDeclaration:
+    """Interpret the AMQP options of a queue, and warn about arguments that tq ignores.
+
+    A queue is transient if it expires soon after its last use, or if it is not durable and ends with its consumer.
+    """
     expires_soon = arguments.get("x-expires", TRANSIENT_EXPIRY_MS_MAX + 1) <= TRANSIENT_EXPIRY_MS_MAX
     is_transient = expires_soon or ((exclusive or auto_delete) and not durable)
     for argument in UNSUPPORTED_ARGUMENTS.keys() & arguments.keys() if not is_transient else ():

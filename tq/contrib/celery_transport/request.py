@@ -42,6 +42,8 @@ class Request(request.Request):
             self.on_success = self._wrap_on_success(super().__getattribute__("on_success"))
 
     def _wrap_on_success(self, on_success: Callable[..., None]) -> Callable[..., None]:
+        """Wrap Celery's ``on_success`` so that the tq task is marked as finished afterwards, even if it raises."""
+
         def wrapper(*args: Any, **kwargs: Any) -> None:
             del self.on_success  # Break the reference cycle.
             try:
@@ -57,6 +59,7 @@ class Request(request.Request):
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
+        """Record the task's error for tq, let Celery handle the failure, and then mark the task as finished."""
         error = unwrap_error(exc_info)
         if self._delivery is not None and not isinstance(error, CONTROL_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)

@@ -124,6 +124,7 @@ class Results(KeyValueStoreBackend):
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **kwargs: Any
     ) -> Any:
+        """Store a task's result. If its exception cannot be stored, store a short ``EncodeError`` in its place."""
         if state in states.READY_STATES:
             self._local.last_stored_id = task_id
         try:
@@ -224,11 +225,13 @@ class Results(KeyValueStoreBackend):
         self.client.change_notes([("set", f"{key}.{number}", data, self._chord_ttl_s)])
 
     def _delete_hidden_results(self, key: str, count: int) -> None:
+        """Delete the ``count`` results that chord members with ``ignore_result`` stored only for the chord's body."""
         for first in range(1, count + 1, limits.BATCH_TASKS_MAX):
             numbers = range(first, min(first + limits.BATCH_TASKS_MAX, count + 1))
             self.client.change_notes([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
     def _load_hidden_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
+        """Return the results that chord members with ``ignore_result`` stored only for the chord's body, by task ID."""
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
 
@@ -244,7 +247,10 @@ class Results(KeyValueStoreBackend):
             self._store_chord(group_id, *carried, timeout=FIRST_CHECK_S)
 
     def _store_chord(self, group_id: str, size: int, members: Any, timeout: float | None = None) -> None:
-        """Store a chord from an outbox. Rank 0 keeps a member list that ``_join_added`` has extended."""
+        """Store the size and member list of a chord that was started through an outbox.
+
+        The list is written with the lowest rank, so that it does not overwrite one that ``add_to_chord`` has extended.
+        """
         (call_id, _parent), _results = members
         saved = _to_bytes(self.encode({"result": members}))
         changes: list[Any] = [
@@ -363,6 +369,7 @@ class Results(KeyValueStoreBackend):
     # ---- tasks without a stored result -------------------------------------------------------------
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
+        """Return a task's state. If Celery has stored no final state, infer one from the tq task where possible."""
         if task_id in self._local.read_ahead:
             return self._local.read_ahead[task_id]
         meta: dict[str, Any] = self._local.hidden_results.get(task_id) or super().get_task_meta(task_id, cache)
@@ -386,6 +393,7 @@ class Results(KeyValueStoreBackend):
             self._local.read_ahead = {}
 
     def _fetch_metas(self, task_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+        """Read the states of many tasks at once, by task ID. Tasks whose state is already cached are omitted."""
         ids = [id for id in task_ids if id not in self._local.hidden_results and id not in self._cache]
         values = self.mget([self.get_key_for_task(id) for id in ids])
         metas = {

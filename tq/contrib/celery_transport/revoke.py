@@ -44,6 +44,11 @@ def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) ->
 
 
 def _revoke(client: Client, id: str) -> None:
+    """Cancel the tq tasks for a Celery task ID, including its retries. Running tasks may finish.
+
+    If the brokers know none of them, the task may still be in an outbox. A cancelled placeholder then takes its ID, so
+    that it can never start.
+    """
     first = derive_task_id(id)
     if first is None:
         return
@@ -66,7 +71,10 @@ def _list_retry_ids(client: Client, first: uuid.UUID) -> list[str | uuid.UUID]:
 
 
 def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
-    """Use the first queue that accepts the placeholder, because an API key may be restricted to some queues."""
+    """Submit a placeholder task that occupies the ID of a revoked task that the brokers have not received yet.
+
+    Several queues are tried, because the API key may be restricted to some of them.
+    """
     from celery import current_app
 
     declared = [name for name, queue in list(DECLARED_QUEUES.items()) if not queue.is_transient]

@@ -78,6 +78,7 @@ def _get_sentry_integration() -> Any:
 
 
 def _is_instrumented() -> bool:
+    """Return whether OpenTelemetry's Celery instrumentation is active, without importing it."""
     module = sys.modules.get(OTEL_CELERY)
     # The instrumentor is a singleton, and calling its constructor again could reset its state.
     instrumentor = None if module is None else vars(module.CeleryInstrumentor).get("_instance")
@@ -97,6 +98,10 @@ def install() -> None:
 
 
 def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
+    """Record the trace span and Sentry check-in for a scheduled run, as ``celery beat`` would have done.
+
+    Other tasks lack the ``HEADER`` header and are ignored.
+    """
     request = task.request
     reports = getattr(request, HEADER, None)
     if reports is None:

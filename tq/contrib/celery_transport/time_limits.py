@@ -56,6 +56,7 @@ class TimeLimits:
             self._resumed.set()
 
     def _watch(self) -> None:
+        """Signal the task's thread at the soft limit, and exit the process at the hard limit, unless the task finishes."""
         waited = 0.0
         if self._soft_s and not (self._hard_s and self._hard_s <= self._soft_s):
             if self._finished.wait(self._soft_s):
@@ -70,6 +71,7 @@ class TimeLimits:
             self._on_hard_limit(self)
 
     def _interrupt(self, _number: int, _frame: object) -> None:
+        """Handle SIGUSR1 in the task's thread: pause for ``task_paused``, or else raise ``SoftTimeLimitExceeded``."""
         if self._pause_s is not None:
             self._resumed.wait(self._pause_s)
         elif not self._finished.is_set():

@@ -50,6 +50,7 @@ class ConnectionHandle:
         return None
 
     def run_blocking(self, action: Callable[[], None]) -> None:
+        """Call ``action`` in a thread where Django allows it to use the connection, and wait for it."""
         if self.executor is not None:
             _run_in(self.executor, action)
         elif self.is_hidden:
@@ -88,6 +89,7 @@ def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
 
 
 def _record(connection: Any, **_: Any) -> None:
+    """Record that this thread owns a newly opened Django connection, so that coroutines can find it."""
     # Connections that a coroutine opens, and extra ones outside of ``connections``, do not belong to the thread.
     if not _has_event_loop() and any(connection is registered for registered in connections.all(initialized_only=True)):
         _CONNECTIONS.setdefault(threading.current_thread(), WeakValueDictionary())[connection.alias] = connection
@@ -107,6 +109,7 @@ def _has_event_loop() -> bool:
 
 
 def _run_in(executor: Executor, action: Callable[[], None]) -> None:
+    """Run ``action`` in the thread that holds the transaction. Raise InvalidState if that thread stays busy."""
     future = executor.submit(action)
     try:
         future.exception(BUSY_S_MAX)

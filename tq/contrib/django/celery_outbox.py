@@ -34,6 +34,12 @@ def patch_celery() -> None:
 
 
 def _wrap_with_outbox(original: Callable[..., None], immediate: str) -> Callable[..., None]:
+    """Wrap one of Celery's ``*_on_commit`` methods so that it writes the task to the transaction's outbox.
+
+    ``immediate`` names the method that publishes without waiting for the commit. Without an outbox, or with another
+    broker, the original method runs.
+    """
+
     @wraps(original)
     def on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
         outbox = find_outbox(None)

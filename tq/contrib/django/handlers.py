@@ -113,6 +113,10 @@ class TaskRunner:
         return Result(JSON, data)
 
     def is_permanent_error(self, error: BaseException) -> bool | str:
+        """Return a true value if an error must not be retried.
+
+        ``is_of_result`` marks the error for a return value that cannot be serialized, which a retry would only repeat.
+        """
         return hasattr(error, "is_of_result") or self._is_permanent(error)
 
     def _get_signal_sender(self) -> type:

@@ -101,6 +101,7 @@ def _is_in_transaction(connection: Any) -> bool:
 
 
 def _insert(connection: Any, rows: Rows) -> None:
+    """Insert outbox rows, and wake this process's relays when the transaction commits."""
     insert_with_cursor(connection, rows)
     if RUNNING_RELAYS and connection.in_atomic_block:
         connection.on_commit(wake_relays)

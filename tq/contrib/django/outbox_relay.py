@@ -64,6 +64,7 @@ class DjangoDatabase(Database):
 
     @contextmanager
     def _connected(self) -> Iterator[None]:
+        """Connect if necessary. During the block, time out on PostgreSQL, and tolerate invalid UTF-8 on SQLite."""
         wrapper = self._watched = self._wrapper
         with self._watchdog.watching(self.errors) if self.is_postgresql else nullcontext():
             if wrapper.connection is None:
@@ -72,6 +73,7 @@ class DjangoDatabase(Database):
                 yield
 
     def _connect(self) -> None:
+        """Open this thread's connection in autocommit mode, with a connection timeout on PostgreSQL."""
         wrapper = self._wrapper
         shared = wrapper.settings_dict  # All threads use this dictionary, so it must not be modified.
         options = shared["OPTIONS"]
@@ -113,6 +115,10 @@ class DjangoDatabase(Database):
 
 @contextmanager
 def _tolerant_text(connection: Any) -> Iterator[None]:
+    """Make an SQLite connection return invalid UTF-8 as bytes during the block, instead of raising.
+
+    One corrupt row would otherwise fail every query.
+    """
     before, connection.text_factory = connection.text_factory, decode_text
     try:
         yield

@@ -53,6 +53,10 @@ def options(**given: Any) -> Callable[[F], F]:
 
 
 def validate_options(location: str, values: Mapping[str, Any]) -> None:
+    """Raise if a Django task's tq options are invalid. ``location`` names their source in the error.
+
+    The values are checked by encoding and parsing a sample task, in which a constant stands in for each key function.
+    """
     check_names(location, values, SUPPORTED_OPTIONS)
     make_permanence_check(values.get("retry_on"), values.get("give_up_on"))
     keys: dict[str, Any] = {

@@ -127,6 +127,10 @@ def drop(database: Database, row: int) -> int:
 
 
 def _change_rejected_rows(database: Database, sql: str, row: int) -> int:
+    """Run an UPDATE or DELETE on one rejected row, or on ``ALL`` in batches, and return the number of rows.
+
+    Raises NotFound if the single row does not exist or was not rejected.
+    """
     count = 0
     condition = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
     remaining = condition

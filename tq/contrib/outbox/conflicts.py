@@ -33,5 +33,6 @@ def is_obsolete(client: Client, data: bytes, timeout: float) -> bool:
 
 
 def _is_accounted_for(client: Client, spec: Spec, timeout: float) -> bool:
+    """Return whether the task with this ID is a revocation placeholder, or has the same type, queue and payload."""
     task = client.get(spec.id, parts=_PAYLOAD, timeout=timeout)
     return task.type == REVOKED_TYPE or (task.type, task.queue, task.payload) == (spec.type, spec.queue, spec.payload)

@@ -100,6 +100,10 @@ class Destinations:
         return None
 
     def _check(self, client: Client, destination: str) -> _Check:
+        """Determine whether the broker addresses in ``destination`` belong to the same cluster as ``client``.
+
+        A match stays cached. Any other result is checked again after ``RECHECK_MS``.
+        """
         last = self._checks.get(destination)
         if last is not None and (last.match is Match.SAME or self._clock.monotonic_ms() - last.at_ms < RECHECK_MS):
             return last
@@ -115,6 +119,7 @@ class Destinations:
 
 
 def _explain(match: Match, destination: str) -> str:
+    """Return the warning that explains why rows for the brokers at ``destination`` stay in the outbox."""
     held = f"rows submitted for the brokers {destination} stay in the outbox"
     if match is Match.OTHER:
         return f"{held}, because those addresses belong to another cluster. Run a relay for that cluster"

@@ -107,6 +107,7 @@ class Watchdog:
                     self._shut_down()
 
     def _shut_down(self) -> None:
+        """Shut down the connection's socket, so that the driver's blocked call fails."""
         connection = self._connection()
         if connection is None or connection.closed:
             return
@@ -136,6 +137,7 @@ def _import_driver() -> Any:
 
 
 def _parse(driver: Any, url: str) -> dict[str, str]:
+    """Parse a PostgreSQL URL into connection parameters. The error for an invalid URL never quotes it."""
     parse = driver.conninfo.conninfo_to_dict if driver.__name__ == "psycopg" else driver.extensions.parse_dsn
     parameters: dict[str, str] | None = None
     with suppress(driver.Error, ValueError):  # These errors quote the address, so they must not even be chained.

@@ -279,7 +279,7 @@ class Relay:
         self._database.close()
 
     def _should_log(self, problem: str) -> bool:
-        """Return whether a problem should be logged now, which is at most once per ``REPEAT_MS``."""
+        """Return whether a problem should be logged now, which is at most once per ``LOG_INTERVAL_MS``."""
         now_ms = self._clock.monotonic_ms()
         self._logged_ms = {key: at_ms for key, at_ms in self._logged_ms.items() if now_ms - at_ms < LOG_INTERVAL_MS}
         if problem in self._logged_ms:
@@ -296,6 +296,7 @@ class Relay:
             return f"Also, {self._database.describe(error)}"
 
     def _check_schema(self) -> None:
+        """Warn once if the PostgreSQL outbox table still has the NOTIFY trigger of tq 0.3.0."""
         if self._is_schema_checked or not self._database.is_postgresql:
             return
         with self._database.read_only():
@@ -311,7 +312,11 @@ class Relay:
     # ---- reading and updating rows -------------------------------------------------------------------
 
     def _send_batch(self) -> int | None:
-        """Return how many rows were sent or rejected, or None if no row can be sent now."""
+        """Send the oldest outbox rows to the brokers, if this relay can get the lease that permits sending.
+
+        One transaction stores the outcomes of the previous batch and sets ``sent_ms`` on the next one. Return how many
+        rows were sent or rejected, or None if no row can be sent now.
+        """
         if not (self._delivered or self._rejected or self._unsent or self._has_work()):
             return None
         with self._database.transaction():
@@ -364,7 +369,10 @@ class Relay:
         return True
 
     def _build_sendable_condition(self) -> str:
-        """Return the condition for rows that can be sent now. Its parameters are ``_skipped()``."""
+        """Return the SQL condition for rows that are not rejected, not for a full queue and not for another cluster.
+
+        ``_list_skipped_values`` returns its parameters.
+        """
         skipped = {"queue": self._full_queues, "type": self._foreign_types}
         return "error IS NULL" + "".join(
             f" AND {column} NOT IN ({', '.join('?' * len(values))})" for column, values in skipped.items() if values
@@ -374,7 +382,7 @@ class Relay:
         return [*self._full_queues, *self._foreign_types]
 
     def _store_outcomes(self) -> None:
-        """Record the outcome of the last batch."""
+        """Write the last batch's outcomes: delete delivered rows, clear ``sent_ms`` of unsent ones, and store errors."""
         run = self._database.run
         if self._delivered:
             run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
@@ -388,7 +396,10 @@ class Relay:
         self._delivered, self._rejected, self._unsent = [], {}, []
 
     def _mark_next(self, now_ms: int) -> list[Any]:
-        """Mark the oldest rows that can be sent, and return the values that they had before."""
+        """Select the next batch of rows, set ``sent_ms`` where it is missing, and return their previous values.
+
+        The timestamp records that a row may have reached the brokers, in case this relay dies while sending it.
+        """
         run = self._database.run
         sizes = run(
             f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
@@ -408,6 +419,7 @@ class Relay:
         return rows
 
     def _reject_corrupt(self, marked: list[Any], now_ms: int) -> list[Row]:
+        """Parse the column values of a batch, reject the corrupt rows, and return the valid ones."""
         rows = []
         for values in marked:
             try:
@@ -436,6 +448,11 @@ class Relay:
             self._send_request([row for row in request_rows if row.queue not in self._full_queues])
 
     def _send_request(self, rows: list[Row]) -> None:
+        """Submit these rows in one request, and note the outcome of each.
+
+        If one bad task makes the brokers reject the whole request, send each half separately to find that row.
+        ``_unsent`` lists the rows that certainly did not arrive, whose ``sent_ms`` is cleared later.
+        """
         if not rows:
             return
         # From here on the rows may have arrived, so they keep their marks unless the outcome proves otherwise.
@@ -461,6 +478,10 @@ class Relay:
             self._record_outcome(row, own)
 
     def _record_outcome(self, row: Row, items: Sequence[Submitted]) -> None:
+        """Classify a sent row as delivered, postponed or rejected, from the brokers' results for its tasks.
+
+        If its queue is full, that queue's rows are skipped for a time that doubles with each rejection.
+        """
         if all(item.error is None for item in items):
             self._delivered.append(row)
             self._queue_backoff_ms.pop(row.queue, None)
@@ -510,7 +531,11 @@ class Relay:
         return own
 
     def _resolve_expired(self, rows: list[Row]) -> list[Row]:
-        """Settle the rows that were first sent so long ago that the brokers might not recognize a duplicate."""
+        """Handle the rows that were first sent so long ago that the brokers might not recognize a duplicate.
+
+        Such a row counts as delivered if the brokers know its task. Otherwise it is rejected, so that an operator
+        decides. Return the other rows, which are safe to send.
+        """
         if all(row.is_new for row in rows):
             return rows
         since_ms = self._clock.wall_ms() - _memory_window_ms(self._client, SEND_TIMEOUT_S) * 9 // 10
@@ -531,6 +556,7 @@ class Relay:
 
 
 def _may_have_arrived(error: TqError) -> bool:
+    """Return whether the brokers may have accepted a request although it ended with this error."""
     if isinstance(error, BrokerUnavailable):
         return bool(error.detail.get("sent"))
     return isinstance(error, ProtocolError | InternalError)

@@ -70,6 +70,7 @@ _NAMED: Final = build_insert([f":{name}" for name in COLUMNS])
 
 
 def _create_outbox(connection: Any) -> Outbox:
+    """Return the outbox that inserts rows through this kind of connection. Raise InvalidRequest for other objects."""
     if isinstance(connection, sqlite3.Connection):
         try:
             _ = connection.total_changes
@@ -162,6 +163,7 @@ async def _insert_with_async_cursor(connection: Any, rows: Rows) -> None:
 
 
 def _choose_statement(cursor: Any) -> str:
+    """Return the INSERT statement in the cursor's placeholder style: ``$1`` for raw cursors, or else ``%s``."""
     return _NUMBERED if _is_instance(cursor, "psycopg.RawCursor", "psycopg.AsyncRawCursor") else _FORMAT
 
 
