@@ -81,7 +81,7 @@ class HandoffLoop(ABC):
         self._hand_over()
 
     def start(self, attempt: RunningAttempt, done: FinishCallback) -> None:
-        """Queue an attempt to start at the loop's next turn. ``done`` receives its outcome in the simulation's thread."""
+        """Queue an attempt to start at the loop's next turn. ``done`` receives its outcome."""
         self.attempt_count += 1
         self._callbacks[attempt] = done
         if attempt.context.channel is not None:

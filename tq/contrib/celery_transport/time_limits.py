@@ -56,7 +56,7 @@ class TimeLimits:
             self._resumed.set()
 
     def _watch(self) -> None:
-        """Signal the task's thread at the soft limit, and exit the process at the hard limit, unless the task finishes."""
+        """Wait for the task to finish. Interrupt it at the soft limit, and exit the process at the hard limit."""
         waited = 0.0
         if self._soft_s and not (self._hard_s and self._hard_s <= self._soft_s):
             if self._finished.wait(self._soft_s):

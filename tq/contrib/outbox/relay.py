@@ -382,7 +382,7 @@ class Relay:
         return [*self._full_queues, *self._foreign_types]
 
     def _store_outcomes(self) -> None:
-        """Write the last batch's outcomes: delete delivered rows, clear ``sent_ms`` of unsent ones, and store errors."""
+        """Delete the last batch's delivered rows, clear ``sent_ms`` of its unsent rows, and store its errors."""
         run = self._database.run
         if self._delivered:
             run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
