@@ -165,7 +165,7 @@ ALLOWED_IO: dict[str, set[str]] = {
         "anyio", "asyncio", "datetime", "importlib", "pytest", "queue", "random.Random", "selectors", "threading", "trio",
     },
     "contrib": {
-        "amqp", "argparse", "asgiref", "asyncio", "billiard", "celery", "concurrent.futures", "contextvars", "datetime", "django", "importlib", "kombu", "logging", "opentelemetry", "os", "psycopg", "pydantic", "pydantic_ai", "queue", "select", "sentry_sdk", "signal", "socket", "sqlalchemy", "sqlite3", "starlette", "sys",
+        "amqp", "anyio", "argparse", "asgiref", "asyncio", "billiard", "celery", "concurrent.futures", "contextvars", "datetime", "django", "importlib", "kombu", "logging", "opentelemetry", "os", "psycopg", "pydantic", "pydantic_ai", "queue", "select", "sentry_sdk", "signal", "socket", "sqlalchemy", "sqlite3", "starlette", "sys",
         "threading", "traceback", "trio", "urllib.parse", "uuid", "weakref",
     },
     "tq": {"importlib.import_module", "sys"},

@@ -32,6 +32,7 @@ from tq.worker.durable.advice import warn_shared_method
 from tq.worker.durable.branches import (
     CURRENT_STEP,
     PREVIOUS_STEP_KEY,
+    STARTED_OPERATIONS,
     Branch,
     PendingError,
     create_stop_error,
@@ -99,6 +100,8 @@ class DurableOperation(Call):
             raise create_stop_error()
         if context.early_submissions is not None:
             record_early_submissions(context)
+        for names in STARTED_OPERATIONS.get():
+            names.append(name)
         self.name = name
         self._hint = hint
         self._iterable_type: type | None = None  # Set if the result is declared as `Iterable` or similar.

@@ -40,6 +40,8 @@ PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"
 """The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
 CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
 """A function that computes the ID of the running step. It is lazy because few steps need their ID."""
+STARTED_OPERATIONS: Final[ContextVar[tuple[list[str], ...]]] = ContextVar("tq_started", default=())
+"""Lists that collect the names of the durable operations which this branch and its descendants start."""
 
 
 T = TypeVar("T")

@@ -106,6 +106,21 @@ def test_tool_can_wait_for_a_promise() -> None:
     assert done == ["model"] * 2
 
 
+def test_streamed_text_reaches_subscribers() -> None:
+    app = App()
+    agent = Agent(TestModel(custom_output_text="The sun is shining."), capabilities=[Steps()])
+
+    @app.durable_task(runtime="asyncio")
+    async def answer() -> str:
+        async with agent.run_stream("How is it?") as stream:
+            return str(await stream.get_output())
+
+    with memory_broker() as broker:
+        broker.use(app)
+        broker.run(app)
+        assert "".join(answer.options(delay=1).submit().stream()) == "The sun is shining."
+
+
 def test_agent_runs_normally_outside_a_task() -> None:
     done: list[str] = []
     agent = agent_of(done)

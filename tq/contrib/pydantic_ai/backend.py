@@ -1,0 +1,148 @@
+"""The backend that runs Pydantic AI's durable operations as tq steps."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from pydantic_ai import ModelMessagesTypeAdapter
+from pydantic_ai.durable_exec import (
+    CapabilityOperationId,
+    CapabilityOperationParams,
+    DurableOperation,
+    DurableOperationBackend,
+    JournalOperationNamer,
+    ModelRequestId,
+    ModelRequestParams,
+    ToolsetCallToolId,
+    ToolsetCallToolParams,
+    WorkspaceCallParams,
+    durable_unit_scope,
+)
+from pydantic_ai.usage import RunUsage
+
+from tq.app.durable.step import AsyncStep
+from tq.app.durable.step_call import StepFailed
+from tq.contrib.pydantic_ai import records
+from tq.contrib.pydantic_ai.output_functions import record_unless_composite
+from tq.contrib.pydantic_ai.runs import Runs, describe, keep_previous_step, recording_context, strip_volatile_fields
+
+
+class StepBackend(DurableOperationBackend[Any]):
+    """Binds each kind of operation to steps. It has no configuration, and registers nothing."""
+
+    def __init__(self, runs: Runs) -> None:
+        self._runs = runs
+
+    def bind(self, operation: DurableOperation[Any, Any, Any]) -> _BoundOperation:
+        return _BoundOperation(operation, self._runs)
+
+    def config_for_tool(self, operation: DurableOperation[Any, Any, Any], *, tool: object, tool_name: str) -> Any:
+        return {}
+
+    def registrations(self) -> Sequence[Callable[..., object]]:
+        return ()
+
+
+class _BoundOperation:
+    def __init__(self, operation: DurableOperation[Any, Any, Any], runs: Runs) -> None:
+        self.operation = operation
+        self._runs = runs
+
+    async def __call__(self, params: Any, *, config: object = None) -> Any:
+        operation_id = self.operation.operation_id
+        if isinstance(operation_id, ModelRequestId):
+            payload = await self._request(params, is_streamed=operation_id.streaming)
+        elif isinstance(operation_id, ToolsetCallToolId):
+            payload = await self._call_tool(params)
+        else:
+            payload = await self._call_other(params)
+        return self.operation.result_codec.load(payload)
+
+    async def _request(self, params: ModelRequestParams, *, is_streamed: bool) -> Any:
+        name, ctx = str(params.model_id), params.run_context
+
+        async def request() -> Any:
+            with durable_unit_scope():
+                return records.pack_response(await self._execute(name, params))
+
+        def key() -> Any:
+            return strip_volatile_fields(ModelMessagesTypeAdapter.dump_python(params.messages, mode="json"))
+
+        position = self._runs.get(ctx).position(ctx, "model")
+        step: AsyncStep[[], Any] = AsyncStep(request, key, name=name, second_key=position)
+        return records.unpack_response(await step(), is_streamed=is_streamed)
+
+    async def _call_tool(self, params: ToolsetCallToolParams) -> Any:
+        """Run a tool or output function. Store the usage that it adds, for example by running another agent."""
+        name, ctx = params.name, params.ctx
+        run, context = self._runs.get(ctx), recording_context()
+        is_plain = context is not None and not context.ensure_step_log().is_durable
+        is_output = params.tool.tool_def.kind == "output"
+        has_run = False
+
+        async def call() -> Any:
+            nonlocal has_run
+            has_run = True
+            before = copy.deepcopy(ctx.usage)
+            # Concurrent tool calls share `ctx.usage`, so each one counts in its own copy. An output function is already
+            # bound to the original.
+            usage = ctx.usage if is_output else copy.deepcopy(before)
+            try:
+                payload = await self._execute(name, replace(params, ctx=replace(ctx, usage=usage)))
+            finally:
+                if not is_output:
+                    ctx.usage.incr(usage - before)
+            if usage != before:
+                payload["usage"] = records.CODEC.dump(RunUsage, usage - before)
+            return records.pack_tool_result(payload)
+
+        async def call_in_unit() -> Any:
+            with durable_unit_scope():
+                return await call()
+
+        position = run.position(ctx, f"tool {name}")
+        # Some models reuse tool call IDs, so the subject keeps the calls of concurrent runs apart.
+        key: Any = ctx.tool_call_id if is_plain and not is_output else [run.subject.hex(), ctx.tool_call_id]
+        step: AsyncStep[[], Any] = AsyncStep(call_in_unit, lambda: key, name=name, second_key=position)
+        stored = await (record_unless_composite(step, call) if is_output and is_plain else step())
+        payload = records.unpack_tool_result(stored)
+        if (usage := payload.pop("usage", None)) is not None and not has_run:
+            ctx.usage.incr(records.CODEC.load(RunUsage, usage))
+        return payload
+
+    async def _call_other(self, params: Any) -> Any:
+        """Run a capability's operation, a workspace call, a token count, a compaction or a cancellation."""
+        operation_id, ctx = self.operation.operation_id, params.run_context
+        if isinstance(operation_id, CapabilityOperationId):
+            name = f"{operation_id.capability_id}.{operation_id.operation}"
+        else:
+            name = JournalOperationNamer("").operation_name(operation_id).removeprefix("__")
+        arguments: object = None
+        if isinstance(params, CapabilityOperationParams):
+            arguments = params.arguments
+        elif isinstance(params, WorkspaceCallParams):
+            arguments = params.call
+
+        async def call() -> Any:
+            with durable_unit_scope():
+                return await self._execute(name, params)
+
+        position = self._runs.get(ctx).position(ctx, name)
+        step: AsyncStep[[], Any] = AsyncStep(
+            call, lambda: [position.hex(), describe(arguments)], name=name, second_key=position
+        )
+        with keep_previous_step():
+            return await step()
+
+    async def _execute(self, name: str, params: Any) -> Any:
+        """Run the operation, and return its result as JSON."""
+        result = await self.operation.handler(params)
+        try:
+            return self.operation.result_codec.dump(result)
+        except (ValueError, TypeError) as error:  # A retry would repeat the effects, and then fail in the same way.
+            raise StepFailed(
+                f"cannot store the result of step {name}: {error}. Return a value that pydantic can serialize."
+            ) from error

@@ -1,0 +1,165 @@
+"""``Steps``, the capability that makes tq a durable execution engine for Pydantic AI."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection
+from typing import Any
+from weakref import WeakValueDictionary
+
+from pydantic_ai import RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, CombinedCapability
+from pydantic_ai.durable_exec import BaseDurabilityCapability, DurabilityEngineSpec
+from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.output import OutputContext
+
+from tq.contrib.pydantic_ai.backend import StepBackend
+from tq.contrib.pydantic_ai.output_functions import call_output_function
+from tq.contrib.pydantic_ai.records import CODEC
+from tq.contrib.pydantic_ai.runs import RunKey, Runs, task_context
+from tq.contrib.pydantic_ai.tools import ToolSteps
+from tq.verdicts import Stopped
+from tq.worker.context import CURRENT, current, is_worker
+
+
+class _ModelId(str):
+    """A model's ID that also refers to the model, which therefore need not be registered or rebuilt."""
+
+    model: Model
+
+
+class Steps(BaseDurabilityCapability[Any]):
+    """A Pydantic AI capability that runs each model request, tool call and output function as a step.
+
+    Pass it as ``Agent(..., capabilities=[Steps()])``. When the task is replayed, the agent reuses the stored results,
+    even if its instructions or its model have changed. Like all steps, these calls run at least once.
+
+    An agent run is identified by the agent's name and the user prompt (or ``key``), and a call by its position in
+    that run.
+    """
+
+    engine_spec = DurabilityEngineSpec(
+        engine_name="tq",
+        durable_unit_noun="step",
+        durable_container_noun="task",
+        codec=CODEC,
+        journal_discovery=False,
+        control_flow_error_types=(Stopped,),
+    )
+
+    def __init__(self, waiting: Collection[str] = (), *, key: RunKey | None = None) -> None:
+        """Create the capability.
+
+        Args:
+            waiting: The names of tools and output functions that wait for tasks or promises, or that have their own
+                steps. They are not wrapped in a step, so their code outside steps runs again on each replay.
+            key: Identifies an agent run instead of its user prompt. Either a value, or a function that takes the
+                ``RunContext`` and returns a value that can be serialized as JSON. Use it if the prompt contains text
+                that a deploy may change.
+        """
+        super().__init__(name="agent")  # The base class requires a name. Step names do not contain it.
+        self._waiting = frozenset(waiting)
+        self._runs = Runs(key)
+        self._live_models: WeakValueDictionary[int, Model] = WeakValueDictionary()
+
+    @classmethod
+    def get_serialization_name(cls) -> str:
+        return "Steps"
+
+    @property
+    def in_durable_context(self) -> bool:
+        # In a worker thread that has no task context, the first step raises an error that explains the fix.
+        return task_context() is not None or (CURRENT.get(None) is None and is_worker())
+
+    def get_durable_operation_backend(self) -> StepBackend:
+        return StepBackend(self._runs)
+
+    def get_ordering(self) -> CapabilityOrdering | None:
+        return None if self.agent is None else super().get_ordering()
+
+    def for_agent(self, agent: Any) -> AbstractCapability[Any]:
+        """Return the bound capability, which moves to the innermost position, and leave the tool steps in its place.
+
+        A tool's step therefore includes the toolset wrappers of the capabilities that are listed after ``Steps``.
+        """
+        if self.agent is not None:  # The agent binds innermost capabilities again, after all others.
+            return self._bind_for_agent(agent)
+        tool_steps = ToolSteps(self._waiting, self._runs, self._build_function_toolset)
+        return CombinedCapability([tool_steps, super().for_agent(agent)])
+
+    async def for_run(self, ctx: RunContext[Any]) -> AbstractCapability[Any]:
+        """Bind the capability if a function has created it for this run."""
+        return self.for_agent(ctx.agent) if self.agent is None else self
+
+    async def before_run(self, ctx: RunContext[Any]) -> None:
+        """Accept cancellation tokens, which the base class rejects. tq records a cancelled call like any other."""
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: Callable[[], Awaitable[Any]]) -> Any:
+        with self._runs.track(ctx):
+            return await super().wrap_run(ctx, handler=handler)
+
+    async def wrap_output_process(
+        self,
+        ctx: RunContext[Any],
+        *,
+        output_context: OutputContext,
+        output: Any,
+        handler: Callable[[Any], Awaitable[Any]],
+    ) -> Any:
+        name = output_context.function_name or "output"
+        is_waiting = name in self._waiting or ctx.tool_name in self._waiting
+        if not output_context.has_function or ctx.partial_output or is_waiting or not self.in_durable_context:
+            return await handler(output)
+        return await call_output_function(name, lambda: handler(output), ctx, self._build_function_toolset)
+
+    # ---- Protected hooks of the base class -------------------------------------------------------------
+    # By default, every toolset needs an ID and every model must be registered, so that another process can rebuild
+    # them. A step runs in the agent's own process, so these hooks lift both requirements.
+
+    def _bind_to_agent(self, agent: Any) -> None:
+        """Register no toolsets. ``ToolSteps`` wraps all tools of each run."""
+
+    def _bind_models(self, agent: Any) -> None:
+        if agent.model is not None:
+            super()._bind_models(agent)
+
+    def _model_id_for_request(self, ctx: RunContext[Any], request_context: ModelRequestContext) -> str:
+        return self._find_model_id(request_context.model)
+
+    def _find_model_id(self, model: Model) -> str:
+        self._live_models[id(model)] = model
+        model_id = _ModelId(model.model_id)
+        model_id.model = model
+        return model_id
+
+    def _registered_model_id(self, model: Model) -> tuple[bool, str | None]:
+        if self._live_models.get(id(model)) is model:  # Otherwise each step would open and close the model's client.
+            return True, self._find_model_id(model)
+        return super()._registered_model_id(model)  # type: ignore[no-any-return]
+
+    async def _resolve_model_for_request(self, model_id: str | None, run_context: RunContext[Any]) -> Model:
+        if isinstance(model_id, _ModelId):
+            return model_id.model
+        if model_id == run_context.model.model_id:  # Serialization has turned the ID into a plain string.
+            self._find_model_id(run_context.model)
+            return run_context.model
+        return await super()._resolve_model_for_request(model_id, run_context)
+
+    def _model_stream_event_handler(self) -> Callable[..., Awaitable[None]]:
+        return _stream_text
+
+
+async def _stream_text(_ctx: RunContext[Any], events: AsyncIterable[Any]) -> None:
+    """Send the text of a streamed model response to the task's subscribers as partial results."""
+    async for event in events:
+        if text := _extract_text(event):
+            current().stream(text)
+
+
+def _extract_text(event: Any) -> str:
+    """Return the text that a stream event adds to the model's response."""
+    match event.event_kind:
+        case "part_start" if event.part.part_kind == "text":
+            return str(event.part.content)
+        case "part_delta" if event.delta.part_delta_kind == "text":
+            return str(event.delta.content_delta)
+    return ""

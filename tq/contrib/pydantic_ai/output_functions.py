@@ -1,0 +1,143 @@
+"""Runs an agent's output functions like tools, so that a replay does not call them again.
+
+In a durable task, an output function is an ordinary step. Programs for tq 0.3.0 may call steps or wait inside one, so a
+plain task runs it outside any step, and stores its outcome afterwards only if it did neither.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from pydantic_ai import ModelRetry, RunContext, ToolDefinition
+from pydantic_ai.exceptions import ToolRetryError
+from pydantic_ai.toolsets import ExternalToolset, ToolsetTool
+
+from tq.app.durable.serialization import decode, encode
+from tq.app.durable.step import AsyncStep
+from tq.app.durable.step_call import StepCall, StepFailed
+from tq.app.durable.step_identity import JSON_CODEC
+from tq.app.effects import arun_effects
+from tq.app.serialization.codecs import Codec
+from tq.contrib.pydantic_ai.runs import keep_previous_step, recording_context
+from tq.contrib.pydantic_ai.tools import MakeDurable
+from tq.errors import InvalidRequest
+from tq.worker.context import current
+from tq.worker.durable.branches import STARTED_OPERATIONS
+from tq.worker.durable.flush import aflush
+
+_COLLECTIONS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
+
+
+async def call_output_function(
+    name: str, function: Callable[[], Awaitable[Any]], ctx: RunContext[Any], make_durable: MakeDurable
+) -> Any:
+    """Return the function's stored result, or else call it."""
+    context = recording_context()
+    if context is None:
+        return await function()
+    codec = context.codec or JSON_CODEC
+    toolset = _OutputToolset(function, ctx, codec, is_durable=context.ensure_step_log().is_durable)
+    definition = ToolDefinition(name=name, kind="output")
+    tool = ToolsetTool(toolset=toolset, tool_def=definition, max_retries=0, args_validator=None)
+    packed = await make_durable(toolset).call_tool(name, {}, ctx, tool)
+    return toolset.live_results[0] if toolset.live_results else _unpack(codec, packed)
+
+
+class _OutputToolset(ExternalToolset[Any]):
+    """Presents one call of an output function as a tool call.
+
+    Attributes:
+        live_results: In a plain task, the object that the function returned in this run, if it was called.
+    """
+
+    def __init__(
+        self, function: Callable[[], Awaitable[Any]], ctx: RunContext[Any], codec: Codec, *, is_durable: bool
+    ) -> None:
+        super().__init__([])
+        self._function = function
+        self._ctx = ctx
+        self._codec = codec
+        self._is_durable = is_durable
+        self.live_results: list[Any] = []
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        value = await self._call(ctx)
+        if not self._is_durable:
+            self.live_results.append(value)
+        try:
+            return _pack(self._codec, value)
+        except InvalidRequest as error:
+            message = (
+                f"cannot store the result of output function {name}: {error.message}. Return a value that can be "
+                f"serialized, or pass `Steps(waiting=[{name!r}])` to call the function again on each replay."
+            )
+            if self._is_durable:
+                raise StepFailed(message) from error
+            from tq.worker.log import get_log  # Submit-only installations lack structlog.
+
+            get_log().warning("output function will run again on replay", step=name, hint=message)
+            for operations in STARTED_OPERATIONS.get():  # This keeps the outcome from being stored.
+                operations.append(name)
+            return None
+
+    async def _call(self, step_ctx: RunContext[Any]) -> Any:
+        """Call the function, which is already bound to its context, and record its enqueued messages."""
+        pending = self._ctx.pending_messages
+        known = {message.enqueue_id for message in pending}
+        try:
+            return await self._function()
+        except ToolRetryError as error:  # Pydantic AI wraps the `ModelRetry` of a function that takes text.
+            if isinstance(error.__cause__, ModelRetry):
+                raise ModelRetry(error.__cause__.message) from error
+            raise
+        finally:
+            # Move the new messages to the step, which stores them and then returns them to the run.
+            for message in [message for message in pending if message.enqueue_id not in known]:
+                self._ctx.dequeue(message.enqueue_id)
+                step_ctx.enqueue(*message.messages, priority=message.priority, placement=message.placement)
+
+
+async def record_unless_composite(step: AsyncStep[[], Any], function: Callable[[], Awaitable[Any]]) -> Any:
+    """Replay the step, or else call the function outside it, and store the result if it started no operations."""
+    call = StepCall(step.identity, current(), (), {})
+    with keep_previous_step():
+        await arun_effects(call.begin())
+    if call.has_outcome:
+        return call.replay()
+    await aflush(call.step_log)
+    operations: list[str] = []
+    token = STARTED_OPERATIONS.set((*STARTED_OPERATIONS.get(), operations))
+    try:
+        value = await function()
+    finally:
+        STARTED_OPERATIONS.reset(token)
+    if not operations:
+        with call:
+            call.record_result(value)
+        await arun_effects(call.deliver())
+    return value
+
+
+def _pack(codec: Codec, value: Any) -> list[Any]:
+    """Serialize a value as JSON with the class of each item, because the function's return type is not available."""
+    if type(value) is dict:
+        return ["dict", [[_pack(codec, key), _pack(codec, item)] for key, item in value.items()]]
+    if type(value) in _COLLECTIONS.values():
+        return [type(value).__name__, [_pack(codec, item) for item in value]]
+    if value is None or type(value) in (str, int, bool):
+        return ["json", value]
+    content_type, data = encode(codec, value)
+    return ["encoded", [content_type, b64encode(data).decode()]]
+
+
+def _unpack(codec: Codec, packed: list[Any]) -> Any:
+    tag, data = packed
+    if tag == "dict":
+        return {_unpack(codec, key): _unpack(codec, item) for key, item in data}
+    if tag in _COLLECTIONS:
+        return _COLLECTIONS[tag](_unpack(codec, item) for item in data)
+    return data if tag == "json" else decode(codec, data[0], b64decode(data[1]))

@@ -1,0 +1,119 @@
+"""The agent runs that are in progress, and the keys that identify their steps.
+
+Every step has two keys. The first describes its content: a model request's messages, or a tool call's ID. In a plain
+task it must stay equal to the key of tq 0.3.0. The second key is the step's position in the agent run, which still
+matches after the instructions, the model or a timestamp in the messages have changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import anyio
+import attrs
+from pydantic import ConfigDict, TypeAdapter
+from pydantic_ai import BinaryContent, RunContext
+
+from tq.app.durable.step_keys import digest, dump_canonical_json, occurrence_key
+from tq.worker.context import CURRENT, Context
+from tq.worker.durable.branches import CURRENT_STEP, PREVIOUS_STEP_KEY
+
+RunKey = Callable[[RunContext[Any]], object] | str | int
+_VOLATILE_FIELDS: Final = frozenset({"timestamp", "run_id", "conversation_id"})
+"""The message fields that differ on each replay, and therefore must not be part of a step's key."""
+_ANY: Final[TypeAdapter[Any]] = TypeAdapter(Any, config=ConfigDict(ser_json_bytes="base64"))
+
+
+def task_context() -> Context | None:
+    """Return the context of the running task. The placeholder context of a step outside a worker has no queue."""
+    context = CURRENT.get(None)
+    return context if context is not None and context.queue else None
+
+
+def recording_context() -> Context | None:
+    """Return the context of the task that would record a step here, or None outside a task and inside a step."""
+    return task_context() if CURRENT_STEP.get() is None else None
+
+
+@contextmanager
+def keep_previous_step() -> Iterator[None]:
+    """Keep a step that tq 0.3.0 did not record out of the keys of later sleeps and steps without arguments."""
+    previous = PREVIOUS_STEP_KEY.get()
+    try:
+        yield
+    finally:
+        PREVIOUS_STEP_KEY.set(previous)
+
+
+def describe(value: object) -> Any:
+    """Return a value as JSON for a step's key, without volatile fields. Unknown objects count as their class."""
+    return strip_volatile_fields(_ANY.dump_python(value, mode="json", fallback=lambda item: type(item).__qualname__))
+
+
+def strip_volatile_fields(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: strip_volatile_fields(item) for key, item in value.items() if key not in _VOLATILE_FIELDS}
+    return [strip_volatile_fields(item) for item in value] if isinstance(value, list) else value
+
+
+@attrs.define
+class Run:
+    """One agent run.
+
+    Attributes:
+        subject: The digest of the user prompt or key.
+        identity: The digest of the agent's name, the subject, and the number of earlier runs with the same two.
+        running_tools: For each tool call in progress, its number of model requests so far and an event for its end.
+    """
+
+    subject: bytes
+    identity: bytes
+    running_tools: list[tuple[int, anyio.Event]] = attrs.Factory(list)
+
+    def position(self, ctx: RunContext[Any], kind: str) -> bytes:
+        """Return the second key of a step. Equal positions, such as retries of a request, are counted in order."""
+        return digest(self.identity, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
+
+
+class Runs:
+    """The runs of the agents that share one ``Steps`` object."""
+
+    def __init__(self, key: RunKey | None) -> None:
+        self._key = key
+        self._active: dict[tuple[int, str | None], Run] = {}
+
+    @contextmanager
+    def track(self, ctx: RunContext[Any]) -> Iterator[None]:
+        """Number the run among equal runs of its task, and keep its state during the block."""
+        context = recording_context()
+        if context is None:
+            yield
+            return
+        run = self._create(ctx)
+        run.identity = occurrence_key(run.identity, context.ensure_step_log().count_call(run.identity, None))
+        key = (id(context), ctx.run_id)
+        self._active[key] = run
+        try:
+            yield
+        finally:
+            self._active.pop(key, None)
+
+    def get(self, ctx: RunContext[Any]) -> Run:
+        """Return the run's state. It is temporary if the run is not recorded, or is still being set up."""
+        context = recording_context()
+        if context is None:
+            return Run(b"", b"")
+        return self._active.get((id(context), ctx.run_id)) or self._create(ctx)
+
+    def _create(self, ctx: RunContext[Any]) -> Run:
+        if self._key is not None:
+            value = _ANY.dump_python(self._key(ctx) if callable(self._key) else self._key, mode="json")
+        elif ctx.prompt is None or isinstance(ctx.prompt, str):
+            value = ctx.prompt
+        else:
+            value = describe([item.data if isinstance(item, BinaryContent) else item for item in ctx.prompt])
+        subject = digest(dump_canonical_json(value))
+        name = ctx.agent.name if ctx.agent is not None else None
+        return Run(subject, digest(b"agent\0", subject, dump_canonical_json(name)))

@@ -1,0 +1,76 @@
+"""The toolset that runs each tool call of an agent run as a step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import anyio
+from pydantic_ai import ApprovalRequired, CallDeferred, ModelRetry, RunContext
+from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.toolsets import AbstractToolset, ToolsetTool, WrapperToolset
+
+from tq.app.durable.step import standalone_context
+from tq.contrib.pydantic_ai.runs import Run, Runs, task_context
+from tq.worker.durable.branches import current_branch
+
+MakeDurable = Callable[[AbstractToolset[Any]], AbstractToolset[Any]]
+"""Wraps a toolset in Pydantic AI's own dispatcher, which records retries, deferrals, messages and events."""
+
+
+class ToolSteps(AbstractCapability[Any]):
+    """Wraps all tools of a run, so that toolsets of any class need no ID and can be added at run time."""
+
+    def __init__(self, waiting: frozenset[str], runs: Runs, make_durable: MakeDurable) -> None:
+        self._waiting = waiting
+        self._runs = runs
+        self._make_durable = make_durable
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        if task_context() is not None:
+            current_branch()  # This hook runs in the caller's branch, which must be known to handle the steps' errors.
+        return _StepToolset(toolset, self._waiting, self._runs, self._make_durable)
+
+
+@dataclass
+class _StepToolset(WrapperToolset[Any]):
+    waiting: frozenset[str]
+    runs: Runs
+    make_durable: MakeDurable
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        run = self.runs.get(ctx)
+        try:
+            if name in self.waiting or tool.tool_def.durable is False:
+                return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+            entry = (ctx.run_step, anyio.Event())
+            run.running_tools.append(entry)
+            try:
+                with standalone_context(name):
+                    return await self.make_durable(self.wrapped).call_tool(name, tool_args, ctx, tool)
+            finally:
+                run.running_tools.remove(entry)
+                entry[1].set()
+        except Exception as error:
+            if _ends_run(error, ctx):
+                await _wait_for_siblings(run, ctx.run_step)
+            raise
+
+
+def _ends_run(error: Exception, ctx: RunContext[Any]) -> bool:
+    if isinstance(error, ModelRetry):
+        return bool(ctx.retry >= ctx.max_retries)
+    return not isinstance(error, (ApprovalRequired, CallDeferred, ToolFailed))
+
+
+async def _wait_for_siblings(run: Run, run_step: int) -> None:
+    """Wait for the other tool calls of the same model response.
+
+    Pydantic AI cancels them when one call fails. The task's retry would then repeat effects that were in progress.
+    """
+    while ended := next((event for step, event in run.running_tools if step == run_step), None):
+        await ended.wait()
