@@ -259,9 +259,9 @@ def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
 
 
 def limit_parked(limit: bytes, pair: bytes = b"", position: bytes = b"") -> bytes:
-    """Return the key or prefix for tasks that are set aside until a per-key limit lets them run.
+    """Return the key or prefix that records, under one per-key limit, a task that another of its limits is blocking.
 
-    ``pair`` (queue and task type) and ``position`` (priority and submission order) are the two halves of a READY key.
+    ``pair`` (queue and task type) and ``position`` (priority and order) are the two halves of a READY key.
     """
     return b"la" + limit + pair + position
 

@@ -72,9 +72,9 @@ class WorkerHandlers:
         )
 
     def _mark_new_version(self, worker: WorkerSession) -> None:
-        """Add a chart marker if no other worker runs this version of tq and of the user's code.
+        """Add a marker to the history charts if no other worker has this worker's tq version and application version.
 
-        It may explain a trend.
+        The marker shows when a deployment began, which may explain a change in the charts.
         """
         version, app_version = versions = worker.versions
         if any(versions) and all(
@@ -92,6 +92,11 @@ class WorkerHandlers:
         )
 
     def heartbeat(self, requester: Requester, message: m.Heartbeat) -> None:
+        """Renew a worker's session and leases, and record its statistics and running steps.
+
+        The reply lists the tasks to cancel and the leases that the worker has lost, and whether it should shut down
+        gracefully.
+        """
         worker = self._touch_session(message.session)
         worker.stats = secret_scan.mask_values(message.stats)
         cancel, lost = self._leadership.leases.heartbeat(message.session, message.tasks)
@@ -128,6 +133,10 @@ class WorkerHandlers:
     # ---- tasks -------------------------------------------------------------------------------------
 
     def claim(self, requester: Requester, message: m.ClaimTask) -> None:
+        """Handle a worker's request for tasks, which may wait up to ``wait_ms`` for tasks to become ready.
+
+        A request without queues uses the queues that the worker registered with.
+        """
         session = message.session
         worker = self._touch_session(session)
         self._leadership.lease_holders.set_connection(session, requester)
@@ -186,6 +195,10 @@ class WorkerHandlers:
         )
 
     def progress(self, requester: Requester, message: m.Progress) -> None:
+        """Record the progress of a worker's running tasks in the leader's memory, and store their latest output lines.
+
+        Secrets in the text are masked first.
+        """
         self._touch_session(message.session)
         items = [[*rest, note and mask_secrets(note)] for *rest, note in message.items]
         self._leadership.leases.record_progress(message.session, items)
@@ -209,6 +222,10 @@ class WorkerHandlers:
             self._leadership.propose(commands.NotesChange(notes), len(notes), size, lambda _result, _index: None)
 
     def checkpoint(self, requester: Requester, message: m.Checkpoint) -> None:
+        """Propose the checkpoints that a worker's running tasks have saved, and reply with a result for each.
+
+        Tasks in queues that the worker's API key may not see are left out and reported as stale.
+        """
         rid = message.rid
         check_range("items", len(message.items), 1, limits.SESSION_TASKS_MAX)
         self._leadership.leases.touch(message.session)
