@@ -49,6 +49,7 @@ class Kind(enum.IntEnum):
     PATCH = 8  # The task adopted a patch.
     RESOLUTION = RESOLUTION_KIND  # An operator resolved a divergence.
     RETRY = 10  # An attempt failed. The next one retries the listed errors and cancellations.
+    TRY = 11  # One try of a step failed. It is stored as a PASSED row with the extra ``tries``, which 0.3.0 ignores.
 
 
 @attrs.frozen
@@ -63,7 +64,7 @@ class StepRecord:
         result: The encoded return value of the step, or None if there is none.
         error: ``[type, message, traceback]`` of the exception that the step raised.
         raises: The data from which a worker recreates that exception. Only workers interpret it.
-        for_ms: The length of a sleep or of a wait's timeout, counted from the record's log time.
+        for_ms: The length of a sleep, a backoff or a wait's timeout, counted from the record's log time.
         until_ms: The end of a sleep or of a wait's timeout, in Unix time. Used instead of ``for_ms``.
         ids: The IDs of the tasks, groups and promises. For ``BEGUN``, the ID that the compensation task will have.
         part_of: For ``BEGUN``, the key of the record that names the task to compensate. Empty if a step is compensated.
@@ -83,6 +84,7 @@ class StepRecord:
         resolution: The number of the resolution row that let this call run as new.
         timeout_depth: For ``CUT`` on trio, which enclosing timeout expired, counted from the innermost.
         is_late: For ``CUT``, the call had finished, and was cancelled before its outcome was delivered.
+        tries: For ``TRY``, the number of tries that have failed, or 0 if the step has given up.
         patch: For ``PASSED``, the name of a patch that a plain task adopted.
         repeated: For ``PASSED``, the names of steps that ran although a record of the same name was not used.
     """
@@ -114,6 +116,7 @@ class StepRecord:
     resolution: int | None = None
     timeout_depth: int | None = None
     is_late: bool = False
+    tries: int = 0
     patch: str = ""
     repeated: Sequence[str] = ()
 
@@ -175,6 +178,11 @@ def encode_failure_note(failure: StepRecord) -> bytes:
     return cbor.dumps([int(Kind.PASSED), failure.key, failure.name, failure.ms, []])
 
 
+def encode_try(key: bytes, name: str, ms: int) -> bytes:
+    """Encode a failed try of a step. The row needs the extra ``tries``."""
+    return cbor.dumps([int(Kind.PASSED), key, name, ms, []])
+
+
 def encode_patch(key: bytes, name: str) -> bytes:
     return cbor.dumps([int(Kind.PATCH), key, name, 0])
 
@@ -208,6 +216,8 @@ _EXTRAS = {
     "timeout_depth": "t",
     "is_late": "l",
     "error": "error",
+    "tries": "tries",
+    "for_ms": "backoff",
     "patch": "patch",
     "repeated": "repeated",
 }
@@ -242,8 +252,8 @@ def decode(row: bytes) -> StepRecord:
         extras = rest.pop() if len(rest) > len(_FIELDS[kind]) and isinstance(rest[-1], dict) else {}
         values = {_EXTRA_NAMES[stored]: value for stored, value in extras.items() if stored in _EXTRA_NAMES}
         values.update(zip(_FIELDS[kind], rest, strict=False))
-        return StepRecord(kind, key, name, ms, is_signal=is_signal, **values)
-    except (TypeError, ValueError) as error:
+        return StepRecord(Kind.TRY if "tries" in values else kind, key, name, ms, is_signal=is_signal, **values)
+    except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"not a valid step record: {error}") from error
 
 
@@ -259,6 +269,7 @@ def repeated_steps(row: bytes) -> list[str]:
     return [name[:NAME_CHARS_MAX] for name in names[:REPEATED_NAMES_MAX]] if is_valid else []
 
 
+_UNFINISHED = (Kind.BEGUN, Kind.TRY)
 _WRITTEN_TOGETHER = (Kind.ERROR, Kind.CUT)
 """Kinds that are written in one batch when the task continues: cancelled steps, and the error that cancelled them."""
 
@@ -275,7 +286,7 @@ def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] |
         position -= 1  # Otherwise the cancelled step would wait forever for the error that cancelled it.
     rows = [(number, step) for number, step in enumerate(steps[:position]) if step.kind is not Kind.RESOLUTION]
     latest_by_key = {step.key: step for _number, step in rows if not (step.key and step.kind is Kind.PASSED)}
-    finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind is Kind.BEGUN)}
+    finished_keys = {key for key, step in latest_by_key.items() if not (step.is_open or step.kind in _UNFINISHED)}
     numbers = {number for number, step in rows if (step.part_of or step.key) in finished_keys}
     # A resolution is inherited with the record that it is about. The copy keeps the row numbers.
     numbers.update([n for n, step in enumerate(steps) if step.kind is Kind.RESOLUTION and step.position in numbers])

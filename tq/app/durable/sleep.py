@@ -105,6 +105,11 @@ def _wait_for_timer(
             operation.append(step_record.encode_sleep(operation.key, for_ms, until_ms))
             yield flush_step_log(step_log)
         wake_ms = step_log.stored_ms + (for_ms or 0) if until_ms is None else until_ms
+    yield from wait_until(operation, wake_ms)
+
+
+def wait_until(operation: DurableOperation, wake_ms: int) -> Effects[None]:
+    """Wait until this log time, without recording anything. The task may be suspended meanwhile."""
     yield from watch(operation, (), wake_ms, _do_nothing)
 
 

@@ -17,9 +17,11 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeVar, overload
 from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
+from tq.app.durable.step_retry import TryPolicy, run_tries
 from tq.app.durable.undo import find_compensated_step, is_undo
 from tq.app.effects import arun_effects, run_effects
 from tq.app.task import BoundTask
+from tq.client.task_records import Retry
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.system import RealRandom
 from tq.util.event_loop import current_loop_library
@@ -48,6 +50,8 @@ class _BaseStep(Generic[P, R]):
         *,
         name: str | None = None,
         second_key: bytes = b"",
+        retry: Retry | None = None,
+        timeout: float | None = None,
     ) -> None:
         """``second_key`` identifies a call if its name and its arguments or ``key`` match no record."""
         wrapper: Any = self
@@ -56,7 +60,8 @@ class _BaseStep(Generic[P, R]):
         self.key = key
         self.undo = undo
         self.identity = StepIdentity(function, _step_name(function, key, name), key, second_key)
-        self._name = name
+        self._options: dict[str, Any] = {"name": name, "retry": retry, "timeout": timeout}
+        self._policy = TryPolicy.from_options(retry, timeout)
         self._creator_branch: Branch | None = None
         self._creator_variables: Variables | None = None
         if CURRENT.get(None) is not None:
@@ -70,7 +75,7 @@ class _BaseStep(Generic[P, R]):
         """Bind the step to an instance, so that ``@step`` works on methods."""
         if instance is None or not hasattr(self.function, "__get__"):
             return self
-        return type(self)(self.function.__get__(instance, owner), self.key, self.undo, name=self._name)
+        return type(self)(self.function.__get__(instance, owner), self.key, self.undo, **self._options)
 
     def _recording_context(self) -> Context | None:
         """Return the context of the task that records this call, or None if the call is not recorded.
@@ -120,8 +125,11 @@ class _BaseStep(Generic[P, R]):
                 call.record_undo(self.undo, args, kwargs)
             await aflush(call.step_log)
             check_not_dropped(context, call.name)
-            with call:
-                value: R = call.record_result(await self.function(*args, **kwargs))
+            if self._policy is None:
+                with call:
+                    value: R = call.record_result(await self.function(*args, **kwargs))
+            else:
+                value = await arun_effects(run_tries(call, self._policy, lambda: self.function(*args, **kwargs)))
         except BaseException as error:
             delivered = await arun_effects(call.deliver_error(error))
             if delivered is error:
@@ -190,8 +198,11 @@ class Step(_BaseStep[P, R]):
             if self.undo is not None:
                 call.record_undo(self.undo, args, kwargs)
             flush(call.step_log)
-            with call:
-                value: R = call.record_result(self.function(*args, **kwargs))
+            if self._policy is None:
+                with call:
+                    value: R = call.record_result(self.function(*args, **kwargs))
+            else:
+                value = run_effects(run_tries(call, self._policy, lambda: self.function(*args, **kwargs)))
         except BaseException as error:
             delivered = run_effects(call.deliver_error(error))
             if delivered is error:
@@ -242,11 +253,20 @@ def step(function: Callable[P, R], /) -> Step[P, R]: ...
 
 
 @overload
-def step(*, undo: BoundTask[P, Any], key: StepKey | None = None, name: str | None = None) -> UndoStepDecorator[P]: ...
+def step(
+    *,
+    undo: BoundTask[P, Any],
+    key: StepKey | None = None,
+    name: str | None = None,
+    retry: Retry | None = None,
+    timeout: float | None = None,
+) -> UndoStepDecorator[P]: ...
 
 
 @overload
-def step(*, key: StepKey | None = None, name: str | None = None) -> StepDecorator: ...
+def step(
+    *, key: StepKey | None = None, name: str | None = None, retry: Retry | None = None, timeout: float | None = None
+) -> StepDecorator: ...
 
 
 def step(
@@ -256,6 +276,8 @@ def step(
     key: StepKey | None = None,
     undo: BoundTask[..., Any] | None = None,
     name: str | None = None,
+    retry: Retry | None = None,
+    timeout: float | None = None,
 ) -> Any:
     """Make a function a step of a durable task, as ``@step`` or ``step(function)(...)``.
 
@@ -277,13 +299,17 @@ def step(
             tq submits the compensations of its steps in reverse order.
         name: Identifies the step instead of the function's qualified name. After you rename a function, pass its old
             name, so that unfinished tasks still find their stored results.
+        retry: Tries the step again if it raises, with the same ``step_id``. The task sees only the last try's error.
+            Failed tries are counted across crashes, and a long backoff suspends the task. Defaults to one try.
+        timeout: The time limit for one try, in seconds, after which the try fails with ``TimeoutError``. A ``def`` step
+            with a timeout runs in its own thread, which may still be blocked when the next try starts.
 
     Returns:
         A callable with the function's signature. Without ``function``, a decorator that returns one.
 
     Raises:
         InvalidRequest: The function has no stable name (it is a lambda or a nested function, for example), and
-            neither ``name`` nor ``key`` was given.
+            neither ``name`` nor ``key`` was given. Or ``retry`` or ``timeout`` is invalid.
 
     Example:
         ```python
@@ -299,7 +325,8 @@ def step(
     """
 
     def declare(function: Callable[..., Any]) -> _BaseStep[..., Any]:
-        return (AsyncStep if is_async_callable(function) else Step)(function, key, undo, name=name)
+        step_class = AsyncStep if is_async_callable(function) else Step
+        return step_class(function, key, undo, name=name, retry=retry, timeout=timeout)
 
     return declare if function is None else declare(function)
 

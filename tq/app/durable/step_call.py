@@ -303,10 +303,10 @@ class DurableOperation(Call):
         yield from self.deliver()
         return value
 
-    def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True) -> None:
+    def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
         """Queue one of this operation's records, with the data by which a replay matches it."""
         self._is_sleeping = record[1] == Kind.SLEEP
-        self.step_log.append(record, undo, continues=continues, **self._extras())
+        self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
 
     def _extras(self) -> dict[str, Any]:
         extras: dict[str, Any] = {}
@@ -371,14 +371,14 @@ class DurableOperation(Call):
             return None
         if is_cancellation(error):
             self._timeout_depth = expired_timeout_depth()
-            record = step_record.encode_cut(self.key, self.name, self._elapsed_ms)
+            record = step_record.encode_cut(self.key, self.name, self.elapsed_ms)
         elif self._started_ms is None:
             return None
         else:
             _outcome, body = outcome_of_error(error)
             fields = body[0] if body.__class__ is list else [type(error).__qualname__, str(error), ""]
             packed = pack_error(self._codec, error)
-            record = step_record.encode_error(self.key, self.name, self._elapsed_ms, fields, packed)
+            record = step_record.encode_error(self.key, self.name, self.elapsed_ms, fields, packed)
         self._failure = record
         if step_log.is_durable:
             self._errors.unhandled_keys[self.key] = None
@@ -425,7 +425,7 @@ class DurableOperation(Call):
         return stored_value
 
     def _write_result(self, content_type: str, data: bytes | None) -> None:
-        self.append(step_record.encode_result(self.key, self.name, self._elapsed_ms, content_type, data))
+        self.append(step_record.encode_result(self.key, self.name, self.elapsed_ms, content_type, data))
         self._has_row_of_end = True
 
     def _decode_result(self, content_type: str, data: bytes | None) -> Any:
@@ -446,7 +446,8 @@ class DurableOperation(Call):
         )
 
     @property
-    def _elapsed_ms(self) -> int:
+    def elapsed_ms(self) -> int:
+        """The time since the operation, or its latest try, started."""
         return 0 if self._started_ms is None else self.step_log.now_ms - self._started_ms
 
 
@@ -493,7 +494,7 @@ class StepCall(DurableOperation):
 
     def record_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Record the step's start and its compensation, unless an earlier run did. Raises ``InvalidRequest``."""
-        if self.kind is not Kind.BEGUN:
+        if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first.kind):
             self.record_start(self.key, self.name, to_text(self.step_id()), undo.spec(*args, **kwargs))
 
     def __enter__(self) -> None:

@@ -38,10 +38,12 @@ class StepInfo:
         outcome: How a finished step ended: ``completed``, ``failed`` or ``cut_off`` (interrupted by a timeout).
         result: The serialized return value of the step.
         result_content_type: The media type of the result.
-        error: The error of a failed step, as ``(type, message, traceback)``.
+        error: The error of a failed step, or of the latest try of an unfinished one, as
+            ``(type, message, traceback)``.
         tasks: The IDs of the tasks, groups and promises that were submitted or awaited.
         undo: The ID of the step's compensation task. The compensation task is created only if the durable task finishes
             without completing.
+        retries: How many tries of a step with a ``retry`` policy failed and were scheduled to be tried again.
     """
 
     key: str
@@ -55,6 +57,7 @@ class StepInfo:
     error: tuple[str, ...] | None = None
     tasks: tuple[str, ...] = ()
     undo: str | None = None
+    retries: int = 0
 
     def has_timed_out(self, until: float) -> bool:
         """Return whether this entry is a wait that reached its timeout, with no outcome recorded after that.
@@ -205,6 +208,7 @@ def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
                 started_at=earlier.started_at if earlier.kind == "task" else step.started_at,
                 tasks=step.tasks or earlier.tasks,
                 undo=step.undo or earlier.undo,
+                retries=step.retries or earlier.retries,
             )
         merged[step.key] = step
     return list(merged.values())
@@ -221,9 +225,11 @@ def decode_step_info(time_ms: int, row: bytes) -> StepInfo | None:
     match step.kind:
         case Kind.PASSED if step.error is not None:
             return StepInfo(key, "step", step.name, at - step.ms / 1000, at, "failed", error=tuple(step.error))
+        case Kind.TRY if step.error is not None:
+            return StepInfo(key, "step", step.name, at - step.ms / 1000, error=tuple(step.error), retries=step.tries)
         case Kind.PATCH:
             return StepInfo(key, "step", f"patched({step.name})", at, at, "completed")
-        case Kind.PASSED | Kind.START | Kind.RESOLUTION | Kind.RETRY:
+        case Kind.PASSED | Kind.START | Kind.RESOLUTION | Kind.RETRY | Kind.TRY:
             return None
         case Kind.CUT if step.is_late:  # An earlier row has the step's outcome.
             return None

@@ -1,0 +1,107 @@
+"""The tries of a step that has a ``retry`` policy or a ``timeout``.
+
+Invariants:
+
+- A failed try is stored before its backoff begins. Its record has the number of failed tries and the backoff, so a
+  later run continues both. A try that a crash interrupts has no record and does not count.
+- The task function sees only the last try's outcome. Until then the call is open, like a step that is running.
+- A failed try is not progress. Otherwise it would reset the task's attempt count, and the task could retry forever.
+- After the last try, a record resets the count, so that the task's next attempt has all tries again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import attrs
+
+from tq.app.durable.effects import flush_step_log
+from tq.app.durable.sleep import wait_until
+from tq.app.durable.step_call import StepCall
+from tq.app.durable.step_keys import digest
+from tq.app.durable.step_timeout import await_with_timeout, call_with_timeout
+from tq.app.effects import Effect, Effects
+from tq.client.specs import encode_retry
+from tq.client.task_records import Retry
+from tq.client.validation import duration_ms
+from tq.model import step_record
+from tq.model.enums import FAIL
+from tq.model.step_record import Kind
+from tq.worker.attempts.outcomes import outcome_of_error
+
+MESSAGE_CHARS_MAX: Final = 1_000  # Of the error message that is stored with a failed try.
+
+
+@attrs.frozen
+class TryPolicy:
+    """How often and for how long a step is tried."""
+
+    retry: Retry
+    timeout_ms: int | None
+
+    @classmethod
+    def from_options(cls, retry: Retry | None, timeout: float | None) -> TryPolicy | None:
+        """Validate the options of ``step``, and return None if neither is set. Raises ``InvalidRequest``."""
+        if retry is None and timeout is None:
+            return None
+        if retry is not None:
+            encode_retry(retry)
+        return cls(retry or Retry(max_attempts=1), None if timeout is None else duration_ms("timeout", timeout, 1))
+
+    def backoff_ms(self, failed_tries: int, step_id: bytes) -> int:
+        """Return the delay after this many failed tries. The jitter comes from the step's ID."""
+        retry = self.retry
+        seconds = retry.backoff_base
+        for _ in range(failed_tries - 1):
+            seconds = min(seconds * retry.factor, retry.cap)
+        fraction = int.from_bytes(digest(step_id, str(failed_tries).encode())[:4], "big") / 2**32
+        return round(min(seconds, retry.cap) * (1 + retry.jitter * (2 * fraction - 1)) * 1000)
+
+
+def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) -> Effects[Any]:
+    """Call the function until it returns, and record its result. Raises the error of the last try."""
+    step_log = call.step_log
+    one_try = Effect(function, function)
+    if policy.timeout_ms is not None:
+        one_try = Effect(
+            partial(call_with_timeout, function, call.name, policy.timeout_ms, lambda: step_log.now_ms),
+            partial(await_with_timeout, function, call.name, policy.timeout_ms),
+        )
+    failed_tries, wake_ms = (call.record.tries, call.ends_ms or 0) if call.kind is Kind.TRY else (0, 0)
+    while True:
+        if failed_tries:
+            yield from wait_until(call, wake_ms)
+        with call:
+            try:
+                value = yield one_try
+            except Exception as error:
+                failed_tries += 1
+                backoff_ms = _record_failed_try(call, policy, failed_tries, error)
+                if backoff_ms is None:
+                    raise
+            else:
+                return call.record_result(value)
+            yield flush_step_log(step_log)  # The step still counts as running, so no other branch suspends the task.
+        wake_ms = step_log.stored_ms + backoff_ms
+
+
+def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:
+    """Record a failed try, and return the backoff in milliseconds. Return None if there is no further try."""
+    context = call.step_log.context
+    if context.cancelled:
+        return None
+    kind, body = outcome_of_error(error, context.gives_up)
+    if kind != FAIL:  # The step has snoozed the task.
+        return None
+    (error_type, message, _traceback), is_permanent, requested_ms, *_more = body
+    record = step_record.encode_try(call.key, call.name, call.elapsed_ms)
+    if is_permanent or failed_tries >= policy.retry.max_attempts:
+        if failed_tries > 1:
+            call.append(record, continues=False, tries=0)
+        return None
+    backoff_ms: int = policy.backoff_ms(failed_tries, call.step_id()) if requested_ms is None else requested_ms
+    fields = [error_type, message[:MESSAGE_CHARS_MAX], ""]
+    call.append(record, continues=False, tries=failed_tries, for_ms=backoff_ms, error=fields)
+    return backoff_ms

@@ -1,0 +1,114 @@
+"""The time limit for one try of a step.
+
+A coroutine is cancelled. A blocking call cannot be, so a ``def`` step with a time limit runs in a thread of its own.
+When the limit expires, that thread is abandoned, and receives ``Stopped`` as soon as it runs Python code again.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any, Final
+
+from tq.system import RealClock
+from tq.util.event_loop import current_loop_library
+from tq.verdicts import Stopped
+
+POLL_S: Final = 0.05  # The worker can interrupt the waiting thread only between two waits.
+ABANDONED_THREADS_MAX: Final = 64  # Per process. Beyond this, a timeout is raised only when its thread has exited.
+
+_abandoned: Final[set[threading.Thread]] = set()
+
+
+def _timeout_error(name: str, timeout_ms: int) -> TimeoutError:
+    return TimeoutError(f"step {name} did not finish within its `timeout` of {timeout_ms / 1000:g} s")
+
+
+async def await_with_timeout(function: Callable[[], Awaitable[Any]], name: str, timeout_ms: int) -> Any:
+    """Await the function on trio or asyncio. Cancel it and raise ``TimeoutError`` if it takes too long."""
+    if current_loop_library() == "trio":
+        with sys.modules["trio"].move_on_after(timeout_ms / 1000):
+            return await function()
+        raise _timeout_error(name, timeout_ms)
+    timeout = sys.modules["asyncio"].timeout(timeout_ms / 1000)
+    try:
+        async with timeout:
+            return await function()
+    except TimeoutError as error:
+        if timeout.expired():
+            raise _timeout_error(name, timeout_ms) from error.__cause__
+        raise
+
+
+def call_with_timeout(function: Callable[[], Any], name: str, timeout_ms: int, now_ms: Callable[[], int]) -> Any:
+    """Call the function in a new thread. Abandon it and raise ``TimeoutError`` if it takes too long.
+
+    ``now_ms`` is the worker's clock. Under ``tq.testing`` it is virtual, and the limit applies to both clocks.
+    """
+    thread, clock = _StepThread(function, now_ms), RealClock()
+    deadline_ms = clock.monotonic_ms() + timeout_ms
+    try:
+        thread.start()
+        while not thread.finished.is_set() and (left_ms := deadline_ms - clock.monotonic_ms()) > 0:
+            thread.finished.wait(min(left_ms / 1000, POLL_S))
+    finally:
+        is_abandoned = thread.abandon()
+    if is_abandoned or thread.elapsed_ms > timeout_ms:
+        while thread in _abandoned and len(_abandoned) > ABANDONED_THREADS_MAX:
+            thread.finished.wait(POLL_S)
+        raise _timeout_error(name, timeout_ms)
+    if thread.error is not None:
+        raise thread.error
+    return thread.value
+
+
+class _StepThread(threading.Thread):
+    """Runs one try with the caller's context variables."""
+
+    def __init__(self, function: Callable[[], Any], now_ms: Callable[[], int]) -> None:
+        super().__init__(name="tq-step", daemon=True)
+        self.finished = threading.Event()
+        self.value: Any = None
+        self.error: BaseException | None = None
+        self.elapsed_ms = 0
+        self._function = function
+        self._now_ms = now_ms
+        self._variables = copy_context()
+        self._exit_lock = threading.Lock()  # Keeps the thread alive while it is interrupted, because IDs are reused.
+        self._has_returned = False
+
+    def run(self) -> None:
+        with suppress(Stopped):  # The interrupt arrives at most once, but at any point.
+            self._call()
+            self._finish()
+            return
+        self._finish()
+
+    def _call(self) -> None:
+        started_ms = self._now_ms()
+        try:
+            self.value = self._variables.run(self._function)
+        except BaseException as error:  # noqa: BLE001 - the calling thread raises it
+            self.error = error
+        self.elapsed_ms = self._now_ms() - started_ms
+
+    def _finish(self) -> None:
+        with self._exit_lock:
+            self._has_returned = True
+            _abandoned.discard(self)
+        self.finished.set()
+
+    def abandon(self) -> bool:
+        """Interrupt the function unless it has returned, and return whether it was interrupted."""
+        from tq.worker.executors.interrupt import interrupt  # Only workers need ctypes.
+
+        with self._exit_lock:
+            if self._has_returned:
+                return False
+            if self.ident is not None:
+                _abandoned.add(self)
+                interrupt(self.ident)
+            return True
