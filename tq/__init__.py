@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from tq.app.promise import Promise, PromiseOptions
     from tq.app.serialization.codecs import Codec, JsonCodec
     from tq.app.signal import Signal
+    from tq.app.streams import StreamEvent
     from tq.app.task import AsyncTask, BoundTask, Task
     from tq.app.workflows.handles import GroupHandle, WorkflowHandle
     from tq.app.workflows.workflow import Group, Workflow, group
@@ -195,6 +196,7 @@ __all__ = [
     "StepInfo",
     "StepPage",
     "Stopped",
+    "StreamEvent",
     "StreamPage",
     "Submitted",
     "Task",
@@ -241,6 +243,7 @@ _NAMES_BY_MODULE = {
     "tq.app.signal": ("Signal",),
     "tq.app.task": ("AsyncTask", "BoundTask", "Task"),
     "tq.app.workflows.handles": ("GroupHandle", "WorkflowHandle"),
+    "tq.app.streams": ("StreamEvent",),
     "tq.app.workflows.workflow": ("Group", "Workflow", "group"),
     "tq.client.async_client": ("AsyncClient", "AsyncEvents", "AsyncSession"),
     "tq.client.celery_tasks": ("CeleryTask",),

@@ -196,17 +196,22 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         self._raise_if_rejected()
         return self._app.client.events(self._submitted.raw_id, timeout=timeout)
 
-    def stream(self) -> Stream:
+    def stream(self, after: int | None = None) -> Stream:
         """Iterate over the partial results that the task sends with ``current().stream(part)``.
 
-        Partial results are not stored. You do not receive those sent before you started iterating, and any of them can
-        be lost. A group has no partial results, so use this method only on a task's handle.
+        The leader retains recent partial results in memory, and any of them can be lost. Iterate over
+        ``stream(...).events()`` to also receive offsets, and markers for restarted steps and lost parts. A group has no
+        partial results, so use this method only on a task's handle.
+
+        Args:
+            after: The offset of the last event that you received, or 0 for all retained partial results. By default,
+                you receive only those sent after you start iterating.
 
         Returns:
             An iterable for ``for`` or ``async for``, which ends when the task finishes.
         """
         self._raise_if_rejected()
-        return Stream(self._app, self._submitted.raw_id)
+        return Stream(self._app, self._submitted.raw_id, after)
 
     def complete(self, result: T) -> bool:
         """Complete a promise: a value, such as an approval, that a task is waiting for. See ``App.promise``.

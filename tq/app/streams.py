@@ -9,14 +9,19 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import attrs
 
 from tq import limits
 from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.client.fork_safety import register_for_fork
-from tq.client.operations.streams import END, Part, StreamPage, decode_part, encode_part
+from tq.client.operations.streams import END, Part, StreamPage, check_offset, decode_entries, encode_part
 from tq.errors import PayloadTooLarge, TqError
+from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
 from tq.worker.context import Context
+from tq.worker.durable.branches import CURRENT_STEP
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -26,8 +31,11 @@ BUFFER_BYTES_MAX: Final = limits.PUBSUB_SUBSCRIBER_BYTES_MAX
 REQUEST_BYTES_MAX: Final = limits.MIB  # A single larger part is sent on its own.
 THREAD_IDLE_S: Final = 10.0  # The publishing thread exits after this long without parts.
 
-Message = tuple[str, str, bytes]
-"""A publish/subscribe message: ``(queue, task ID, data)``."""
+CURRENT_TRY: Final[ContextVar[int]] = ContextVar("tq_try", default=0)
+"""The number of failed tries of the running step."""
+
+Message = tuple[str, str, bytes, Source | None]
+"""A part or an end marker: ``(queue, task ID, data, source)``."""
 
 
 class PartPublisher:
@@ -55,17 +63,21 @@ class PartPublisher:
                 f"cannot stream a partial result of {len(data):,} bytes: the limit is {limits.PUBSUB_MESSAGE_BYTES_MAX:,} "
                 "bytes. Split it into smaller parts."
             )
+        step_log, step = context.step_log, CURRENT_STEP.get()
+        if step is None and step_log is not None and (step_log.is_dry_run or step_log.sequencer.is_check):
+            return  # This pass of the function only checks the code against the history.
+        source = Source(context.fence, CURRENT_TRY.get(), None if step is None else step())
         if (simulated := _simulated_client(self._app)) is not None:
-            simulated.hand_out(context.id_bytes, data)
+            simulated.hand_out(context.id_bytes, data, source)
             return
         self._streaming_attempts.add((context.id_bytes, context.fence))
-        self._enqueue((context.queue, context.id, data))
+        self._enqueue((context.queue, context.id, data, source))
 
     def end(self, context: Context) -> None:
         """Send the end marker after an attempt's function has returned or failed, if the attempt streamed anything."""
         if self._streaming_attempts and (attempt := (context.id_bytes, context.fence)) in self._streaming_attempts:
             self._streaming_attempts.discard(attempt)
-            self._enqueue((context.queue, context.id, END))
+            self._enqueue((context.queue, context.id, END, None))
 
     def _enqueue(self, message: Message) -> None:
         """Buffer a message, and start the thread if necessary. A full buffer drops everything except end markers."""
@@ -84,7 +96,7 @@ class PartPublisher:
     def _run(self) -> None:
         while messages := self._take_batch():
             try:
-                self._app.client.tell(messages)
+                self._app.client.tell(_with_sources(messages))
             except TqError:
                 pass  # Streaming is best effort, so these parts are lost.
 
@@ -96,13 +108,26 @@ class PartPublisher:
                 return []
             messages: list[Message] = []
             size = 0
-            while self._buffer and len(messages) < limits.PUBSUB_MESSAGES_MAX:
+            # Each part may need a source message.
+            while self._buffer and len(messages) < limits.PUBSUB_MESSAGES_MAX // 2:
                 size += _message_size(self._buffer[0])
                 if messages and size > REQUEST_BYTES_MAX:
                     break
                 messages.append(self._buffer.popleft())
                 self._buffered_bytes -= _message_size(messages[-1])
             return messages
+
+
+def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
+    """Return the messages of one request, with a source message wherever the source of a task's parts changes."""
+    sources: dict[str, Source] = {}
+    published = []
+    for queue, id, data, source in messages:
+        if source is not None and sources.get(id) != source:
+            sources[id] = source
+            published.append((queue, id + SOURCE_KEY_SUFFIX, source.encode()))
+        published.append((queue, id, data))
+    return published
 
 
 def _simulated_client(app: App) -> Any:
@@ -118,46 +143,92 @@ def _message_size(message: Message) -> int:
     return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(message[2])
 
 
+@attrs.frozen
+class StreamEvent:
+    """A partial result with its position, or a marker, as returned by ``handle.stream().events()``.
+
+    Attributes:
+        kind: ``part`` for a partial result. ``restart`` means that a step has started again, so discard the earlier
+            parts with this ``step_id``. ``gap`` means that parts may have been lost.
+        offset: Pass it as ``after`` to resume after this event. It is None for a gap, and if the broker is older than
+            0.4.0.
+        value: The partial result, or None for a marker.
+        step_id: The ID of the step that sent the part or restarted, or None for the task function itself.
+    """
+
+    kind: Literal["part", "restart", "gap"]
+    offset: int | None
+    value: Any = None
+    step_id: str | None = None
+
+
 class Stream:
     """An iterable of a task's partial results, for ``for`` or ``async for``. It ends when the task finishes."""
 
-    def __init__(self, app: App, id: bytes) -> None:
-        self._app = app
-        self._id = id
+    def __init__(self, app: App, id: bytes, after: int | None = None) -> None:
+        self._events = StreamEvents(app, id, None if after is None else check_offset(after))
 
     def __iter__(self) -> Iterator[Any]:
-        listener = _Subscriber(self._app, self._id)
-        while not listener.is_finished:
-            yield from run_effects(listener.fetch_parts())
+        return (event.value for event in self._events if event.kind == "part")
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        listener = _Subscriber(self._app, self._id)
+        async for event in self._events:
+            if event.kind == "part":
+                yield event.value
+
+    def events(self) -> StreamEvents:
+        """Return an iterable of ``StreamEvent`` objects, which adds offsets, restarts and gaps to the values."""
+        return self._events
+
+
+class StreamEvents:
+    """An iterable of a stream's events, for ``for`` or ``async for``."""
+
+    def __init__(self, app: App, id: bytes, after: int | None) -> None:
+        self._arguments = (app, id, after)
+
+    def __iter__(self) -> Iterator[StreamEvent]:
+        listener = _Subscriber(*self._arguments)
         while not listener.is_finished:
-            for part in await arun_effects(listener.fetch_parts()):
-                yield part
+            yield from run_effects(listener.fetch_events())
+
+    async def __aiter__(self) -> AsyncIterator[StreamEvent]:
+        listener = _Subscriber(*self._arguments)
+        while not listener.is_finished:
+            for event in await arun_effects(listener.fetch_events()):
+                yield event
 
 
 class _Subscriber:
     """The state of one iteration over a task's partial results."""
 
-    def __init__(self, app: App, id: bytes) -> None:
+    def __init__(self, app: App, id: bytes, after: int | None) -> None:
         self._app = app
         self._task_id = id
         self._codec: Codec | None = None
         self._page: StreamPage | None = None
-        self._received = 0
+        self._offset = after
         self.is_finished = False
 
-    def fetch_parts(self) -> Effects[list[Any]]:
-        """Fetch and deserialize the next parts. The list can be empty."""
+    def fetch_events(self) -> Effects[list[StreamEvent]]:
+        """Fetch and deserialize the next events. The list can be empty."""
         if self._codec is None:
             task = self._app.tasks.get((yield client_call(self._app, "get", self._task_id, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec
         if _simulated_client(self._app) is not None:
-            messages, self.is_finished = yield client_call(self._app, "handed_out", self._task_id, self._received)
-            self._received += len(messages)
-            parts = [decode_part(message) for message in messages]
+            offset = self._offset or 0
+            rows, self.is_finished = yield client_call(self._app, "handed_out", self._task_id, offset)
+            self._offset = offset + len(rows)
+            parts = decode_entries(rows, offset + 1)
         else:
-            page = self._page = yield client_call(self._app, "streamed", self._task_id, self._page)
-            parts, self.is_finished = page.parts, page.end is not None
-        return [self._codec.decode(part.data, part.content_type, Any) for part in parts]
+            page = self._page = yield client_call(self._app, "streamed", self._task_id, self._page or self._offset)
+            parts, self.is_finished = page.entries, page.end is not None
+        return [
+            StreamEvent(
+                part.kind,
+                part.offset,
+                self._codec.decode(part.data, part.content_type, Any) if part.kind == "part" else None,
+                part.step_id,
+            )
+            for part in parts
+        ]

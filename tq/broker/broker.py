@@ -176,6 +176,7 @@ class Broker:
         else:
             self.leadership.on_stepped_down()
             self.dispatcher.pubsub.clear()
+            self.dispatcher.streams.clear()
             self.flush()
 
     def on_reads(self, results: Sequence[ReadResult]) -> None:
@@ -307,6 +308,7 @@ class Broker:
             connection.send(m.GoAway("the broker is stopping", self.router.remote_leader_address))
         self.leadership.claims.stop()
         self.dispatcher.pubsub.clear()
+        self.dispatcher.streams.clear()
         self.replica.waits.clear()
         self.dispatcher.key_values.wake_all()
         self.dispatcher.redispatch_held()  # The held requests are now rejected.

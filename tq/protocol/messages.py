@@ -65,6 +65,7 @@ _STEP_ROW = f.row(
 _EVENT = f.row(
     f.integer(), f.integer(), f.integer(0, 255), f.id16, f.integer(), f.text(256), f.text(256), f.integer(), f.plain
 )
+_STREAM_ENTRY = f.row(f.integer(), f.nullable(f.id16), f.byte_string(limits.PUBSUB_MESSAGE_BYTES_MAX))
 _PUBLISHED_MESSAGE = f.row(f.text(256), f.text(256), f.byte_string(limits.PUBSUB_MESSAGE_BYTES_MAX))
 _KEY_VALUE_CHANGE = f.row(
     f.integer(0, 3), f.text(limits.KEY_CHARS_MAX, 1), f.plain, f.integer(0, limits.DURATION_MS_MAX)
@@ -1394,6 +1395,33 @@ class HearReply(Message):
     rid: Rid
     last: Count
     words: Annotated[list[list[Any]], f.array(_PUBLISHED_MESSAGE, limits.PUBSUB_SUBSCRIBER_BYTES_MAX)]
+
+
+@attrs.frozen
+class ReadStream(Message):
+    """A request for a task's retained partial results after an offset. 0 is the stream's start, and None its end."""
+
+    TYPE = 0x3E
+    rid: Rid
+    queue: Name
+    id: Id
+    after: Annotated[int | None, f.nullable(f.integer())] = None
+    wait_ms: Annotated[int, f.integer(0, limits.WAIT_MS_MAX)] = 0
+
+
+@attrs.frozen
+class ReadStreamReply(Message):
+    """Entries as [kind, step id, message], with consecutive offsets up to ``last``.
+
+    has_gap: entries before these may have been lost. has_more: further entries can be read immediately.
+    """
+
+    TYPE = 0xBE
+    rid: Rid
+    last: Annotated[int, f.integer()]
+    has_gap: Flag
+    has_more: Flag
+    entries: Annotated[list[list[Any]], f.array(_STREAM_ENTRY, limits.PUBSUB_REPLY_BYTES_MAX)]
 
 
 @attrs.frozen

@@ -21,6 +21,7 @@ from tq.client.io.runner import AsyncRunner
 from tq.client.middleware import MiddlewareChain
 from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
+from tq.model.stream_buffer import StreamEntry
 from tq.system import Random
 from tq.testing import time_skip
 from tq.testing.client import SimulatedDriver, unwrap_reply, virtual_deadline_ms
@@ -122,7 +123,7 @@ class SimulatedAsyncClient(AsyncClient):
         )
         return info
 
-    async def handed_out(self, id: bytes, after: int) -> tuple[list[bytes], bool]:
+    async def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]:
         """The async variant of ``SimulatedClient.handed_out``."""
         stream = StreamWait(self._runtime, self._sync_driver, id, after)
         with waiting_without_timeout(self._runtime):

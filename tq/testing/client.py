@@ -26,6 +26,8 @@ from tq.client.models import TaskInfo
 from tq.client.operations.tasks import Operations
 from tq.client.sync_client import Client, Events
 from tq.errors import WaitTimeout
+from tq.model.stream_buffer import StreamEntry
+from tq.model.stream_source import Source
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address
 from tq.testing import time_skip
@@ -363,12 +365,12 @@ class SimulatedClient(Client):
             effects = self._chain.around("wait", effects)
         return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, timeout))
 
-    def hand_out(self, id: bytes, part: bytes) -> None:
+    def hand_out(self, id: bytes, part: bytes, source: Source | None = None) -> None:
         """Store a partial result from ``current().stream``."""
-        self._runtime.streamed_parts[id].append(part)
+        self._runtime.streamed_parts[id].append(part, source)
 
-    def handed_out(self, id: bytes, after: int) -> tuple[list[bytes], bool]:
-        """Wait for a task's partial results beyond the first ``after``. Return them, and whether the task has finished.
+    def handed_out(self, id: bytes, after: int) -> tuple[list[StreamEntry], bool]:
+        """Wait for a task's stream entries after an offset. Return them, and whether the stream has ended.
 
         Raises ``WaitTimeout`` if the wait would never end.
         """

@@ -32,6 +32,7 @@ from tq.broker.broker import Broker
 from tq.broker.core import periodic
 from tq.broker.leader.leases import LeaseTable
 from tq.model.enums import FINAL_STATES, State
+from tq.model.stream_buffer import StreamBuffer
 from tq.protocol.addresses import Address, format_address, parse_one
 from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.cluster import SimCluster
@@ -136,7 +137,7 @@ class SimRuntime(SimCluster):
         self.actors: list[Actor] = []
         self.loops: dict[str, Loop] = {}
         self.contexts: set[Context | None] = set()
-        self.streamed_parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        self.streamed_parts: defaultdict[bytes, StreamBuffer] = defaultdict(lambda: StreamBuffer(0))
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
         self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
         self.sync_handlers = SyncHandlers(

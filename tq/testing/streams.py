@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tq.model.stream_buffer import StreamEntry
 from tq.testing.quiescence import QUIESCENCE_MS
 from tq.testing.runtime import SimRuntime
 from tq.testing.time_skip import has_finished
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class StreamWait:
-    """A wait for one task's partial results beyond the first ``after``."""
+    """A wait for one task's stream entries after the offset ``after``."""
 
     def __init__(self, runtime: SimRuntime, driver: SimulatedDriver, id: bytes, after: int) -> None:
         self._runtime = runtime
@@ -27,7 +28,7 @@ class StreamWait:
 
     def is_ready(self) -> bool:
         """Return whether new results are available or the task has finished."""
-        return len(self._runtime.streamed_parts[self._id]) > self._after or has_finished(self._runtime, self._id)
+        return self._runtime.streamed_parts[self._id].last > self._after or has_finished(self._runtime, self._id)
 
     @property
     def next_check_ms(self) -> int:
@@ -38,6 +39,8 @@ class StreamWait:
         """Raise ``WaitTimeout`` if the wait would never end."""
         self._driver.check_quiescence(self._started_ms)
 
-    def take(self) -> tuple[list[bytes], bool]:
-        """Return the new results, and whether the task has finished."""
-        return self._runtime.streamed_parts[self._id][self._after :], has_finished(self._runtime, self._id)
+    def take(self) -> tuple[list[StreamEntry], bool]:
+        """Return the next entries, and whether the stream has ended."""
+        buffer = self._runtime.streamed_parts[self._id]
+        entries, last, _has_gap = buffer.read(min(self._after, buffer.last))
+        return entries, last == buffer.last and has_finished(self._runtime, self._id)

@@ -229,8 +229,8 @@ class Context(AttemptState):
     def stream(self, part: Any) -> None:
         """Send a partial result, such as a language model's next token, to callers of ``TaskHandle.stream``.
 
-        The call never blocks and is safe from any thread. Partial results are not stored: they reach only the current
-        listeners and can be lost. Outside a worker, the call does nothing.
+        The call never blocks and is safe from any thread. The leader retains recent partial results in memory, but any
+        of them can be lost. Outside a worker, the call does nothing.
 
         Args:
             part: Any value that a task could return.

@@ -182,6 +182,8 @@ def test_partial_results_are_streamed(proto: Any, stub: Stub, broker: Broker, qu
         client.tell([(queue, id, encode_part(Part(data, "text/plain"))) for data in (b"one", b"two")])
     stub.CancelTask(proto.CancelTaskRequest(id=id))
     assert [(part.data, part.content_type) for part in parts] == [(b"one", "text/plain"), (b"two", "text/plain")]
+    first, second = stub.StreamParts(proto.StreamPartsRequest(id=id, after=0), timeout=60)
+    assert list(stub.StreamParts(proto.StreamPartsRequest(id=id, after=first.offset), timeout=60)) == [second]
 
 
 def test_errors_have_a_status_code_and_message(proto: Any, stub: Stub, queue: str) -> None:

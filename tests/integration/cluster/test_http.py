@@ -247,6 +247,9 @@ def test_partial_results_are_streamed(web: WebServer, shared_broker: Broker, que
         ("part", {"data_base64": "/w==", "content_type": "image/png"}),
         ("end", {"state": "cancelled"}),
     ]
+    with Stream(web, f"/tasks/{id}/stream?after=0", **{"Last-Event-ID": received[0]["id"]}) as events:
+        assert events.next() == received[1]
+    assert web.request("GET", f"/tasks/{id}/stream?after=1").body.count(b"event: gap") == 1
     assert b"event: end" in web.request("GET", f"/tasks/{id}/stream").body
     assert web.request("GET", f"/tasks/{uuid.uuid4()}/stream").status == 404
 

@@ -368,7 +368,7 @@ def test_promise_is_completed_on_its_page(page: Page, web: WebServer, queue: str
 def test_partial_results_are_streamed_on_request(page: Page, web: WebServer, shared_broker: Broker, queue: str) -> None:
     id = web.submit("t", queue)
     page.goto(f"/tasks/{id}")
-    with page.expect_response("**/stream"):
+    with page.expect_response("**/stream*"):
         page.get_by_text("Stream partial results").click()
     with Client(shared_broker.address) as client:
         parts = [

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from tests.unit.app.rig import Worker
-from tq import App, TaskHandle, WaitTimeout, current, limits
+from tq import App, Retry, TaskHandle, WaitTimeout, current, limits, step
 from tq.app import streams
 from tq.errors import BrokerUnavailable, PayloadTooLarge
 from tq.testing import inline, memory_broker
@@ -22,7 +22,7 @@ def test_parts_beyond_the_buffer_limit_are_dropped(app: App, worker: Worker, mon
     def tell(words: Iterable[tuple[str, str, bytes]]) -> int:
         started.set()
         assert may_continue.wait(30)
-        published.extend(data for _queue, _id, data in words)
+        published.extend(data for _queue, _id, data in words if "/" not in _id)
         if published[-1] == streams.END:
             is_over.set()
         raise BrokerUnavailable("nobody is there")
@@ -92,6 +92,34 @@ def test_testing_client_keeps_parts_of_finished_tasks() -> None:
         assert list(speak.submit(["a", "b"]).stream()) == ["a", "b"]
         assert list(speak.submit([]).stream()) == []
         assert trio.run(listen, speak.submit(["c"])) == ["c"]
+
+
+def test_retried_step_is_marked_and_listener_resumes_from_an_offset() -> None:
+    app, tries = App(), iter(["first", "second"])
+
+    @step(name="speak", retry=Retry(backoff_base=0))
+    def speak() -> None:
+        current().stream(word := next(tries))
+        if word == "first":
+            raise ConnectionError
+
+    @app.durable_task
+    def job() -> None:
+        current().stream("start")
+        speak()
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        events = list(handle.stream(after=0).events())
+        assert [(event.kind, event.value, event.step_id is None) for event in events] == [
+            ("part", "start", True),
+            ("part", "first", False),
+            ("restart", None, False),
+            ("part", "second", False),
+        ]
+        assert list(handle.stream(after=events[1].offset).events()) == events[2:]
+        assert list(handle.stream(after=events[0].offset)) == ["first", "second"]
 
 
 def test_streaming_without_a_worker_times_out() -> None:

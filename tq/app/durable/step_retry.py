@@ -23,6 +23,7 @@ from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_keys import digest
 from tq.app.durable.step_timeout import await_with_timeout, call_with_timeout
 from tq.app.effects import Effect, Effects
+from tq.app.streams import CURRENT_TRY
 from tq.client.specs import encode_retry
 from tq.client.task_records import Retry
 from tq.client.validation import duration_ms
@@ -74,6 +75,7 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
         if failed_tries:
             yield from wait_until(call, wake_ms)
         with call:
+            token = CURRENT_TRY.set(failed_tries)
             try:
                 value = yield one_try
             except Exception as error:
@@ -83,6 +85,8 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
                     raise
             else:
                 return call.record_result(value)
+            finally:
+                CURRENT_TRY.reset(token)
             yield flush_step_log(step_log)  # The step still counts as running, so no other branch suspends the task.
         wake_ms = step_log.stored_ms + backoff_ms
 

@@ -89,6 +89,7 @@ ACCESS_RULES: Final[dict[type[m.Message], AccessRule]] = {
     m.ExplainTask: AccessRule(SUBMIT | READ, "explaining a task"),
     m.GroupMembers: AccessRule(SUBMIT | READ, "reading a group"),
     m.Tell: AccessRule(SUBMIT | WORK, "publishing messages", lambda message: [topic or key for topic, key, _ in message.words]),
+    m.ReadStream: AccessRule(SUBMIT | READ | WORK, "reading partial results", lambda message: [message.queue]),
     m.Hear: AccessRule(SUBMIT | READ | WORK, "subscribing to messages", lambda message: [topic or key or "" for topic, key in message.topics]),
     m.ChangeNotes: AccessRule(SUBMIT | WORK, "writing to the key-value store", lambda message: [key for _, key, *_ in message.items]),
     m.ReadNotes: AccessRule(SUBMIT | READ | WORK, "reading from the key-value store", lambda message: message.keys),

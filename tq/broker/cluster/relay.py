@@ -134,7 +134,7 @@ class Relay:
             raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)
         outgoing.is_identified = True
         outgoing.in_flight.add(rid)
-        if isinstance(message, m.ClaimTask | m.Hear) and message.wait_ms:
+        if isinstance(message, m.ClaimTask | m.Hear | m.ReadStream) and message.wait_ms:
             outgoing.long_polls.add(rid)
         else:
             self._in_flight_count += 1

@@ -46,10 +46,12 @@ from tq.broker.leader.leadership import Leadership
 from tq.broker.replica.pubsub import PubSub
 from tq.broker.replica.replica import Replica
 from tq.broker.replica.subscriptions import SubscriptionHandlers
+from tq.broker.replica.task_streams import TaskStreams
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
 from tq.errors import BrokerUnavailable, PermissionDenied, TqError, Unsupported
 from tq.protocol import messages as m
+from tq.statemachine.views.queries import queues_of
 
 HandlerTable = dict[type[m.Message], Callable[[Requester, Any], None]]
 """The handler for each type of request."""
@@ -107,6 +109,7 @@ class Dispatcher:
         self.history = HistoryHandlers(replica, statistics, remote_nodes)
         self.key_values = KeyValueHandlers(replica, propose, deadlines)
         self.pubsub = PubSub(deadlines, replica.chunked_replies)
+        self.streams = TaskStreams(clock, deadlines, replica.chunked_replies, lambda id: queues_of(replica.txn, id))
         self._submit_restricted: Callable[[Requester, Any], None] = writes.submit_restricted
         leader_handlers: HandlerTable = {
             m.SubmitTask: writes.submit,
@@ -137,7 +140,8 @@ class Dispatcher:
             m.Keys: keys.manage_keys,
             m.SetCron: schedules.change,
             m.DeclareCrons: schedules.declare,
-            m.Tell: self.pubsub.publish,
+            m.Tell: self._publish,
+            m.ReadStream: self.streams.read,
             m.Hear: self.pubsub.poll,
             m.ChangeNotes: self.key_values.change,
         }
@@ -173,6 +177,11 @@ class Dispatcher:
         assert self._handlers.keys() == ACCESS_RULES.keys(), (
             "every request type needs a handler and an authorization rule"
         )
+
+    def _publish(self, requester: Requester, message: m.Tell) -> None:
+        """Deliver messages to their subscribers, and retain those that are partial results of tasks."""
+        self.pubsub.publish(requester, message)
+        self.streams.retain(message)
 
     def dispatch(self, requester: Requester, message: m.Message) -> None:
         """Respond to a request, now or later. Errors that a client can cause are sent to it, not raised."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,7 +13,7 @@ from tq.cli.options import filters, payload
 from tq.cli.output import render
 
 if TYPE_CHECKING:
-    from tq.client.operations.streams import Part
+    from tq.client.operations.streams import Part, StreamPage
 
 
 def register(app: typer.Typer) -> None:
@@ -21,27 +21,48 @@ def register(app: typer.Typer) -> None:
 
 
 @reports_errors
-def stream(context: typer.Context, id: filters.Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
+def stream(
+    context: typer.Context,
+    id: filters.Id,
+    after: Annotated[
+        int | None,
+        typer.Option(min=0, metavar="OFFSET", help="Resume after this offset. Use 0 for all retained partial results."),
+    ] = None,
+    common: CommonOptions = DEFAULT_OPTIONS,
+) -> None:
     """Print the partial results that a task sends with current().stream(), from now until the task finishes.
 
     Strings are printed as they arrive, without separators. Other values are printed one per line. With --output json,
-    every partial result is printed on its own line.
+    every partial result is printed on its own line, with its offset. Restarted steps and lost parts are
+    reported on standard error, or as lines of JSON if you also pass --after.
 
     Example: tq stream 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
     with connect(context, common) as client:
         task_id = filters.resolve_id(client, id)
-        page, last_text = None, "\n"
+        page: StreamPage | None = None
+        last_text, is_json = "\n", common.output is not Format.TABLE
         while page is None or page.end is None:
-            page = client.streamed(task_id, page)
-            for part in page.parts:
-                if common.output is not Format.TABLE:
+            page = client.streamed(task_id, page or after)
+            for part in page.entries:
+                if is_json and (part.kind == "part" or after is not None):
                     render.print_json_line(render.to_json(part))
+                elif part.kind != "part":
+                    if not last_text.endswith("\n"):
+                        echo(last_text := "\n", nl=False)
+                    print_message(_describe_marker(part))
                 elif text := _format_part(part):
                     echo(last_text := text, nl=False)
     if not last_text.endswith("\n"):
         echo()
     print_message(f"the task finished: {page.end}")
+
+
+def _describe_marker(marker: Part) -> str:
+    if marker.kind == "gap":
+        return "some partial results may have been lost"
+    subject = "the task function" if marker.step_id is None else f"step {marker.step_id}"
+    return f"{subject} restarted, which supersedes its earlier partial results"
 
 
 def _format_part(part: Part) -> str:

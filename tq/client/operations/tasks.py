@@ -372,16 +372,17 @@ class Operations(
         return changes
 
     def streamed(
-        self, id: TaskId, after: StreamPage | None = None, *, timeout: float | None = None
+        self, id: TaskId, after: StreamPage | int | None = None, *, timeout: float | None = None
     ) -> Operation[StreamPage]:
         """Return the next partial results that a task sends with ``current().stream``.
 
-        The first call subscribes and returns immediately. Later calls wait a few seconds for new parts. Parts are not
-        stored, so you miss those sent before you subscribed, and others can be lost.
+        The first call returns promptly. Later calls wait a few seconds for new parts. The leader retains recent parts
+        in memory, and any part can be lost.
 
         Args:
             id: The task ID.
-            after: The page returned by the previous call. Omit it on the first call.
+            after: The page returned by the previous call. On the first call, pass the ``offset`` of a part to resume
+                after it, or 0 for all retained parts. By default, you receive only future parts.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:

@@ -241,8 +241,11 @@ async def _write_parts(
     await servicer_context.send_initial_metadata(())
     async with aclosing(subscription.read_pages(client)) as pages:
         async for page in pages:
-            for part in page.parts:
-                await servicer_context.write(reply_class(data=part.data, content_type=part.content_type))
+            # A caller that passes no offset may predate markers, and would take them for empty parts.
+            for part in page.entries if subscription.is_resumed else page.parts:
+                message = reply_class()
+                protobuf.fill_message(message, part)
+                await servicer_context.write(message)
 
 
 @asynccontextmanager

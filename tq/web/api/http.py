@@ -100,6 +100,8 @@ class HttpApi:
             self._csrf_guard.check(request.method, request.headers)
             credential = self.get_credential(request)
             arguments = await read_arguments(operation, request)
+            if operation.handler is task_stream.stream_parts and (offset := request.headers.get("last-event-id")):
+                arguments["after"] = int(task_stream.LAST_EVENT_ID.validate("Last-Event-ID", offset))
             async with AsyncExitStack() as stack:
                 context = await self.open_context(stack, credential, request)
                 context, is_repeat = await apply_idempotency_key(context, credential, operation, arguments)

@@ -4,26 +4,34 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
+from typing import Annotated, Final
 
 import anyio
 import attrs
 
 from tq.client.async_client import AsyncClient
-from tq.client.operations.streams import StreamPage
+from tq.client.operations.streams import OFFSET_MAX, StreamPage
 from tq.errors import TqError
 from tq.web.api.event_stream import KEEPALIVE, KEEPALIVE_S, encode_error_event
 from tq.web.api.responses import dumps, encode_user_data
+from tq.web.api.schemas import Integer, String
 from tq.web.api.tasks import Id
 from tq.web.client_pool import ClientPool
 from tq.web.request_context import RequestContext
 
+LAST_EVENT_ID: Final = String(1, 16, "[0-9]+", "the ID of an event of this stream")
+
 
 @attrs.frozen
 class PartStream:
-    """A result that stands for a stream of partial results. Reading ``first_page`` has subscribed to it."""
+    """A result that stands for a stream of partial results. Reading ``first_page`` has subscribed to it.
+
+    ``is_resumed`` is whether the caller passed an offset.
+    """
 
     id: str
     first_page: StreamPage
+    is_resumed: bool = False
 
     async def read_pages(self, client: AsyncClient) -> AsyncGenerator[StreamPage]:
         """Yield pages of partial results until the task finishes. Raises TqError."""
@@ -34,13 +42,16 @@ class PartStream:
             yield page
 
 
-async def stream_parts(context: RequestContext, id: Id) -> PartStream:
+async def stream_parts(
+    context: RequestContext, id: Id, after: Annotated[int | None, Integer(0, OFFSET_MAX)] = None
+) -> PartStream:
     """Stream a task's partial results as server-sent events.
 
-    Each partial result is a ``part`` event, and an ``end`` event follows the last one. Partial results are not stored,
-    so earlier ones are not sent and some may be lost.
+    Each partial result is a ``part`` event, and an ``end`` event follows the last one. To resume, pass the ID of
+    the last event that you received as ``after``, or 0 for all retained partial results. A ``restart`` event supersedes
+    the earlier parts of its step, and a ``gap`` event means that parts may have been lost.
     """
-    return PartStream(id, await context.client.streamed(id))
+    return PartStream(id, await context.client.streamed(id, after), after is not None)
 
 
 async def stream_events(stream: PartStream, clients: ClientPool, key: str | None) -> AsyncIterator[bytes]:
@@ -59,8 +70,11 @@ async def stream_events(stream: PartStream, clients: ClientPool, key: str | None
 
 
 def _encode_page(page: StreamPage) -> Iterator[bytes]:
-    for part in page.parts:
-        document = {**encode_user_data("data", part.data, part.content_type), "content_type": part.content_type}
-        yield b"event: part\ndata: %s\n\n" % dumps(document)
+    for entry in page.entries:
+        document: dict[str, object] = {} if entry.step_id is None else {"step_id": entry.step_id}
+        if entry.kind == "part":
+            document |= {**encode_user_data("data", entry.data, entry.content_type), "content_type": entry.content_type}
+        id_line = b"" if entry.offset is None else b"id: %d\n" % entry.offset
+        yield b"event: %s\n%sdata: %s\n\n" % (entry.kind.encode(), id_line, dumps(document))
     if page.end is not None:
         yield b"event: end\ndata: %s\n\n" % dumps({"state": page.end})

@@ -141,14 +141,24 @@ document.addEventListener("toggle", ({target}) => {
   parts?.close();
   if (!target.open) return;
   const shown = target.querySelector("pre");
-  parts = new EventSource(target.dataset.from);
-  parts.addEventListener("end", () => parts.close());
-  parts.addEventListener("part", (event) => {
-    const {data, content_type} = JSON.parse(event.data);
-    const text = typeof data === "string" ? data : `${JSON.stringify(data) ?? `(${content_type})`}\n`;
+  const show = (text, step) => {
     const follows = shown.scrollTop + shown.clientHeight >= shown.scrollHeight - 1;
-    shown.textContent = (shown.textContent + text).slice(-STREAM_CHARS_MAX);
+    if (shown.lastChild?.dataset.step !== step) shown.appendChild(document.createElement("span")).dataset.step = step;
+    shown.lastChild.textContent = (shown.lastChild.textContent + text).slice(-STREAM_CHARS_MAX);
+    for (let chars = shown.textContent.length; chars > STREAM_CHARS_MAX; shown.firstChild.remove()) chars -= shown.firstChild.textContent.length;
     if (follows) shown.scrollTop = shown.scrollHeight;
+  };
+  shown.replaceChildren();
+  parts = new EventSource(`${target.dataset.from}?after=0`);
+  parts.addEventListener("end", () => parts.close());
+  parts.addEventListener("gap", () => show("[Some partial results may be missing.]\n", "gap"));
+  parts.addEventListener("restart", (event) => {
+    const {step_id = ""} = JSON.parse(event.data);
+    for (const span of [...shown.children]) if (span.dataset.step === step_id) span.remove();
+  });
+  parts.addEventListener("part", (event) => {
+    const {data, content_type, step_id = ""} = JSON.parse(event.data);
+    show(typeof data === "string" ? data : `${JSON.stringify(data) ?? `(${content_type})`}\n`, step_id);
   });
 }, true);
 

@@ -97,6 +97,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Crons: [(), ("nightly",), ("tasks.clean",)],
     m.SetCron: [(b"c" * 16, "nightly", change, more) for change, more in (("pause", {}), ("resume", {}), ("run", {}), ("remove", {}))],
     m.Tell: [([["salaries", "", b"hello"]],), ([["mail", "", b"hello"]],)],
+    m.ReadStream: [("salaries", HIDDEN)],
     m.Hear: [(b"e" * 16, [["salaries", None]], 0, 0)],
     m.ChangeNotes: [([[0, "salaries", b"value", 1_000]],)],
     m.ReadNotes: [(["salaries"],)],

@@ -68,6 +68,7 @@ REQUESTS = {
     m.Crons: (),
     m.SetCron: (b"c" * 16, "nightly", "set", {"plan": {"expression": "@daily", "task": cron_task()}}),
     m.Tell: ([["celeryev", "", b"hello"]],),
+    m.ReadStream: ("default", task_id(1)),
     m.Hear: (b"e" * 16, [["celeryev", None]], 0, 0),
     m.ChangeNotes: ([[0, "a", b"value", 1_000]],),
     m.ReadNotes: (["a"],),
@@ -75,7 +76,7 @@ REQUESTS = {
 LEADERS = {
     m.SubmitTask, m.CancelTask, m.RetryTasks, m.PurgeTasks, m.RegisterWorker, m.ClaimTask, m.TaskResult, m.Heartbeat,
     m.Progress, m.Checkpoint, m.Remember, m.Settle, m.RunAgain, m.Resolve, m.DeregisterWorker, m.SetQueue, m.Workers, m.ChangeCluster, m.Keys, m.SetCron, m.DeclareCrons,
-    m.GetInputs, m.Tell, m.Hear, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun, m.Signal, m.PeekSignal,
+    m.GetInputs, m.Tell, m.Hear, m.ReadStream, m.DrainWorker, m.ChangeNotes, m.BeginJob, m.StopJob, m.DryRun, m.Signal, m.PeekSignal,
 }  # fmt: skip
 WRITES = LEADERS - {
     m.Heartbeat,
@@ -89,6 +90,7 @@ WRITES = LEADERS - {
     m.ChangeCluster,
     m.Tell,
     m.Hear,
+    m.ReadStream,
     m.DrainWorker,
 }
 

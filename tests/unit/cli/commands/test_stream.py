@@ -34,4 +34,18 @@ def test_parts_are_printed_until_the_task_finishes(parts: list[Part], shown: str
 
 def test_json_output_has_one_part_per_line() -> None:
     result = run(client([Part(b'"a"', JSON)]), "stream", ID, "--output", "json")
-    assert json.loads(result.stdout) == {"data": {"text": '"a"'}, "content_type": JSON}
+    assert json.loads(result.stdout) == {
+        "data": {"text": '"a"'},
+        "content_type": JSON,
+        "offset": None,
+        "step_id": None,
+        "kind": "part",
+    }
+
+
+def test_stream_resumes_and_reports_markers_on_standard_error() -> None:
+    entries = [Part(b'"a"', JSON), Part(b"", "", 9, ID, "restart"), Part(b'"b"', JSON)]
+    pages = {7: StreamPage(entries[::2], "completed", EAR, entries)}
+    result = run(FakeClient(streamed=lambda _id, after: pages[after]), "stream", ID, "--after", "7")
+    assert result.stdout == "a\nb\n"
+    assert ID in result.stderr

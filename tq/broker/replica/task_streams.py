@@ -1,0 +1,188 @@
+"""Retains the partial results of tasks in the leader's memory, so that a listener can resume from an offset.
+
+Parts arrive as published messages (see ``pubsub.py``) whose topic and key are a task's queue and ID. They never enter
+the Raft log, so a leader change loses them. A stream's offsets start at the time of its first part, in microseconds.
+An offset from an earlier leader or from an evicted stream is therefore recognized, and the listener is told of the gap.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+import attrs
+
+from tq import limits
+from tq.broker.core.chunked_replies import ChunkedReplies
+from tq.broker.core.deadlines import Deadline, Deadlines
+from tq.broker.core.requester import Requester
+from tq.broker.replica.pubsub import CHUNK_BYTES, SUBSCRIBER_COST
+from tq.errors import Backpressure
+from tq.model.stream_buffer import StreamBuffer
+from tq.model.stream_source import SOURCE_KEY_SUFFIX, Source
+from tq.protocol import messages as m
+from tq.system import Clock
+
+StreamKey = tuple[str, bytes]
+"""A task's queue and ID. Requests are authorized by the queue."""
+UUID_CHARS = 36
+
+
+@attrs.define(eq=False)
+class _Read:
+    """A request that is waiting for an entry."""
+
+    requester: Requester
+    message: m.ReadStream
+    deadline: Deadline | None = None
+
+
+class TaskStreams:
+    """The retained streams, and the requests that wait for them."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        deadlines: Deadlines,
+        chunked_replies: ChunkedReplies,
+        queues_of: Callable[[bytes], Sequence[str] | None],
+    ) -> None:
+        self._clock = clock
+        self._deadlines = deadlines
+        self._chunked_replies = chunked_replies
+        self._queues_of = queues_of
+        self._buffers: OrderedDict[StreamKey, StreamBuffer] = OrderedDict()  # The most recently written is last.
+        self._written_ms: dict[StreamKey, int] = {}
+        self._size = 0
+        self._highest_offset = 0
+        self._expiry: Deadline | None = None
+        self._reads: dict[StreamKey, dict[_Read, None]] = {}
+        self._read_count = 0
+
+    def retain(self, message: m.Tell) -> None:
+        """Append the messages of a publish request that are addressed to tasks, and wake their listeners."""
+        sources: dict[tuple[str, str], Source | None] = {}
+        keys: dict[tuple[str, str], StreamKey | None] = {}
+        for topic, name, data in message.words:
+            if name.endswith(SOURCE_KEY_SUFFIX):
+                sources[topic, name.removesuffix(SOURCE_KEY_SUFFIX)] = Source.decode(data)
+                continue
+            if (topic, name) not in keys:
+                keys[topic, name] = self._find_task(topic, name)
+            if (key := keys[topic, name]) is not None:
+                self._append(key, data, sources.get((topic, name)))
+        reads = [read for key in keys.values() if key is not None for read in self._reads.get(key, ())]
+        if reads:
+            self._chunked_replies.run_job(self._wake(reads))
+
+    def read(self, requester: Requester, message: m.ReadStream) -> None:
+        """Send the entries after an offset, waiting up to ``wait_ms`` if there are none."""
+        key = (message.queue, message.id)
+        buffer = self._buffers.get(key)
+        if not message.wait_ms or message.after != (0 if buffer is None else buffer.last):
+            self._send(requester, message)
+            return
+        if self._read_count >= limits.PUBSUB_SUBSCRIBERS_MAX:
+            raise Backpressure(
+                f"this node has reached its limit of {limits.PUBSUB_SUBSCRIBERS_MAX:,} stream listeners. Try again later",
+                retry_after=1,
+            )
+        read = _Read(requester, message)
+        self._reads.setdefault(key, {})[read] = None
+        self._read_count += 1
+        requester.on_close[read] = partial(self._remove_read, read)
+
+        def on_timeout() -> None:
+            self._finish(read)
+
+        read.deadline = self._deadlines.call_later(message.wait_ms, on_timeout)
+
+    def clear(self) -> None:
+        """Respond to all waiting requests and drop all streams, when this node stops or loses leadership."""
+        for read in [read for reads in self._reads.values() for read in reads]:
+            self._finish(read)
+        while self._buffers:
+            self._drop_oldest()
+
+    # ---- Writing --------------------------------------------------------------------------------------
+
+    def _find_task(self, topic: str, name: str) -> StreamKey | None:
+        """Return the key of the stream that a message is addressed to, or None if it is not addressed to a task."""
+        try:
+            id = uuid.UUID(name).bytes if len(name) == UUID_CHARS else None
+        except ValueError:
+            return None
+        return (topic, id) if id is not None and topic in (self._queues_of(id) or ()) else None
+
+    def _append(self, key: StreamKey, data: bytes, source: Source | None) -> None:
+        buffer = self._buffers.pop(key, None)
+        if buffer is None:
+            buffer = StreamBuffer(max(self._clock.wall_ms() * 1000, self._highest_offset + 1))
+        else:
+            self._size -= buffer.size
+        buffer.append(data, source)
+        buffer.trim(limits.STREAM_BYTES_MAX)
+        self._buffers[key], self._written_ms[key] = buffer, self._clock.monotonic_ms()
+        self._size += buffer.size
+        self._highest_offset = max(self._highest_offset, buffer.last)
+        while self._size > limits.STREAMS_TOTAL_BYTES_MAX:
+            self._drop_oldest()
+        if self._expiry is None:
+            self._expire()
+
+    def _drop_oldest(self) -> None:
+        key, buffer = self._buffers.popitem(last=False)
+        self._size -= buffer.size
+        del self._written_ms[key]
+
+    def _expire(self) -> None:
+        """Drop the streams that have been idle for too long, and schedule the next check."""
+        self._expiry = None
+        while self._buffers:
+            left_ms = self._written_ms[next(iter(self._buffers))] + limits.STREAM_KEEP_MS - self._clock.monotonic_ms()
+            if left_ms > 0:
+                self._expiry = self._deadlines.call_later(left_ms, self._expire)
+                return
+            self._drop_oldest()
+
+    # ---- Reading --------------------------------------------------------------------------------------
+
+    def _wake(self, reads: list[_Read]) -> Iterator[None]:
+        """Respond to waiting requests in chunks, because one part may go to thousands of listeners."""
+        cost = 0
+        for read in reads:
+            cost += SUBSCRIBER_COST + self._finish(read)
+            if cost > CHUNK_BYTES:
+                cost = 0
+                yield
+
+    def _finish(self, read: _Read) -> int:
+        """Respond to a request if it is still waiting, and return the bytes sent."""
+        if not self._remove_read(read):
+            return 0
+        read.requester.on_close.pop(read, None)
+        return self._send(read.requester, read.message)
+
+    def _remove_read(self, read: _Read) -> bool:
+        key = (read.message.queue, read.message.id)
+        if read not in self._reads.get(key, ()):
+            return False
+        del self._reads[key][read]
+        if not self._reads[key]:
+            del self._reads[key]
+        self._read_count -= 1
+        if read.deadline is not None:
+            read.deadline.cancel()
+        return True
+
+    def _send(self, requester: Requester, message: m.ReadStream) -> int:
+        buffer = self._buffers.get((message.queue, message.id))
+        if buffer is None:
+            requester.send(m.ReadStreamReply(message.rid, 0, bool(message.after), False, []))
+            return 0
+        entries, last, has_gap = buffer.read(buffer.last if message.after is None else message.after)
+        rows = [[int(entry.kind), entry.step_id, entry.message] for entry in entries]
+        requester.send(m.ReadStreamReply(message.rid, last, has_gap, last < buffer.last, rows))
+        return sum(entry.size for entry in entries)

@@ -1,0 +1,112 @@
+"""The retained entries of one task's stream of partial results. The leader and ``tq.testing`` both use it.
+
+Invariants:
+
+- Entries have consecutive offsets, and only the oldest are dropped.
+- A restart entry precedes the first part of each later execution of a step. After it, parts from the step's earlier
+  executions, such as an abandoned thread or a worker that has lost its lease, are discarded.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from itertools import islice
+from typing import Final, NamedTuple
+
+from tq import limits
+from tq.model.stream_source import Source
+
+STEPS_MAX: Final = limits.STEP_LOG_ROWS_MAX  # The number of steps whose latest execution is tracked.
+
+
+class EntryKind(enum.IntEnum):
+    """The kind of a stream entry. The numbers are part of the protocol."""
+
+    PART = 0
+    RESTART = 1  # The step has started again, which supersedes its earlier parts.
+    END = 2  # A run of the task function has ended, so the task may be about to finish.
+
+
+class StreamEntry(NamedTuple):
+    """One entry. The ``message`` of a part is its content type, a line feed and its data."""
+
+    kind: int
+    step_id: bytes | None
+    message: bytes
+
+    @property
+    def size(self) -> int:
+        return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(self.message)
+
+
+class StreamBuffer:
+    """The entries of one stream.
+
+    Attributes:
+        last: The offset of the newest entry.
+        size: The approximate memory in use, in bytes.
+    """
+
+    def __init__(self, start: int) -> None:
+        """The first entry will have the offset ``start + 1``."""
+        self.last = self._start = start
+        self.size = limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
+        self._entries: deque[StreamEntry] = deque()
+        self._sources: dict[bytes | None, Source] = {}
+
+    def append(self, message: bytes, source: Source | None) -> None:
+        """Add a published message. An empty one ends a run. Workers before 0.4.0 do not report a ``source``."""
+        if not message:
+            self._add(StreamEntry(EntryKind.END, None, b""))
+        elif source is None:
+            self._add(StreamEntry(EntryKind.PART, None, message))
+        elif self._admit(source):
+            self._add(StreamEntry(EntryKind.PART, source.step_id, message))
+
+    def _admit(self, source: Source) -> bool:
+        """Mark a restart if this is a new execution of its step, and return whether it is the latest one."""
+        latest = self._sources.get(source.step_id)
+        if latest is None:
+            if len(self._sources) < STEPS_MAX:
+                self.size += limits.PUBSUB_MESSAGE_OVERHEAD_BYTES
+            else:
+                del self._sources[next(iter(self._sources))]
+        elif source < latest:
+            return False
+        elif source > latest:
+            self._add(StreamEntry(EntryKind.RESTART, source.step_id, b""))
+        self._sources[source.step_id] = source
+        return True
+
+    def _add(self, entry: StreamEntry) -> None:
+        self._entries.append(entry)
+        self.last += 1
+        self.size += entry.size
+
+    def trim(self, size_max: int) -> None:
+        """Drop the oldest entries until the buffer fits into ``size_max`` bytes."""
+        while self.size > size_max and self._entries:
+            self.size -= self._entries.popleft().size
+
+    def read(self, after: int) -> tuple[list[StreamEntry], int, bool]:
+        """Return one page of the entries after an offset, the last one's offset, and whether entries are missing.
+
+        The offset 0 is the start of the stream. An offset that this buffer did not issue continues with the oldest
+        entry.
+        """
+        dropped_through = self.last - len(self._entries)
+        position = after or self._start
+        has_gap = not dropped_through <= position <= self.last
+        if has_gap:
+            position = dropped_through
+        # Listeners are usually near the end, so the search starts there.
+        unread = list(islice(reversed(self._entries), self.last - position))
+        page: list[StreamEntry] = []
+        size = 0
+        for entry in reversed(unread):
+            size += entry.size
+            if page and size > limits.PUBSUB_REPLY_BYTES_MAX:
+                break
+            page.append(entry)
+        return page, position + len(page), has_gap
