@@ -298,6 +298,26 @@ def test_paused_tasks_are_resolved_singly_or_together(quiet_page: Page, quiet_we
     assert list_paused() == {other}
 
 
+def test_signal_is_sent_once_from_the_form(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
+    page, web = quiet_page, quiet_web
+    row = step_record.encode_result(b"a" * 16, "invoice", 1, "application/json", b"1")
+    id = start_durable_task(web, queue, row, Outcome.WAIT, [[], None, True, [], ["payment"]])
+    page.goto(f"/tasks/{id}")
+    expect(page.get_by_label("Signal name")).to_have_value("payment")
+    page.get_by_label("Value as JSON").fill("{amount")
+    page.get_by_role("button", name="Send signal").click()
+    expect(page.locator(".said.bad")).to_be_visible()
+    form = {"once": page.locator(".signal [name=once]").input_value(), "name": "payment", "value": '{"amount": 5}'}
+    page.get_by_label("Value as JSON").fill(form["value"])
+    page.get_by_role("button", name="Send signal").click()
+    expect(page.locator(".said:not(.bad)")).to_be_visible()
+    assert page.request.post(f"/signal/{id}", form={**form}).ok  # A double click.
+    assert page.request.post(f"/signal/{id}", form={**form}, headers={"Origin": "http://other.invalid"}).status == 403
+    with Client(web.brokers) as client:
+        facts = client.explain(id).facts
+    assert (facts["state"], facts["unread_signals"]) == ("pending", 1)
+
+
 def test_failed_compensation_is_retried_from_its_task(quiet_page: Page, quiet_web: WebServer, queue: str) -> None:
     page, web = quiet_page, quiet_web
     id, undo = web.submit("sell", queue), uuid4()

@@ -40,6 +40,7 @@ from tq.util.redact import mask_secrets
 from tq.web.api import crons, jobs, queues, steps, tasks
 from tq.web.api.http import HttpApi, read_form
 from tq.web.api.idempotency import apply_form_token
+from tq.web.api.responses import loads
 from tq.web.api.routes import API_PREFIX, OPERATIONS_BY_NAME
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
 from tq.web.request_context import RequestContext
@@ -162,6 +163,7 @@ class Pages:
             "/do/{operation}": self._run_action,
             "/again/{id}": self._resubmit_task,
             "/answer/{id}": self._complete_promise,
+            "/signal/{id}": self._send_signal,
             "/keys": self._create_key,
         }
         for method, handlers in (("GET", get_handlers), ("POST", post_handlers)):
@@ -420,6 +422,7 @@ class Pages:
             failed_undos=facts.get("failed_undos", ()),
             rejected_undos=facts.get("refused_undos", ()),
             alike=alike,
+            awaited_signals=facts.get("signals", ()),
         )
 
     async def _show_durable_tasks(self, page: PageRequest) -> Response:
@@ -650,6 +653,27 @@ class Pages:
         return self._redirect_with_flash(
             back, "Promise completed." if is_new else "The promise was already completed with this result."
         )
+
+    async def _send_signal(self, page: PageRequest) -> Response:
+        """Send a signal with the JSON value that the user entered. An empty value is sent as null."""
+        id = tasks.UUID.validate("id", page.request.path_params["id"])
+        form = await read_form(page.request)
+        back, name = f"/tasks/{id}", form.get("name", [""])[0].strip()
+        try:
+            data = tasks.encode_json(loads(form.get("value", [""])[0].strip() or "null"))
+        except (ValueError, RecursionError) as error:
+            return self._redirect_with_flash(
+                back, f"!The signal was not sent, because its value is not valid JSON: {error}."
+            )
+        arguments = {"id": id, "name": name, "data": data}
+        client = apply_form_token(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "signal", arguments)
+        try:
+            await client.signal(id, name, data, content_type=JSON)
+        except (PermissionDenied, Unauthenticated):
+            raise
+        except TqError as error:
+            return self._redirect_with_flash(back, f"!{capitalize_first(error.message)}")
+        return self._redirect_with_flash(back, f"Sent the signal {name}.")
 
     # ---- keys ----------------------------------------------------------------------------------------
 

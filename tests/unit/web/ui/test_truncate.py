@@ -40,7 +40,9 @@ SHAPES: dict[str, bytes] = {
 }
 
 
-def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any) -> str:
+def page(
+    steps: StepTable | None = None, *, is_undone: bool = False, permitted: set[str] | None = None, **more: Any
+) -> str:
     task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
     return Renderer(RealClock()).render(
         "task.html",
@@ -50,7 +52,7 @@ def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any
         payload_text=to_editable_text(task.payload or b"", task.content_type),
         section="/tasks",
         current_path="/tasks",
-        can=lambda _operation: True,
+        can=lambda operation: permitted is None or operation in permitted,
         has_nav=True,
         nav=[],
         has_login=False,
@@ -62,6 +64,8 @@ def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any
         steps=steps,
         promise_form=None,
         failed_undos=[],
+        alike=(1, False),
+        awaited_signals=[],
         rejected_undos=[["u2", "refund", "this id is taken <"]],
         is_undone=is_undone,
     )
