@@ -10,7 +10,7 @@ from decimal import Decimal
 import sniffio
 import trio
 
-from tq import App, Fatal, Retry, Snooze, current
+from tq import App, Fatal, Retry, Snooze, current, step
 
 app = App()
 
@@ -92,6 +92,26 @@ def _stream_words(gate: str) -> str:
     for number in range(3):
         current().stream({"word": number})
     return "done"
+
+
+@step(retry=Retry(max_attempts=3, backoff_base=0), timeout=60)
+def _flaky_speech(directory: str) -> None:
+    """Stream the number of this call and fail. The second call ends its process instead."""
+    number = len(os.listdir(directory)) + 1
+    os.mkdir(os.path.join(directory, str(number)))
+    if number == 2:
+        os._exit(1)
+    current().stream(number)
+    raise Busy(number)
+
+
+@app.durable_task(executor="process", retry=Retry(backoff_base=0))
+def flaky_speech(directory: str) -> int:
+    try:
+        _flaky_speech(directory)
+    except Busy as error:
+        return int(error.args[0])
+    return 0
 
 
 @app.task

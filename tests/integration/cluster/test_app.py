@@ -72,6 +72,15 @@ def test_tasks_run_in_each_executor(worker: Process) -> None:
     assert raw.status().result_content_type == "application/octet-stream"
 
 
+def test_step_tries_survive_a_crash_and_restarts_are_marked(worker: Process, tmp_path: Path) -> None:
+    handle = app_tasks.flaky_speech.submit(str(tmp_path))
+    assert handle.result(WAIT_S) == 4  # Three failed tries, and the one that the crash interrupted.
+    eventually("the last part arrives", lambda: 4 in handle.stream(after=0), worker)
+    events = list(handle.stream(after=0).events())[-3:]  # The crash may have lost the first part.
+    assert [(event.kind, event.value) for event in events] == [("part", 3), ("restart", None), ("part", 4)]
+    assert list(handle.stream(after=events[0].offset).events()) == events[1:]
+
+
 def test_partial_results_are_streamed_to_listeners(worker: Process, tmp_path: Path) -> None:
     expected = [{"word": number} for number in range(3)]
     for task in (app_tasks.stream_words, app_tasks.stream_words_in_process, app_tasks.stream_words_on_trio):

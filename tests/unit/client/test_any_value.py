@@ -83,6 +83,8 @@ class Broker(MachineBroker):
                 return m.TellReply(request.rid, 0)
             case m.Hear():
                 return m.HearReply(request.rid, 0, [])
+            case m.ReadStream():
+                return m.ReadStreamReply(request.rid, 0, False, False, [])
             case m.ChangeNotes():
                 return m.ChangeNotesReply(request.rid, 1, [0] * len(request.items))
             case m.ReadNotes():

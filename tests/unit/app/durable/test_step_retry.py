@@ -101,6 +101,43 @@ def test_permanent_error_is_not_retried(error: Exception) -> None:
         assert len(step_ids) == 1
 
 
+@each_decorator
+@pytest.mark.parametrize("runtime", ["trio", "asyncio"])
+def test_concurrent_steps_back_off_independently(decorator: str, runtime: str) -> None:
+    app, tries = App(), []
+
+    async def call(seconds: int) -> None:
+        tries.append(seconds)
+        if tries.count(seconds) < 3:
+            raise ConnectionError
+
+    @getattr(app, decorator)(runtime=runtime, retry=ONCE)
+    async def job() -> None:
+        async with anyio.create_task_group() as branches:
+            for seconds in (1_000, 1, 100):
+                policy = Retry(max_attempts=3, backoff_base=seconds, jitter=0)
+                branches.start_soon(step(name="call", retry=policy)(call), seconds)
+
+    with memory_broker() as broker:
+        broker.run(app)
+        job.submit().result()
+        assert tries[3:] == [1, 1, 100, 100, 1_000, 1_000]
+
+
+def test_durable_task_pauses_if_arguments_change_during_a_backoff() -> None:
+    app, step_ids = App(), []
+
+    @app.durable_task
+    def job() -> None:
+        step(name="call", retry=HOURLY)(lambda _runs: failing(step_ids, 1)())(len(step_ids))
+
+    with memory_broker() as broker:
+        broker.run(app)
+        handle = job.submit()
+        broker.advance(3_700)
+        assert (handle.status().durable_status, len(step_ids)) == ("paused", 1)
+
+
 def test_retry_after_replaces_the_backoff() -> None:
     app, step_ids = App(), []
     job = declare(app, "durable_task", "trio", failing(step_ids, 1, Retry.after(60)), HOURLY)
