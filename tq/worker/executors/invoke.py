@@ -105,7 +105,9 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
     If a durable task fails only because tasks that it awaited have failed, the failure is permanent. It is final if one
     of those failures was deliberate.
     """
-    if context.cancelled and all(isinstance(part, Stopped) for part in parts_of(error)):
+    # A suspension or a pause replaces this outcome, so formatting the traceback would only delay the slot's release.
+    is_stopping = context.cancelled or (context.step_log is not None and context.step_log.is_stopping)
+    if is_stopping and all(isinstance(part, Stopped) for part in parts_of(error)):
         return STOPPED_OUTCOME
     if isinstance(error, NeedsUpgrade):
         warn_needs_upgrade(context, error)
@@ -122,9 +124,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
             is_final = any(failure.is_final for failure in failures)
             # A retry would raise the same errors.
             body = [body[FAIL_ERROR], True, None] if is_final else [body[FAIL_ERROR], True, None, True]
-        if body[FAIL_IS_PERMANENT] or is_last_attempt(
-            context
-        ):  # Record these tasks, so that a manual retry retries them first.
+        # Record these tasks, so that a manual retry retries them first.
+        if body[FAIL_IS_PERMANENT] or is_last_attempt(context):
             undelivered = context.step_log.waits.undelivered_failures() if failures else []
             for record in [*[failure.record for failure in failures], *undelivered]:
                 context.step_log.append(record, continues=False)
