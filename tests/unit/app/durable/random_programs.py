@@ -253,7 +253,7 @@ class Execution(DurableTaskRig):
     # ---- Steps -----------------------------------------------------------------------------------------
 
     async def take_time(self) -> None:
-        seconds = self.case.random.choice([None, 0, self.case.random.uniform(0, 2)])
+        seconds = self.case.random.choice([None, 0, self.case.random.uniform(0, 2) * self.case.time_scale])
         if seconds is not None:
             await (trio if self.loop == "trio" else asyncio).sleep(seconds)
 
@@ -324,12 +324,13 @@ class Execution(DurableTaskRig):
         return last
 
     async def _with_timeout(self, node: Node, coroutine: Awaitable[int]) -> int:
+        seconds = node.value * self.case.time_scale
         if self.loop == "trio":
-            with trio.fail_after(node.value):
+            with trio.fail_after(seconds):
                 return await coroutine
         if node.site % 2:
-            return await asyncio.wait_for(coroutine, node.value)
-        async with asyncio.timeout(node.value):
+            return await asyncio.wait_for(coroutine, seconds)
+        async with asyncio.timeout(seconds):
             return await coroutine
 
     async def _run_branches(self, node: Node, branches: list[Callable[[], Coroutine[Any, Any, int]]]) -> int:
@@ -340,6 +341,17 @@ class Execution(DurableTaskRig):
             values.append(await branch())
             if node.kind == "race":
                 cancel()
+
+        async def run_in_group() -> None:
+            tasks: list[asyncio.Task[None]] = []
+
+            def cancel_others() -> None:
+                for task in tasks:
+                    if task is not asyncio.current_task():
+                        task.cancel()
+
+            async with asyncio.TaskGroup() as group:
+                tasks += [group.create_task(run(branch, cancel_others)) for branch in branches]
 
         if self.loop == "thread":
             with ThreadPoolExecutor(len(branches)) as pool:
@@ -352,10 +364,8 @@ class Execution(DurableTaskRig):
         elif node.kind == "all" and node.value:
             await asyncio.gather(*(run(branch, list) for branch in branches))
         else:
-            async with asyncio.TaskGroup() as group:
-                tasks: list[asyncio.Task[None]] = []
-                cancel = lambda: [task.cancel() for task in tasks if task is not asyncio.current_task()]  # noqa: E731
-                tasks += [group.create_task(run(branch, cancel)) for branch in branches]
+            # A task group can leave its task marked as cancelling, which breaks later timeouts on Python 3.11.2.
+            await asyncio.create_task(run_in_group())
         return hash(tuple(values)) % 1_000
 
 
@@ -394,6 +404,7 @@ class Case:
         self.is_durable = is_durable
         self.random = Random(seed)
         self.failure_rate = self.random.choice([0, 0.1, 0.25])
+        self.time_scale = self.random.choice([1, 20])  # Timeouts may be longer than the engine waits for a call.
         self._generator = Generator(self.random, loop)
         self.program = self._generator.program()
 
@@ -450,7 +461,7 @@ def main() -> None:
         case = Case(seed, LOOPS[seed % 3], counts, is_durable=seed % 4 > 0 and not options.plain)
         try:
             case.check(options.crashes)
-        except (AssertionError, ExceptionGroup) as error:
+        except (AssertionError, BaseExceptionGroup, asyncio.CancelledError) as error:
             counts["failures"] += 1
             print(f"{error.__notes__[-1]}: {error!r:.300}")
     print(dict(counts))
