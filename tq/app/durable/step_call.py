@@ -44,6 +44,7 @@ from tq.worker.durable.expiry import expired_timeout_depth
 from tq.worker.durable.matching import Call, RecordTest
 from tq.worker.durable.retry_check import CHECK
 from tq.worker.durable.sequencer import Ticket
+from tq.worker.durable.step_errors import unreadable_result_error
 from tq.worker.durable.step_log import ambiguous_owner_error
 
 T = TypeVar("T")
@@ -277,7 +278,10 @@ class DurableOperation(Call):
         assert self.entry is not None
         record = self.entry.step
         if record.kind is Kind.RESULT:
-            return self._decode_result(record.content_type, record.result)
+            try:
+                return self._decode_result(record.content_type, record.result)
+            except InvalidRequest as mismatch:
+                raise unreadable_result_error(self.name, mismatch) from mismatch
         is_retried = self._sequencer.is_check and self.key in self.step_log.history.timelines[-1].retried
         if is_retried and self._branch.task is None and not self.step_log.is_main_branch():
             self._sequencer.let_threads_catch_up()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tq.verdicts import parts_of
+from tq.errors import InvalidRequest
+from tq.verdicts import deciding, parts_of
 from tq.worker.durable.branches import Branch, PendingError, current_asyncio_tasks, errors_seen_by
 
 EXACT_SNAPSHOTS: Final = 32
@@ -69,3 +70,20 @@ class StepErrors:
         """Return the name of the operation whose final error is, or directly caused, this error."""
         candidates = [cause for part in parts_of(error) for cause in (part, part.__cause__)]
         return next((self._final[id(cause)][1] for cause in candidates if id(cause) in self._final), None)
+
+
+def unreadable_result_error(name: str, cause: InvalidRequest) -> InvalidRequest:
+    """Return the error for a stored result that the step's current result type cannot represent."""
+    return InvalidRequest(
+        f"cannot replay step {name}, because its stored result no longer fits its result type: {cause.message}. Deploy "
+        "a type that also accepts the old result, for example by giving new fields defaults. The step is not run again.",
+        detail={**cause.detail, "unreadable_step": name},
+    )
+
+
+def summarize(error: BaseException) -> str:
+    """Describe an error for a divergence report. Its message is left out, because it may contain secret values."""
+    error = deciding(error)
+    if isinstance(error, InvalidRequest) and (name := error.detail.get("unreadable_step")):
+        return f"the stored result of `{name}` no longer fits its result type; deploy a type that also accepts it"
+    return type(error).__qualname__

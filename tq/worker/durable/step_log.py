@@ -29,13 +29,13 @@ from tq.model import step_record
 from tq.model.divergence import Cause, Divergence
 from tq.model.step_record import Kind
 from tq.util.event_loop import current_loop_task
-from tq.verdicts import Stopped, deciding
+from tq.verdicts import Stopped
 from tq.worker.durable.ambiguous_calls import AmbiguousCallDetector
 from tq.worker.durable.branches import Branch, create_stop_error, errors_seen_by
 from tq.worker.durable.history import FAILURE_KINDS, Entry, History, Timeline
 from tq.worker.durable.matching import Call, Matcher
 from tq.worker.durable.sequencer import Sequencer
-from tq.worker.durable.step_errors import StepErrors
+from tq.worker.durable.step_errors import StepErrors, summarize
 from tq.worker.durable.suspension import WaitTracker
 from tq.worker.durable.writer import StepWriter, worker_too_old
 
@@ -172,7 +172,7 @@ class StepLog:
         try:
             yield
         except BaseException as error:
-            self._end_pass(Cause.RAISED, type(deciding(error)).__qualname__)
+            self._end_pass(Cause.RAISED, summarize(error))
             raise
         self._end_pass(Cause.RETURNED)
 

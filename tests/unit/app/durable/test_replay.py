@@ -10,6 +10,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import count
 from typing import Any
 
@@ -20,6 +21,7 @@ import pytest
 import structlog
 import trio
 
+from tests.unit.app.durable import virtual_time
 from tests.unit.app.durable.virtual_time import run_in_virtual_time, run_on_asyncio, run_on_trio
 from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig, Loop
 from tq import App, Fatal, Retry, patched, sleep, step
@@ -275,6 +277,31 @@ def test_cancelled_step_runs_if_its_timeout_was_removed(loop: Loop) -> None:
     assert round(task.took_s) == 600
 
 
+def test_loop_that_hides_its_state_still_orders_and_cancels(monkeypatch: pytest.MonkeyPatch) -> None:
+    uvloop = pytest.importorskip("uvloop")
+
+    async def check() -> list[str]:
+        order: list[str] = []
+
+        async def quote(name: str, turns: int) -> None:
+            order.append(await step(name="turns")(take_turns)(name, turns))
+
+        await asyncio.gather(quote("slow", 50), quote("fast", 1))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(work("probe", 600), 0.01)
+        return [*order, await work("report")]
+
+    async def take_turns(name: str, turns: int) -> str:
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        return name
+
+    monkeypatch.setattr(virtual_time, "_VirtualLoop", uvloop.new_event_loop)
+    task = Deployment("asyncio")
+    assert task.completes(check) == task.completes(check) == ["fast", "slow", "report"]
+    assert effects == ["report"]
+
+
 # ---- Deploys -----------------------------------------------------------------------------------------
 
 
@@ -319,6 +346,21 @@ def test_named_step_survives_a_renamed_function(is_durable: bool) -> None:
     task = Deployment(is_durable=is_durable)
     task.completes(sell)
     assert task.completes(new) == "reservecharge"
+
+
+@both_decorators
+def test_stored_result_that_no_longer_fits_names_its_step(is_durable: bool) -> None:
+    @step(name="work")
+    async def retyped(name: str) -> int:
+        raise AssertionError("the step ran again")
+
+    async def new() -> int:
+        return await retyped("reserve") + await retyped("charge")
+
+    task = Deployment(is_durable=is_durable)
+    task.completes(sell)
+    assert "work" in (task.pauses(new).detail if is_durable else task.fails(new))
+    assert task.completes(sell) == "charge"
 
 
 async def inserted() -> str:
