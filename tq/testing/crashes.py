@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
-from tq.app.signal import Signal
 from tq.errors import RemoteError, TqError
 from tq.model import step_record
 from tq.model.step_record import Kind
@@ -103,7 +102,7 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
             crash_at_each_step(sell, "order-17", 4200)
         ```
     """
-    signals = {key: values for key, values in answers.items() if isinstance(key, Signal)}
+    signals = {key: values for key, values in answers.items() if hasattr(key, "receive")}
     answers = {key: value for key, value in answers.items() if key not in signals}
     with _CrashRun(1, check=False, answers=answers) as run:
         expected, count = run.run_task(task, args, kwargs, signals, 0)

@@ -18,7 +18,7 @@ from tq.cli import main as main_module
 from tq.cli.main import new_app
 
 COMMANDS = (
-    "dev submit status list complete cancel retry purge run-again resolve replay "
+    "dev submit status list complete signal cancel retry purge run-again resolve replay "
     "jobs explain events stream queues cron queue-depth "
     "workers stats history failures cluster-status cluster broker "
     "worker config certs verify bench backup restore doctor keys audit web outbox"

@@ -129,7 +129,7 @@ NEEDED: dict[str, Any] = {
     "name": "ci", "expression": "@daily", "key": "ci", "incarnation": None, "addresses": ["n4:7380", "n4:7379"], "task": (ID, 7), "tasks": [(ID, 7)], "done": 1, "data": b"", "error": "bad", "seconds": 1,
     "crons": [], "results": [((ID, 7), b"")], "errors": [((ID, 7), "bad")], "items": [], "subscription": None,
     "promise": ID, "words": [("news", "", b"")], "ear": ID, "topics": [("news", None)], "keys": ["a"], "changes": [("set", "a", b"", 1)],
-    "checkpoints": [((ID, 7), b"")], "groups": [GroupSpec(ID)], "worker": "w", "action": "skip", "verb": "retry",
+    "to": ID, "checkpoints": [((ID, 7), b"")], "groups": [GroupSpec(ID)], "worker": "w", "action": "skip", "verb": "retry",
 }  # fmt: skip
 NOT_TRIED = {
     "middleware", "items", "subscription", "progress",  # These take program objects, not values.

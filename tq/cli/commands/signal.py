@@ -10,7 +10,6 @@ import typer
 from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.options import filters, payload
 from tq.cli.output import render
-from tq.client.task_records import Unique
 
 
 def register(app: typer.Typer) -> None:
@@ -46,6 +45,8 @@ def signal(
 
     Example: tq signal --unique customer-17 cancel
     """
+    from tq.client.task_records import Unique  # `tq --help` must not load the client.
+
     data = payload.read_json(value)
     with connect(context, common) as client:
         to = Unique(task) if unique else filters.resolve_id(client, task)

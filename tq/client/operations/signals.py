@@ -104,7 +104,7 @@ class SignalOperations(BaseOperations):
             raise PayloadTooLarge.of("payload", len(raw), limits.SPEC_BYTES_MAX, "the task")
         return raw
 
-    def _peek_signal(
+    def peek_signal(
         self, id: bytes, fence: int, name: str, after: int, wait_ms: int, until_ms: int | None
     ) -> Operation[UnreadSignal | None]:
         """Wait up to ``wait_ms`` for a running task's next signal, without removing it from the mailbox.
