@@ -32,7 +32,7 @@ nav:
       - docs/integrations.md
       - Example projects:
           - docs/examples/shop/README.md
-          - docs/examples/long_work/README.md
+          - docs/examples/durable_tasks/README.md
   - Operations:
       - docs/deployment.md
       - docs/security.md

@@ -11,7 +11,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "testing.md"
 SHOP = ROOT / "docs" / "examples" / "shop"
-LONG_WORK = ROOT / "docs" / "examples" / "long_work"
+DURABLE_TASKS = ROOT / "docs" / "examples" / "durable_tasks"
 
 
 def run_pytest(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -29,7 +29,7 @@ def test_shop_example_passes() -> None:
 
 
 def test_durable_execution_example_passes() -> None:
-    done = run_pytest(LONG_WORK)
+    done = run_pytest(DURABLE_TASKS)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -354,7 +354,7 @@ class App(CopiedByReference):
             ```python
             approval = app.promise("approval", bool)
 
-            @app.task
+            @app.durable_task
             async def review(order: str) -> bool:
                 return await approval.task("Refund this order?", key=order)
 
@@ -391,7 +391,7 @@ class App(CopiedByReference):
             ```python
             item_added = app.signal("item-added", str)
 
-            @app.task(unique=lambda customer: f"cart-{customer}")
+            @app.durable_task(unique=lambda customer: f"cart-{customer}")
             def cart(customer: str) -> list[str]:
                 return [item_added.receive() for _ in range(3)]
 

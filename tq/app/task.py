@@ -388,7 +388,7 @@ class _DeclaredTask(BoundTask[P, R]):
 
         Example:
             ```python
-            @app.task(unique=lambda customer: customer)
+            @app.durable_task(unique=lambda customer: customer)
             def subscription(customer: str, period: int) -> None:
                 bill(customer, period)
                 sleep(timedelta(days=30))

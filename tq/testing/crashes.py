@@ -86,7 +86,7 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     sleeps pass instantly. The task's own side effects are real, and are repeated in every run.
 
     Args:
-        task: A function decorated with ``@app.task``.
+        task: A function decorated with ``@app.durable_task`` or ``@app.task``.
         *args: The task's positional arguments.
         answers: Values that complete promises automatically, by promise, as in ``{approval: True}``. For a
             signal, give the list of values to send right after the submission, as in ``{item_added: ["a", "b"]}``.

@@ -1,4 +1,4 @@
-"""The order saga from docs/examples/long_work, with a bank and a shop that the test controls.
+"""The order saga from docs/examples/durable_tasks, with a bank and a shop that the test controls.
 
 The test sees each call and can delay its response. The review is requested after one second.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
-from long_work import order
+from durable_tasks import order
 
 from tq import Fatal, sleep
 
@@ -78,8 +78,8 @@ class Bank:
         await call("charge", cents, key)
         return f"receipt for {cents}"
 
-    async def give_back(self, key: str) -> None:
-        await call("give_back", key)
+    async def refund(self, key: str) -> None:
+        await call("refund", key)
 
 
 class Shop:

@@ -1,6 +1,6 @@
 """Durable tasks on real brokers and workers that are killed.
 
-Each order from docs/examples/long_work must resume where it stopped, and be charged once or charged and refunded.
+Each order from docs/examples/durable_tasks must resume where it stopped, and be charged once or charged and refunded.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Sandbox, eventually, start_all
 from tq import Client
 
-PROGRAMS = ROOT / "docs" / "examples" / "long_work"
+PROGRAMS = ROOT / "docs" / "examples" / "durable_tasks"
 MODULE = "tests.integration.cluster.order_services"
 ORDERS_PER_KIND = 5
 DELIVERED_KINDS = ("early", "soon", "late")  # These orders differ in when the delivery is confirmed.
@@ -123,7 +123,7 @@ def test_each_order_has_one_idempotency_key_despite_kills(
         charges = services.calls_to("charge")
         keys = {order: {key for amount, key in charges if amount == cents[order]} for order in orders}
         assert {len(order_keys) for order_keys in keys.values()} == {1}, "each order must use one idempotency key"
-        refunded = {key for (key,) in services.calls_to("give_back")}
+        refunded = {key for (key,) in services.calls_to("refund")}
         assert refunded == set.union(*(keys[order] for order in orders if order.startswith(REFUNDED_KINDS)))
         calls = Counter(amount for amount, _key in charges)
         for order, handle in handles.items():

@@ -43,7 +43,7 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 
     Example:
         ```python
-        @app.task
+        @app.durable_task
         async def remind(to: str) -> None:
             await sleep(timedelta(days=3))
             await send_mail.task(to, "How is it going?")

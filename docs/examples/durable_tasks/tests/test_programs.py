@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from long_work import agent, nightly, order, outside
-from long_work.order import DAY, Delivery, delivered, sell
+from durable_tasks import agent, fakes, nightly, order
+from durable_tasks.order import DAY, Delivery, delivered, sell
 
 from tq import TaskFailed
 from tq.testing import crash_at_each_step, memory_broker
@@ -18,7 +18,7 @@ ANA = Delivery("ana")
 @pytest.fixture(autouse=True)
 def reset_services() -> Iterator[None]:
     yield
-    for service in (outside.BANK, outside.SHOP, outside.WAREHOUSE, outside.MODEL):
+    for service in (fakes.BANK, fakes.SHOP, fakes.WAREHOUSE, fakes.MODEL):
         fresh: Any = type(service)
         fresh.__init__(service)
 
@@ -26,18 +26,18 @@ def reset_services() -> Iterator[None]:
 def test_order_resumes_without_a_second_charge() -> None:
     with memory_broker() as broker:
         broker.run(order.app)
-        outside.SHOP.is_away = True
+        fakes.SHOP.is_down = True
         handle = sell.submit("order-17", 4200)
         broker.run_until_idle()
         assert handle.status().state == "scheduled"  # Shipping failed, and a retry is scheduled.
-        outside.SHOP.is_away = False
+        fakes.SHOP.is_down = False
         broker.advance(DAY)
         assert handle.status().state == "waiting"  # The task is suspended and uses no worker slot.
         delivered.complete("order-17", ANA)
         broker.advance(3 * DAY)
         assert handle.result() == "ana"
-    assert list(outside.BANK.charged.values()) == [4200]
-    assert outside.SHOP.sent == outside.SHOP.asked == ["order-17"]
+    assert list(fakes.BANK.charged.values()) == [4200]
+    assert fakes.SHOP.sent == fakes.SHOP.asked == ["order-17"]
 
 
 def test_undelivered_order_is_refunded() -> None:
@@ -47,7 +47,7 @@ def test_undelivered_order_is_refunded() -> None:
         broker.advance(15 * DAY)
         with pytest.raises(TaskFailed, match="not delivered"):
             handle.result()
-    assert outside.BANK.given_back == outside.BANK.charged
+    assert fakes.BANK.refunded == fakes.BANK.charged
 
 
 @pytest.mark.parametrize(("answer", "used"), [(True, ["book", "search"]), (False, ["search"])])
@@ -55,15 +55,15 @@ def test_risky_tool_needs_approval(answer: bool, used: list[str]) -> None:
     with memory_broker(answers={agent.allowed: answer}) as broker:
         broker.run(agent.app)
         assert agent.agent.submit("To Lisbon?").result().startswith("search: flights; ")
-    assert sorted(outside.MODEL.calls) == used
-    assert outside.MODEL.thoughts == 2
+    assert sorted(fakes.MODEL.calls) == used
+    assert fakes.MODEL.requests == 2
 
 
 def test_complete_import_is_published() -> None:
     with memory_broker() as broker:
         broker.run(nightly.app)
         assert nightly.nightly.submit().result() == 60
-    assert outside.WAREHOUSE.shown == "sales_19700101"
+    assert fakes.WAREHOUSE.published == "sales_19700101"
 
 
 def test_tasks_survive_a_crash_at_any_step() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from long_work.outside import BANK, SHOP
+from durable_tasks.fakes import BANK, SHOP
 from tq import App, Fatal, Retry, WaitTimeout, current, sleep, step
 
 app = App()
@@ -23,7 +23,7 @@ delivered = app.promise("delivered", Delivery)
 @app.task(retry=Retry(max_attempts=20))
 async def refund(order: str, cents: int) -> None:
     # In a compensation, step_id is the ID of the original step, so it identifies the charge.
-    await BANK.give_back(key=current().step_id)
+    await BANK.refund(key=current().step_id)
 
 
 @step(undo=refund, key=lambda order, cents: order)
@@ -32,7 +32,7 @@ async def charge(order: str, cents: int) -> str:
     return await BANK.charge(cents, key=current().step_id)
 
 
-@app.task
+@app.durable_task
 async def sell(order: str, cents: int) -> str:
     await charge(order, cents)
     await step(SHOP.send)(order)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from long_work.outside import WAREHOUSE
+from durable_tasks.fakes import WAREHOUSE
 from tq import App, current, group, step
 
 app = App()
@@ -24,12 +24,12 @@ create = step(undo=drop)(WAREHOUSE.create)
 
 
 @app.cron("0 3 * * *", tz="Europe/Berlin")
-@app.task
+@app.durable_task
 async def nightly() -> int:
     day = datetime.fromtimestamp(current().scheduled_at or 0, UTC).date()
     table = f"sales_{day:%Y%m%d}"
     await create(table)
     files = await step(WAREHOUSE.files)(day)
     rows = await group(load.task(file, table) for file in files)
-    await step(WAREHOUSE.show)(table)
+    await step(WAREHOUSE.publish)(table)
     return sum(rows)

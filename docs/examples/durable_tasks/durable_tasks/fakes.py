@@ -11,24 +11,24 @@ class Bank:
 
     Attributes:
         charged: The amount charged in cents, by idempotency key.
-        given_back: The amount refunded in cents, by idempotency key.
+        refunded: The amount refunded in cents, by idempotency key.
     """
 
     def __init__(self) -> None:
         self.charged: dict[str, int] = {}
-        self.given_back: dict[str, int] = {}
+        self.refunded: dict[str, int] = {}
 
     async def charge(self, cents: int, key: str) -> str:
         self.charged.setdefault(key, cents)
         return f"receipt for {cents}"
 
-    async def give_back(self, key: str) -> None:
+    async def refund(self, key: str) -> None:
         """Refund the charge with this key. Do nothing if there is no such charge."""
         if key in self.charged:
-            self.given_back[key] = self.charged[key]
+            self.refunded[key] = self.charged[key]
 
 
-class Away(Exception):
+class Unavailable(Exception):
     """A temporary error: the service is unavailable."""
 
 
@@ -36,19 +36,19 @@ class Shop:
     """A service that ships orders and requests reviews.
 
     Attributes:
-        is_away: Set this to simulate an outage.
+        is_down: Set this to simulate an outage.
         sent: The shipped orders, including duplicates.
         asked: The orders for which a review was requested.
     """
 
     def __init__(self) -> None:
-        self.is_away = False
+        self.is_down = False
         self.sent: list[str] = []
         self.asked: list[str] = []
 
     async def send(self, order: str) -> None:
-        if self.is_away:
-            raise Away
+        if self.is_down:
+            raise Unavailable
         self.sent.append(order)
 
     async def ask_for_review(self, order: str) -> None:
@@ -60,12 +60,12 @@ class Warehouse:
 
     Attributes:
         tables: For each table, the number of rows loaded from each file.
-        shown: The name of the published table.
+        published: The name of the published table.
     """
 
     def __init__(self) -> None:
         self.tables: dict[str, dict[str, int]] = {}
-        self.shown = ""
+        self.published = ""
 
     async def create(self, table: str) -> None:
         self.tables.setdefault(table, {})
@@ -80,8 +80,8 @@ class Warehouse:
         self.tables[table][file] = len(file)
         return len(file)
 
-    async def show(self, table: str) -> None:
-        self.shown = table
+    async def publish(self, table: str) -> None:
+        self.published = table
 
 
 @dataclass(frozen=True)
@@ -104,15 +104,15 @@ class Model:
 
     Attributes:
         calls: The names of the tools that have run.
-        thoughts: The number of chat requests.
+        requests: The number of chat requests.
     """
 
     def __init__(self) -> None:
         self.calls: list[str] = []
-        self.thoughts = 0
+        self.requests = 0
 
     async def chat(self, messages: list[str]) -> Reply:
-        self.thoughts += 1
+        self.requests += 1
         if len(messages) > 1:
             return Reply("; ".join(messages[1:]))
         return Reply("", [Call("search", "flights"), Call("book", "flight 17", risky=True)])

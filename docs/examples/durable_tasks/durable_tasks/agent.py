@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from long_work.outside import MODEL, Call, Reply
+from durable_tasks.fakes import MODEL, Call, Reply
 from tq import App, step
 
 app = App()
@@ -14,19 +14,19 @@ allowed = app.promise("allowed", bool, queue="support", expires_in=2 * DAY)
 
 
 @step
-async def think(messages: list[str]) -> Reply:
+async def ask_model(messages: list[str]) -> Reply:
     return await MODEL.chat(messages)
 
 
-async def use(call: Call) -> str:
+async def run_tool(call: Call) -> str:
     if call.risky and not await allowed.task(f"{call.name} {call.arguments}?"):
-        return "a person said no"
+        return "the reviewer declined"
     return await step(MODEL.run)(call)
 
 
-@app.task(runtime="asyncio")
+@app.durable_task(runtime="asyncio")
 async def agent(question: str) -> str:
     messages = [question]
-    while (reply := await think(messages)).calls:
-        messages += await asyncio.gather(*map(use, reply.calls))
+    while (reply := await ask_model(messages)).calls:
+        messages += await asyncio.gather(*map(run_tool, reply.calls))
     return reply.text
