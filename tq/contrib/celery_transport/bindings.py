@@ -110,7 +110,8 @@ class Bindings:
     def _read(self, exchange: str) -> ExchangeSnapshot:
         """Return an exchange's bindings from the cluster's key-value store, cached for ``CACHE_TTL_S``.
 
-        The exchange's key holds the number of bindings, and each binding is stored under its own number.
+        The exchange's key holds the number of bindings, and each binding is stored under its own number. Only the
+        newest ``BATCH_TASKS_MAX`` are read, because temporary reply queues make the number grow without limit.
         """
         now_s = self._clock.monotonic_s()
         snapshot = self._cache.get(exchange)
@@ -119,9 +120,9 @@ class Bindings:
                 count, kind = self._client.notes([_build_key(exchange), _build_key(exchange, "kind")])[1]
             except PermissionDenied:  # An API key that is restricted to queues cannot read bindings.
                 count = kind = None
-            keys = [_build_key(exchange, number) for number in range(1, int(count or 0) + 1)]
-            rows = self._client.notes(keys[-limits.BATCH_TASKS_MAX :])[1] if keys else []
-            numbers = {_decode_binding(row): number for number, row in enumerate(rows, 1) if row is not None}
+            newest = range(1, int(count or 0) + 1)[-limits.BATCH_TASKS_MAX :]
+            rows = self._client.notes([_build_key(exchange, number) for number in newest])[1] if newest else []
+            numbers = {_decode_binding(row): n for n, row in zip(newest, rows, strict=True) if row is not None}
             snapshot = self._cache[exchange] = ExchangeSnapshot(now_s, numbers, kind == FANOUT)
         return snapshot
 
