@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+import hypothesis
 import pytest
 
 from tests.support.completeness import CompletenessCheck
@@ -15,6 +16,12 @@ LONGEST_MODULES = (
     "tests/simulation/cluster/test_cluster_random.py",
 )
 """These modules start first, so that no worker is still busy with one when the other workers have finished."""
+
+# Hypothesis's time limits fail on a busy machine, especially while its cache is empty.
+hypothesis.settings.register_profile(
+    "untimed", hypothesis.settings(), deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("untimed")
 
 
 def pytest_configure(config: pytest.Config) -> None:
