@@ -106,7 +106,10 @@ ENTRY_POINTS: dict[tuple[str, str], set[str]] = {
     ("samples", "worker"): {"tq.worker.handlers", "tq.worker.context"},
     ("cli", "protocol"): {"tq.protocol.addresses"},
     ("cli", "broker"): {"tq.broker.run", "tq.broker.doctor", "tq.broker.server.addresses", "tq.broker.offline"},
-    ("cli", "worker"): {"tq.worker.run", "tq.worker.lifecycle.import_errors"},
+    ("cli", "worker"): {
+        "tq.worker.run", "tq.worker.lifecycle.import_errors",
+        "tq.worker.durable.dry_run", "tq.worker.executors.trio_order", "tq.worker.log",  # for `tq replay`
+    },
     ("cli", "contrib"): {"tq.contrib.outbox"},
     ("cli", "web"): {"tq.web.server"},
     ("cli", "sim"): {"tq.sim.verify"},

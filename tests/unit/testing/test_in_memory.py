@@ -217,7 +217,7 @@ def test_run_until_done_ignores_promises_that_nothing_awaits() -> None:
         broker.run_until_done()
         asks_for_a_minute.options(delay=60).submit()
         broker.advance(90)
-        with pytest.raises(WaitTimeout, match="'waiting': 3"):
+        with pytest.raises(WaitTimeout, match="'waiting': 2"):
             broker.run_until_done(timeout=10)
 
 

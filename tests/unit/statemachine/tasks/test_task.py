@@ -39,6 +39,7 @@ running    release      pending cancelled
 running    snooze       scheduled cancelled
 running    follow       waiting
 running    wait         waiting
+running    continue     pending
 running    crash        pending dead cancelled
 running    cancel       running
 running    grace        cancelled

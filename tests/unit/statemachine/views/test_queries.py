@@ -193,6 +193,7 @@ def test_counts_and_queues() -> None:
         "oldest_ready_age_ms",
         "ready_types",
         "asleep",
+        "diverged",
         *(state.name.lower() for state in State),
     }
 
