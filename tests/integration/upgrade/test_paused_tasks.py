@@ -41,7 +41,7 @@ def pause_task(address: str, id: bytes) -> None:
 
 
 def test_old_client_reads_a_paused_task(sandbox, old):
-    broker = sandbox.broker(SETTINGS)
+    broker = sandbox.broker({**SETTINGS, "http": {"listen": ""}})
     broker.start_ready()
     with Client(broker.address) as client:
         pause_task(broker.address, client.submit("bill").raw_id)
