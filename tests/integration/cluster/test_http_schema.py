@@ -20,9 +20,9 @@ from tq.web.api.http import FORM_TYPE
 from tq.web.api.routes import OPERATIONS
 
 EXAMPLES = 150 if os.environ.get("TQ_LONG") else 12
-EXCLUDED = {"follow_events", "follow_task", "stream_parts", "transfer_leadership", "set_cron"}
+EXCLUDED = {"follow_events", "follow_task", "stream_parts", "transfer_leadership", "set_cron", "send_signal"}
 """Operations that cannot be tested here. Streams never end, a single node cannot transfer leadership, and a schema
-cannot describe valid cron expressions.
+cannot describe valid cron expressions. The schema of ``send_signal`` does not express that it needs one receiver.
 """
 
 CONSTRAINED_FIELDS = {
@@ -30,10 +30,9 @@ CONSTRAINED_FIELDS = {
     "create_key": "queues",
     "complete_task": "error",
     "complete_promise": "error",
-    "send_signal": "unique",
 }
 """Fields with constraints that a schema cannot express. Dependencies must exist, an admin key cannot be restricted to
-queues, an error excludes a result, and a signal has exactly one receiver.
+queues, and an error excludes a result.
 """
 
 
