@@ -136,7 +136,7 @@ async def flaky(name: str, seconds: float = 0) -> str:
     return name
 
 
-async def concurrently(*branches: Callable[[], Awaitable[object]]) -> None:
+async def concurrently(*branches: Callable[[], Any]) -> None:
     async with anyio.create_task_group() as group:
         for branch in branches:
             group.start_soon(branch)
@@ -311,7 +311,7 @@ def order_class(library: str, *, is_new: bool) -> Any:
         fields: Any = {"id": (str, ...), "note": (str, "")} | ({"coupon": (str | None, None)} if is_new else {})
         return pydantic.create_model("Order", **fields)
     if library == "attrs":
-        coupons = {"coupons": attrs.field(type=list[str], factory=list)} if is_new else {}
+        coupons: dict[str, Any] = {"coupons": attrs.field(type=list[str], factory=list)} if is_new else {}
         return attrs.make_class("Order", {"id": attrs.field(type=str), **coupons})
     return dataclasses.make_dataclass("Order", [("id", str), *([("coupon", int, 0)] if is_new else [])])
 
