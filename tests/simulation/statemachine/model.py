@@ -834,7 +834,7 @@ class Model:
             found = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
             found = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
-        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET):
+        elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY):
             return []
         elif kind is Timer.UNDO:
             found = [(t.undo_at, id) for id, t in tasks]
