@@ -132,6 +132,8 @@ ALLOWED_IO: dict[str, set[str]] = {
     "system": {"time.monotonic", "time.monotonic_ns", "time.thread_time", "time.time_ns", "random.SystemRandom", "os", "fcntl"},
     "revision": {"pathlib", "subprocess", "threading"},
     "version": {"importlib.metadata"},
+    "cli.commands.replay": {"builtins.open", "concurrent.futures.ThreadPoolExecutor"},
+    "testing.replay": {"os.PathLike", "pathlib.Path"},
     "util.discarded_result": {"opcode"},
     "util.event_loop": {"sys"},
     "_compat": {"builtins.open", "importlib", "os.path", "sys", "warnings"},
