@@ -28,7 +28,7 @@ from tq.client.operations.api_keys import Change, Visitor
 from tq.client.operations.durable_tasks import Resolved
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsupported, WrongHost, check_leak
-from tq.model.enums import RUN_AGAIN_HEADER
+from tq.model.enums import RUN_AGAIN_HEADER, RUN_HEADER
 from tq.model.explain_facts import ExplainFacts
 from tq.model.status import ClusterStatus
 from tq.model.task_spec import JSON
@@ -621,7 +621,7 @@ class Pages:
                         f"!The task was not submitted, because the payload is not valid JSON: {error}.",
                     )
                 payload = text.replace("\n", next(iter(LINE_END.findall(editable)), "\n")).encode()
-        headers = {name: text for name, text in original.headers.items() if name != RUN_AGAIN_HEADER}
+        headers = {name: text for name, text in original.headers.items() if name not in (RUN_AGAIN_HEADER, RUN_HEADER)}
         spec = TaskSpec(
             original.type,
             payload,
