@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import functools
 import math
+import threading
 import time
 import uuid
 from collections.abc import Awaitable, Callable
@@ -614,12 +615,14 @@ def test_retry_pauses_at_a_call_that_resembles_an_unused_record() -> None:
 
 
 def test_retry_of_a_thread_pool_replays_the_steps_after_the_error() -> None:
+    last_has_started = threading.Event()
+
     def call(number: int) -> None:
         effects.append(number)
+        if number == 29:
+            last_has_started.set()
         if effects.count(0) == 1 and number == 0:
-            while len(effects) < 30:
-                time.sleep(0)
-            time.sleep(0)
+            assert last_has_started.wait(60)
             raise ConnectionError
 
     def each() -> None:
