@@ -135,7 +135,10 @@ class StateMachine:
         return self._queues.numbers.get(name)
 
     def lane_name(self, number: int) -> str:
-        """Return a lane's name, which is its task type preceded by the worker features that it requires."""
+        """Return the name of a lane, which holds the ready tasks of one type that require the same worker features.
+
+        The name is the task type's name, preceded by those features.
+        """
         return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
     def lane_number(self, name: str) -> int | None:

@@ -135,7 +135,7 @@ _FIELD_NAMES: Final = {cls: tuple([name for name, _, _ in checks]) for cls, chec
 
 
 def _validate_report(command: Report, format_: int) -> TqError | None:
-    """Return the error for the first invalid item of a REPORT command, or None.
+    """Validate the attempt outcomes in a worker's REPORT command. Return the error for the first invalid one, or None.
 
     One invalid item rejects the whole batch, because it indicates a bug in the worker that would recur.
     """

@@ -27,7 +27,7 @@ class EventRun(NamedTuple):
 
 
 class EventBatch:
-    """A sequence of events, stored as runs."""
+    """A sequence of events in which consecutive similar events are stored together as one run."""
 
     __slots__ = ("runs",)
 

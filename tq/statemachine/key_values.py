@@ -35,11 +35,16 @@ RANK_INDEX: Final = 3
 
 
 def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqError:
+    """Apply a batch of changes to the key-value store, and return one response for each change."""
     return [_apply_change(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
 
 
 def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
-    """Apply one item of a NOTES_CHANGE command, and return its response (see ``NotesChange``)."""
+    """Set or remove a key, renew its expiry (KEEP), or count a member under it.
+
+    A write with a ``rank`` is ignored if the stored value has a higher rank, and NOTE_UNCHANGED is returned. Counting
+    returns the member's position. The other actions return 1 if the key existed, and 0 otherwise.
+    """
     until_ms = ctx.time_ms + ttl_ms
     key_hash = keys.hash_key(key)
     existing = _read(ctx.txn, key_hash)
@@ -61,7 +66,11 @@ def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: i
 
 
 def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, member: str) -> int:
-    """Count a member under a key. Return its position from 1, or 0 if it was counted before and the key is gone."""
+    """Increment a key's counter once per distinct member, and return the member's position in arrival order (from 1).
+
+    A repeated member gets its original position, or 0 if the counter no longer exists. Index 2 of a row holds the count
+    or position.
+    """
     member_hash = key_hash + keys.hash_key(member)
     member_row = _read(ctx.txn, member_hash)
     if member_row is not None:
@@ -73,7 +82,7 @@ def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, unti
 
 
 def expire(ctx: ApplyContext, command: NotesExpire) -> int:
-    """Delete up to ``command.limit`` expired notes, and return how many were deleted."""
+    """Delete up to ``command.limit`` expired key-value entries, and return how many were deleted."""
     txn = ctx.txn
     expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
     for expiry_key, _ in expired:
@@ -91,7 +100,7 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
 
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:
-    """Return the log time at which the next note expires, or None if there are no notes."""
+    """Return the log time at which the next key-value entry expires, or None if there are no entries."""
     rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
     return int(keys.U64.unpack_from(rows[0][0], len(keys.KEY_VALUE_EXPIRIES))[0]) if rows else None
 
@@ -102,6 +111,7 @@ def _read(txn: ReadTxn, key_hash: bytes) -> Row | None:
 
 
 def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, *value: object) -> None:
+    """Store a value that expires at ``until_ms``, and replace the ``existing`` row's entry in the expiry index."""
     if existing is not None:
         ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
     ctx.txn.put(Table.KEYS, keys.KEY_VALUES + key_hash, cbor.dumps([until_ms, ctx.index, *value]))

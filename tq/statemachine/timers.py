@@ -58,7 +58,7 @@ def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
 
 
 def _on_deadline(ctx: ApplyContext, task: Task) -> None:
-    """Make a task dead because its deadline has passed, and cancel its children."""
+    """Move a task whose deadline has passed to the dead-letter queue, and cancel the child tasks that it awaits."""
     if task.state is State.RUNNING:
         history.record(ctx, task, history.DEADLINE, None, None)
     cancel.cancel_children(ctx, task, limits.CANCEL_GRACE_MS_DEFAULT)

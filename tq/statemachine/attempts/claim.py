@@ -64,6 +64,11 @@ def claim_ahead(ctx: ApplyContext, command: ClaimAhead) -> list[Grant] | TqError
 
 
 def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqError:
+    """Lease pending tasks to a worker session, and return one grant per task.
+
+    ``slots`` is how many tasks the worker can start now. Any further tasks are prefetched. ``command.seq`` makes the
+    claim idempotent: a repeat returns the same grants, and an older claim gets nothing.
+    """
     session = ctx.sessions.get(command.session)
     if session is None:
         return SessionLost("cannot claim tasks: the worker session has ended. Open a new session")
@@ -108,9 +113,13 @@ def _grant_batch(
     response: _ClaimResponse,
     heads: priority_aging.HeadCache,
 ) -> bool:
-    """Grant up to ``max_count`` more tasks, and return whether another batch might find more.
+    """Select up to ``max_count`` more tasks, lease them to the session, and add their grants to ``response``.
 
-    A batch can end early at a task with a key limit, because granting that task can change what is in READY.
+    Paused queues and queues at their limit are skipped. While a task has waited longer than its queue's ``wait_max``,
+    tasks are granted one at a time, so that priority aging can choose the overdue task.
+
+    Returns whether another batch might find more. A batch can end early at a task with a key limit, because granting
+    that task can change which tasks are ready.
     """
     settings, queue_capacity = ctx.queue_settings, {}
     if settings.paused or settings.limited:
@@ -154,8 +163,10 @@ def _select_rows(
     max_count: int,
     queue_capacity: dict[int, int],
 ) -> list[Pair]:
-    """Return the first ``max_count`` READY rows of these ``(rank, queue)`` pairs and lanes, within each queue's
-    capacity.
+    """Return the next ``max_count`` rows of the READY table in grant order, within each queue's remaining capacity.
+
+    ``ranked_queues`` holds ``(position in the claim, queue)``. A lane holds the ready tasks of one type that require
+    the same worker features. A single lane is scanned directly, and several lanes are merged.
     """
     if len(ranked_queues) == 1:
         queue = ranked_queues[0][1]
@@ -255,6 +266,9 @@ def _grant_rows(
     response: _ClaimResponse,
 ) -> bool:
     """Start a lease for each of ``ready_rows`` in order, and add the grants to ``response``.
+
+    This is the hot loop of a claim. For a task without special options, it patches the packed header and writes the
+    rows in bulk afterwards. Other tasks (``header_class`` is None) are unpacked and go through ``to_running``.
 
     ``ready_rows`` contains every candidate up to ``last_position``. Granting a task with a key limit can add another
     task to READY before that position, or remove one. The loop then stops, so that the caller selects the rows again.
@@ -359,7 +373,10 @@ def _grant_rows(
 
 
 def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
-    """Return the class of the pending headers with this prefix, or None if they need the general path."""
+    """Parse the first bytes of a pending task's header into the data needed to start similar tasks in bulk.
+
+    Returns None if the task has options, such as a timeout, that require it to be started individually.
+    """
     version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
     return None if flags & _GENERAL_PATH_FLAGS else HeaderClass(_RUNNING, flags, 0, priority, queue, type_)
@@ -371,7 +388,7 @@ def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
 
 
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
-    """Return the IDs for the worker's free slots, followed by those that may be prefetched without skipping any."""
+    """Keep one task for each of the worker's free slots, and cut the rest at the first task that cannot be prefetched."""
     for index, id in enumerate(ids[slots:], slots):
         if not t.is_prefetchable(headers[id]):
             return ids[:index]

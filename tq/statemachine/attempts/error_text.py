@@ -55,7 +55,7 @@ def pack_error(error: list[str]) -> list[str]:
 
 
 def unpack_error(error: list[str]) -> list[str]:
-    """Reverse ``pack_error``."""
+    """Restore a long error message whose excess ``pack_error`` moved to the start of the traceback."""
     error_type, message, traceback = error
     mark = _OVERFLOW_PATTERN.match(traceback)
     if mark is None:
@@ -70,6 +70,7 @@ def _is_short(error: list[str]) -> bool:
 
 
 def _keep_start(text: str, max_bytes: int) -> str:
+    """Truncate the end of ``text`` to fit into ``max_bytes`` of UTF-8, including a mark that shows the cut."""
     raw = text.encode()
     return (
         text
@@ -79,6 +80,7 @@ def _keep_start(text: str, max_bytes: int) -> str:
 
 
 def _keep_end(text: str, max_bytes: int) -> str:
+    """Truncate the start of ``text`` to fit into ``max_bytes`` of UTF-8, including a mark that shows the cut."""
     raw = text.encode()
     return (
         text

@@ -53,7 +53,10 @@ def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error:
 
 
 def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, outcome: int) -> None:
-    """Record that a stale outcome was rejected. The caller saves the task."""
+    """Record in a task's history that an outcome was rejected because its fencing token is stale.
+
+    A repeat only updates the existing row, and the number of such rows is limited. The caller saves the task.
+    """
     task.stale_count = min(task.stale_count + 1, STALE_MAX)
     txn = ctx.txn
     stale_rows = [
@@ -110,6 +113,7 @@ def delete(txn: Txn, task: Task) -> None:
 
 
 def _append(txn: Txn, task: Task, row: list[Any]) -> None:
+    """Append a row to the task's attempt history, and delete the oldest row if the history is full."""
     number = task.history_count
     txn.put(Table.HISTORY, keys.history(task.id, number), cbor.dumps(row))
     task.history_count = number + 1

@@ -43,7 +43,11 @@ class HeadCache:
         return min(heads.values(), default=None)
 
     def record_grants(self, ctx: ApplyContext, rows: list[Pair], *, is_limited: bool) -> None:
-        """Update the cache after these READY rows were granted."""
+        """Re-read the first task of each lane and priority from which one of these READY rows was granted.
+
+        ``is_limited`` means that a granted task had a key limit. That can change any lane, so the whole cache is
+        cleared.
+        """
         if is_limited:
             self._by_queue.clear()
         for prefix in sorted({key[:_PREFIX_BYTES] for key, _ in rows}):
@@ -63,7 +67,9 @@ class HeadCache:
 
 
 def _read_head(ctx: ApplyContext, start: bytes, stop: bytes) -> list[tuple[bytes, _Head]]:
-    """Return ``[(key prefix, head)]`` for the first READY row in the range, or an empty list."""
+    """Return the first ready task in a key range as ``[(key prefix, (pending since, position, row))]``, or an empty
+    list.
+    """
     row = ctx.txn.first(Table.READY, start, stop)
     if row is None:
         return []
@@ -80,6 +86,10 @@ class AgingDecision:
     """
 
     def __init__(self, ctx: ApplyContext, queues: list[int], heads: HeadCache) -> None:
+        """Choose the oldest task of an overdue queue if AGED_GRANT_INTERVAL grants have passed while it was overdue.
+
+        A queue is overdue if its oldest task has been pending for longer than ``wait_max``.
+        """
         self.aged_row: Pair | None = None
         self.has_overdue_task = False
         self._counts: dict[int, int] = {}  # Each queue's counter after the next grant.

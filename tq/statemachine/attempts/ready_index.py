@@ -135,7 +135,11 @@ class ReadyIndex:
         return match
 
     def heads_in_order(self, txn: ReadTxn, queue: int, types: set[int]) -> Iterator[tuple[Position, int]]:
-        """Iterate over ``(position, lane)`` of these lanes' first tasks, in order. Any change invalidates it."""
+        """Iterate over ``(position, lane)`` for the first ready task of each lane in ``types``, in grant order.
+
+        If the worker runs only a few of the queue's lanes, only those are read and sorted. The iterator becomes invalid
+        as soon as a task is added or removed.
+        """
         ready_types = self.types_by_queue[queue]
         queue_heads = self._heads_by_queue.get(queue)
         if queue_heads is None:

@@ -58,7 +58,11 @@ _GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.LIMITED)
 
 
 def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
-    """Apply a batch of outcomes, and return one ReportItem for each."""
+    """Apply a batch of attempt outcomes from a worker, and return for each whether it was applied, a repeat or stale.
+
+    Successful completions of tasks without special options are the hot case. Their packed headers are patched in the
+    loop, and their rows are written in bulk afterwards. All other items go through ``_report_one``.
+    """
     items: list[list[Any]] = command.items
     session, random_bits = command.session, command.draw
     ids = [item[ITEM_ID] for item in items]
@@ -150,7 +154,10 @@ def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
 
 
 def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) -> HeaderClass | None:
-    """Return the class of the running headers with this prefix, or None if they need the general path."""
+    """Parse the first bytes of a task's header into the data needed to complete similar tasks in bulk.
+
+    Returns None if the task is not running, or if its options or its queue's retention require individual handling.
+    """
     version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or queue in queues_with_retention or version != RECORD_VERSION:
         return None
@@ -163,7 +170,10 @@ def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) ->
 def _report_one(
     ctx: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, random_bits: int, position: int
 ) -> ReportItem:
-    """Handle one outcome on the general path, and return its ReportItem."""
+    """Apply one attempt's outcome if the task is still running under ``fence``, and return APPLIED.
+
+    Otherwise return ALREADY for a repeat of the recorded outcome, or ``[STALE, state]`` for anything else.
+    """
     task = load(ctx, id)
     if task is None:
         return [_STALE, None]
@@ -272,7 +282,10 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
 
 
 def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, position: int) -> None:
-    """Handle a WAIT outcome. The attempt fails if it would deadlock, or if it is the last and made no progress."""
+    """Suspend a durable task that reported a WAIT outcome.
+
+    The attempt fails instead if waiting would deadlock, or if it made no progress and the task has no attempts left.
+    """
     deadlock_error = suspend.validate(ctx, task, body[WAIT_AWAITED])
     if deadlock_error is not None:
         fail(ctx, task, history.FAILED, Outcome.WAIT, deadlock_error, random_bits, position, final_reason=Reason.FUTILE)

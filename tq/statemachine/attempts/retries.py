@@ -77,6 +77,7 @@ def is_possible_backoff(ctx: ApplyContext, task: Task, attempt: int, wait_ms: in
 
 
 def _retry_policy(ctx: ApplyContext, task: Task) -> Retry:
+    """Return a task's retry policy. The spec is parsed only if the header does not determine the policy."""
     if task.effective_options is not None:
         return task.effective_options.retry
     return read_spec(ctx, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT_RETRY

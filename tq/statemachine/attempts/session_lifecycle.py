@@ -25,6 +25,7 @@ from tq.store.tables import Table
 
 
 def open_session_with_key(ctx: ApplyContext, command: KeySessionOpen) -> TqError | None:
+    """Open a worker session that is owned by an API key. Return an error if that key is no longer active."""
     key = ctx.keyring.keys.get(command.key)
     if key is None or key.ended_ms is not None:
         return PermissionDenied(f"cannot open a worker session: API key {command.key} has expired or was revoked")

@@ -73,13 +73,17 @@ class Session:
         txn.put(Table.SESSIONS, self.id, cbor.dumps(fields if self.key is None else [*fields, self.key]))
 
     def save_last_claim(self, txn: Txn) -> None:
+        """Store the last claim's number and fencing tokens, so that a repeated claim can return the same grants."""
         txn.put(
             Table.SESSIONS, self.id + keys.LAST_CLAIM_MARK, keys.LAST_CLAIM.pack(self.seq, self.first_fence, self.grant_count)
         )  # fmt: skip
 
 
 def load_sessions(txn: ReadTxn) -> dict[bytes, Session]:
-    """Load all open sessions by ID, with their lease counts."""
+    """Load all open sessions by ID, with their lease counts.
+
+    A session's main row has its 16-byte ID as the key. Rows with a suffix hold its drain request and its last claim.
+    """
     sessions: dict[bytes, Session] = {}
     for key, value in scan(txn, Table.SESSIONS):
         if len(key) == 16:

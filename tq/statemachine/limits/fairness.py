@@ -47,7 +47,11 @@ def enable(ctx: ApplyContext, queue: int) -> None:
 
 
 def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str | None) -> tuple[int, int]:
-    """Return the ``(round, ordinal)`` in READY of a task that is becoming pending."""
+    """Return the ``(round, ordinal)`` by which a newly pending task is sorted in a round-robin queue.
+
+    Each fair key gets one task per round. The task goes one round after its key's previous task, but never before the
+    round that is being served. The ordinal orders the tasks of one round by arrival.
+    """
     txn = ctx.txn
     current_round = txn.get(Table.KEYS, keys.fair_round(queue, priority))
     if current_round is None:
@@ -69,7 +73,11 @@ def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str 
 
 
 def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
-    """Advance the current round of each fair queue and priority to that of the granted rows."""
+    """Record the latest round-robin round from which tasks were just granted, for each queue and priority.
+
+    Each fair key gets one task per round. New tasks are never placed before the recorded round, so a key that was idle
+    cannot overtake all others. READY keys store ``255 - priority``, so that high priorities sort first.
+    """
     rounds: dict[tuple[int, int], int] = {}
     for key, _ in ready_rows:
         queue, _type, inverted_priority, round_, _ordinal = keys.READY.unpack(key)
@@ -98,9 +106,10 @@ def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
 
 
 def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
-    """Start the rounds of a queue and priority at its first queued task, and return that round.
+    """Initialize round-robin order for a queue and priority, and return the first round number, packed.
 
-    New tasks without a key go after all tasks that are already queued.
+    Round numbers continue from the log indexes by which existing tasks are sorted, so the first round is that of the
+    oldest queued task. New tasks without a fair key go after all tasks that are already queued.
     """
     txn, inverted_priority = ctx.txn, bytes((255 - priority,))
     first_rounds = []
@@ -116,7 +125,9 @@ def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
 
 
 def _sweep(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
-    """Delete the rows of a few keys whose last round is over."""
+    """Garbage-collect the rows of a few fair keys whose last task is in a round-robin round that has already been
+    served.
+    """
     stop = keys.prefix_end(keys.fair_last(queue, priority))
     for key, last_round in ctx.txn.scan(Table.KEYS, after_key + b"\0", stop, _SWEEP_ROWS):
         if last_round < current_round:

@@ -221,7 +221,11 @@ def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> No
 
 
 def enqueue(ctx: ApplyContext, task: Task) -> None:
-    """Queue a task with key limits that has just become pending."""
+    """Queue a newly pending task behind its order key, concurrency key and rate key.
+
+    ``task.state_value`` is set to whether the task is claimable or what blocks it. A task that already has an order
+    position was pending before, and keeps that position.
+    """
     limit_ids = _task_limits(task)
     lane_key, position = ready_key_parts(ctx, task)
     if limit_ids.order_position != NO_POSITION:
@@ -251,7 +255,10 @@ def _enqueue_first_time(
 
 
 def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """Remove a task with key limits that is no longer pending."""
+    """Remove a task that is no longer pending from the ready index and from the queue of its concurrency and rate keys.
+
+    ``is_granted`` means that the task is starting, so it is charged to those limits.
+    """
     status, task.state_value = task.state_value, 0
     if status == ORDER_BLOCKED:
         return
@@ -274,7 +281,11 @@ def leave_subqueue(
     is_head: bool = True,
     is_granted: bool = True,
 ) -> None:
-    """Remove a task from its subqueue. If it was the head, charge its limits for a grant and promote the next task."""
+    """Remove a task from its subqueue, which holds the pending tasks with the same concurrency key and rate key.
+
+    If the task was first (``is_head``), the next task of the same priority takes its place. If it is also starting
+    (``is_granted``), it is charged to its limits. The first byte of ``position`` encodes the priority.
+    """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
     subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
     was_present = txn.delete(Table.KEYS, subqueue + position)
@@ -302,7 +313,7 @@ def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
 
 
 def refund_rate(ctx: ApplyContext, task: Task) -> None:
-    """Refund the start of a task that was released before it did any work."""
+    """Return the rate limit allowance that a task used when it started, because the task was released."""
     limit_ids = _task_limits(task)
     if limit_ids.rate != NO_LIMIT:
         _consume(ctx, _load_limit(ctx, limit_ids.rate), -1)
@@ -396,7 +407,11 @@ def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
 
 
 def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> int:
-    """Insert a task into its subqueue, displacing the head if the task sorts before it. Return the task's status."""
+    """Insert a task into its subqueue, which holds the pending tasks with the same concurrency key and rate key.
+
+    Only the first task of each priority (the head) can be claimable. A task that sorts before the head displaces it.
+    Returns the task's status: READY, BLOCKED_HEAD or BEHIND_HEAD.
+    """
     txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
     if not task_limits:
         add_to_ready(ctx, id, lane_key, position)
@@ -419,10 +434,11 @@ def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
 def _put_head(
     ctx: ApplyContext, id: bytes, task_limits: list[KeyLimit], lane_key: bytes, position: bytes
 ) -> KeyLimit | None:
-    """Register a subqueue's head at its limits. Return the first limit that blocks it, or None.
+    """Make the first task of a subqueue (its head) claimable, or return the first limit that blocks it.
 
-    A blocked head waits at that limit and is parked at the others. An unblocked head is added to READY and is
-    registered at every limit, so that it is found when one of them closes.
+    A subqueue holds the pending tasks with the same concurrency key and rate key. A blocked head waits at the blocking
+    limit, and its other limit only keeps a "parked" row for it. An unblocked head is added to READY and is registered
+    at every limit, so that it is found when one of them is reached. None is returned in that case.
     """
     blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
     value = id + _VISIBLE if blocker is None else id
@@ -443,7 +459,11 @@ def _head_status(blocker: KeyLimit | None) -> int:
 
 
 def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: bytes) -> bool:
-    """Return whether the limit is open and a head at ``position`` would be among its first VISIBLE_HEADS_MAX."""
+    """Return whether a limit lets the task at ``position`` become claimable.
+
+    The limit must have capacity, and the task must be among the first VISIBLE_HEADS_MAX that wait for it in this lane.
+    That cap keeps the number of tasks small that must move when the limit is reached.
+    """
     if not limit.is_open(ctx.time_ms):
         return False
     if limit.head_count < VISIBLE_HEADS_MAX:
@@ -453,7 +473,10 @@ def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: 
 
 
 def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
-    """Unregister a subqueue's head from all its limits."""
+    """Delete the rows that register a subqueue's first task (its head) at its concurrency and rate limits.
+
+    A limit has a "parked" row instead of a head row if the task is blocked by its other limit.
+    """
     for limit in task_limits:
         if ctx.txn.delete(Table.KEYS, keys.limit_head(limit.id, lane_key, position)):
             limit.head_count -= 1
@@ -466,7 +489,10 @@ def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes
 def _reevaluate_head(
     ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_visible: bool
 ) -> KeyLimit | None:
-    """Move a head into or out of READY after a limit opened or closed. Return the limit that blocks it now, or None."""
+    """Recheck whether the first task of a subqueue is claimable, after one of its limits gained or ran out of capacity.
+
+    ``was_visible`` is whether the task is in the READY table now. Returns the limit that blocks the task, or None.
+    """
     raw = _read_header(ctx, id)
     task_limits = _load_limits(ctx, t.unpack_limits(raw))
     _remove_head(ctx, task_limits, lane_key, position)
@@ -524,16 +550,16 @@ def _adopt_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
 
 
 def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
-    """Mark a limit as used, and re-evaluate its heads if it has opened or closed."""
+    """Mark a limit as used. If it has just gained or run out of capacity, unblock or block the tasks that wait for it."""
     limit.used_ms = ctx.time_ms
     if limit.head_count and limit.is_open(ctx.time_ms) != was_open:
         _reevaluate_heads(ctx, limit)
 
 
 def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
-    """Put a limit's first heads into READY if it is open, or remove them if it is closed.
+    """Make the first tasks that wait for a limit claimable if it has capacity, or unclaimable if it has none.
 
-    If there are too many heads for one entry, a timer continues the work.
+    If more tasks must move than one log entry may handle, a timer continues the work.
     """
     if not limit.head_count:
         return
@@ -552,7 +578,10 @@ def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
 def _reevaluate_lane_heads(
     ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, move_budget: int, *, is_open: bool
 ) -> int:
-    """Do the work of ``_reevaluate_heads`` for one lane. Return the remaining ``move_budget``."""
+    """Add the first tasks that wait for a limit in one lane to READY if it has capacity (``is_open``), or remove them.
+
+    ``move_budget`` is how many more tasks this log entry may move. The remaining budget is returned.
+    """
     while move_budget > 0:
         misplaced = [
             (position, id) for position, id, is_visible in _read_heads(ctx, limit, lane_key) if is_visible != is_open
@@ -567,7 +596,10 @@ def _reevaluate_lane_heads(
 
 
 def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
-    """Add another head to READY after one has left an open limit that has more heads than are visible."""
+    """Make the next tasks that wait for a limit claimable, after an earlier one has left.
+
+    This is needed because only the first VISIBLE_HEADS_MAX tasks per limit and lane are kept in READY.
+    """
     if (
         limit.head_count < VISIBLE_HEADS_MAX
         or len(_read_heads(ctx, limit, lane_key)) < VISIBLE_HEADS_MAX
@@ -586,7 +618,11 @@ def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tup
 
 
 def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
-    """Return whether a limit must stay stored, and set the timer at which it next opens or can be deleted."""
+    """Return whether a limit's row must stay stored, and set the timer for its next check.
+
+    The row stays while tasks run or wait under the limit. An idle limit with its own values or rate state stays for
+    ``tombstone_keep_ms`` after its last use. An exhausted rate limit gets a timer for its next allowed start.
+    """
     if limit.head_count:
         if limit.is_rate and not limit.is_open(ctx.time_ms):
             rate = limit.effective_rate

@@ -54,16 +54,7 @@ Status = list[Any] | dict[str, Any]
 
 @attrs.define
 class BulkJob:
-    """A running bulk job.
-
-    Attributes:
-        delay_ms: The retry delay, or the grace period of a cancel.
-        index: The index of the entry that started the job.
-        states_left: The states still to scan. A cancel scans all of them at once.
-        last_key: The last key scanned, or empty at the start of a state.
-        by: Who started the job. None for a JOB_START job.
-        cancels_requested: The number of running tasks that the job asked to stop.
-    """
+    """A running bulk operation, which retries, purges or cancels all tasks that match a filter."""
 
     verb: int
     filter: list[Any]
@@ -81,6 +72,7 @@ class BulkJob:
     cancels_requested: int = 0
 
     def encode(self) -> bytes:
+        """Encode the job as CBOR. A job from the legacy JOB_START command (``by`` is None) keeps its shorter layout."""
         fields = list(attrs.astuple(self, recurse=False))
         return cbor.dumps(fields[:LEGACY_FIELD_COUNT] if self.by is None else fields)
 
@@ -95,7 +87,11 @@ class BulkJob:
 
     @property
     def ended_range(self) -> tuple[bytes, bytes]:
-        """The keys in ENDED that a retry or purge has yet to check in its current state."""
+        """The ``(start, stop)`` keys of the finished tasks that the job has yet to scan in its current task state.
+
+        Keys in the ENDED table start with the state and the end time. Appending a zero byte gives the next possible
+        key.
+        """
         state = bytes((self.states_left[0],))
         return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
 
@@ -227,6 +223,10 @@ def cursor_after(status: dict[str, Any]) -> bytes:
 
 
 def target_states(verb: int, requested_states: tuple[State, ...] | None) -> list[State] | TqError:
+    """Return the task states that a bulk retry, cancel or purge (``verb``) must scan.
+
+    The default is every state that the operation supports. Requesting any other state returns an error.
+    """
     possible = {JOB_RETRY: RETRYABLE, JOB_CANCEL: UNFINISHED_STATES}.get(verb, tuple(sorted(FINAL_STATES)))
     for state in requested_states or ():
         if state not in possible:
@@ -272,6 +272,7 @@ def _job_not_found(operation: bytes) -> NotFound:
 
 
 def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped_by: str = "") -> Status:
+    """End a bulk job for the reason ``end``, and return its final status, which is stored for later queries."""
     status = job.status(operation, end, ctx.time_ms, stopped_by)
     ctx.txn.delete(Table.JOBS, operation)
     save_response(ctx, operation, Op.JOB_START, status)
@@ -347,6 +348,7 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
 
 
 def _matches(ctx: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool:
+    """Return whether a task matches the job's filter. Charge any history that was read to the log entry's read budget."""
     before = matcher.history_bytes
     is_match = matcher.matches(id, raw)
     ctx.read_bytes += matcher.history_bytes - before

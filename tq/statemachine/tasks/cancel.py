@@ -35,6 +35,9 @@ def cancel(ctx: ApplyContext, command: Cancel) -> list[Any]:
 
 
 def cancel_one(ctx: ApplyContext, id: bytes, grace_ms: int) -> list[Any]:
+    """Cancel the task or group with this ID. Return ``[state afterwards, None]``, or ``[None, error]`` if it is
+    unknown.
+    """
     task = load(ctx, id)
     if task is None:
         found_group = group.load(ctx, id)
@@ -58,11 +61,14 @@ def cancel_task(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
 
 
 def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
-    """Queue the cancellation of the delegates or awaited children of a task that is about to end."""
-    last = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
+    """Queue the cancellation of the tasks that an ending task is waiting for.
+
+    These are the children that a suspended durable task awaits, or the task to which it delegated its result.
+    """
+    suspension = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     # The task has not run since it was suspended, or its runs have only diverged.
-    if last is not None and (last.fence == task.fence or pause_record.read(ctx.txn, task.id) is not None):
-        queue_child_cancellations(ctx, task, last.children, grace_ms)
+    if suspension is not None and (suspension.fence == task.fence or pause_record.read(ctx.txn, task.id) is not None):
+        queue_child_cancellations(ctx, task, suspension.children, grace_ms)
         return
     delegate = inputs.read_delegate(ctx.txn, task.id) if task.state is State.WAITING else None
     if delegate is not None:
@@ -77,7 +83,11 @@ def queue_child_cancellations(ctx: ApplyContext, task: Task, ids: list[bytes], g
 
 
 def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: int) -> None:
-    """Cancel a task or group submitted since ``since_ms``, unless something else still waits for it."""
+    """Cancel a child task or group whose parent no longer waits for it, and queue the same for its dependencies.
+
+    The child is left alone if it has finished, was submitted before ``since_ms``, belongs to a group, or is still
+    awaited by something else.
+    """
     txn = ctx.txn
     task = load(ctx, id)
     item = group.load(ctx, id) if task is None else task

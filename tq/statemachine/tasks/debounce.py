@@ -39,7 +39,11 @@ def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
 
 
 def replace_previous(ctx: ApplyContext, spec: Spec) -> bytes | None:
-    """Give the debounce key to a new task. Return the ID of the task it replaces, if any."""
+    """Give the debounce key to a new task. Return the ID of the task it replaces, if any.
+
+    The key's row holds the waiting task's ID (16 bytes), the time of the first submission (8 bytes), and the ID of the
+    first task, which identifies the chain of replacements.
+    """
     txn, row = ctx.txn, ctx.txn.get(Table.KEYS, _debounce_key(spec))
     if row is None:
         txn.put(Table.KEYS, _debounce_key(spec), spec.id + keys.pack_u64(ctx.time_ms))
@@ -94,6 +98,11 @@ def _read_chain(txn: ReadTxn, chain: bytes) -> tuple[bytes, int]:
 
 
 def _update_chain(txn: Txn, chain: bytes, last: bytes, change: int) -> None:
+    """Record ``last`` as the latest task in a chain of debounced tasks, and add ``change`` to the number of replaced
+    ones.
+
+    The chain's row is deleted when no replaced task remains.
+    """
     count = _read_chain(txn, chain)[1] + change
     if count:
         txn.put(Table.KEYS, keys.successor(chain), last + keys.pack_u64(count))

@@ -34,6 +34,9 @@ class IdResolver:
         self._root_causes: dict[bytes, RootCause] = {}
 
     def accept(self, id: bytes, target: bytes) -> None:
+        """Record that the item ``id`` was accepted as ``target``, which is the original task if the item is a
+        duplicate.
+        """
         self._targets[id] = target
 
     def reject(self, id: bytes, message: str) -> None:

@@ -105,6 +105,10 @@ def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> N
 
 
 def put_tombstone(ctx: ApplyContext, item: Task | Group, content: bytes, key: bytes | None = None) -> None:
+    """Store a temporary record of a purged task or group, so that a late resubmission is recognized as a duplicate.
+
+    ``content`` is the item's content hash. ``key`` is the store key of its idempotency key, if it has one.
+    """
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
     tombstone = [content, int(item.state), item.ended_ms, until_ms, key, item.reason]
     ctx.txn.put(Table.TOMBSTONES, item.id, cbor.dumps(tombstone))
@@ -135,6 +139,7 @@ def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False
 
 
 def expire_tombstone(ctx: ApplyContext, id: bytes) -> None:
+    """Delete a purged task's tombstone after the deduplication window, and free its idempotency key (field 4)."""
     raw = ctx.txn.get(Table.TOMBSTONES, id)
     assert raw is not None, f"tombstone {id.hex()} has a timer but is missing from the store"
     key = cbor.loads(raw)[4]
@@ -171,15 +176,19 @@ def enforce_retention(ctx: ApplyContext, limit: int) -> int:
 
 
 def _find_expired(
-    txn: ReadTxn, passed: dict[int, bytes], settings: Settings, finished: int, now_ms: int
+    txn: ReadTxn, scan_positions: dict[int, bytes], settings: Settings, finished: int, now_ms: int
 ) -> bytes | None:
-    """Return the ID of the first task to expire. ``passed`` has the last skipped key of ENDED for each state."""
-    oldest = _oldest_finished(txn, passed)
+    """Return the ID of the next task to purge because it is too old or too many are retained, or None.
+
+    ``finished`` is the number of tasks that count toward the retention limit. ``scan_positions`` holds, for each state,
+    the key in the ENDED index after which the search starts.
+    """
+    oldest = _oldest_finished(txn, scan_positions)
     if oldest is not None and (
         finished > settings.finished_keep_tasks or oldest[0] + settings.finished_keep_ms <= now_ms
     ):
         return oldest[1]
-    dead = _oldest(txn, passed, State.DEAD)
+    dead = _oldest(txn, scan_positions, State.DEAD)
     if dead is not None and dead[0] + settings.dead_keep_ms <= now_ms:
         return dead[1]
     return None
@@ -199,16 +208,19 @@ def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
 
 
 def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
+    """Return, for each final state, the key in the ENDED index after which the search for expired tasks resumes."""
     return {key[-1]: position for key, position in scan(txn, Table.META, keys.RETAINED)}
 
 
-def _oldest_finished(txn: ReadTxn, passed: dict[int, bytes]) -> tuple[int, bytes] | None:
-    candidates = [row for state in FINISHED_STATES if (row := _oldest(txn, passed, state)) is not None]
+def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> tuple[int, bytes] | None:
+    """Return ``(end time, ID)`` of the oldest finished task after the scan positions, or None. Dead tasks are excluded."""
+    candidates = [row for state in FINISHED_STATES if (row := _oldest(txn, scan_positions, state)) is not None]
     return min(candidates, default=None)
 
 
-def _oldest(txn: ReadTxn, passed: dict[int, bytes], state: State) -> tuple[int, bytes] | None:
-    position = passed.get(state)
+def _oldest(txn: ReadTxn, scan_positions: dict[int, bytes], state: State) -> tuple[int, bytes] | None:
+    """Return ``(end time, ID)`` of the oldest task in a final state, after that state's scan position, or None."""
+    position = scan_positions.get(state)
     start = bytes((state,)) if position is None else position + b"\x00"
     row = txn.first(Table.ENDED, start, bytes((state + 1,)))
     if row is None:

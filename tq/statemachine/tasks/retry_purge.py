@@ -36,6 +36,7 @@ def retry(ctx: ApplyContext, command: Retry) -> object:
 
 
 def retry_alone(ctx: ApplyContext, command: RetryAlone) -> object:
+    """Retry tasks or groups by ID, without retrying the dependents that were skipped because of them."""
     return _run_once(
         ctx,
         command.operation,
@@ -81,6 +82,7 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
 
 
 def save_response(ctx: ApplyContext, operation: bytes, op: Op, response: object) -> None:
+    """Store an operation's response for the deduplication window, so that a repeated request gets the same response."""
     ctx.txn.put(Table.OPERATIONS, operation, cbor.dumps([int(op), response]))
     until_ms = ctx.time_ms + ctx.settings.tombstone_keep_ms
     ctx.txn.put(Table.TIMERS, keys.timer(Timer.OPERATION, until_ms, operation), b"")
@@ -102,6 +104,11 @@ def _operation_conflict(operation: bytes) -> TqError:
 
 
 def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[], list[Any]]) -> object:
+    """Run ``execute`` and store its ``[state, error]`` items, or reuse the stored items if the operation ID is a
+    repeat.
+
+    Stored error messages are converted to their displayed wording before they are returned.
+    """
     items: Any = find_response(ctx, operation, op)
     if isinstance(items, TqError):
         return items
@@ -115,11 +122,13 @@ def _run_once(ctx: ApplyContext, operation: bytes, op: Op, execute: Callable[[],
 
 
 def _read_limit_item(task: Task) -> list[Any]:
+    """Return the response for a task that was not processed because the log entry has already read too much data."""
     error = Backpressure(stored_text.READ_LIMIT_REACHED, retry_after=0)
     return [int(task.state), to_wire(error)]
 
 
 def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> list[Any]:
+    """Retry the task or group with this ID. Return ``[state afterwards, error or None]``."""
     task = load(ctx, id)
     if task is None:
         found_group = group.load(ctx, id)
@@ -129,9 +138,9 @@ def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = 
         return [int(found_group.state), to_wire(rejection)] if rejection else [int(State.RUNNING), None]
     if task.state not in RETRYABLE:
         return [int(task.state), to_wire(InvalidState(stored_text.NOT_RETRYABLE.format(state=task.state.name.lower())))]
-    blocked = dependency_edges.validate_retry(ctx.txn, task)
-    if blocked is not None:
-        return [int(task.state), to_wire(blocked)]
+    error = dependency_edges.validate_retry(ctx.txn, task)
+    if error is not None:
+        return [int(task.state), to_wire(error)]
     if ctx.is_read_budget_spent:
         return _read_limit_item(task)
     retry_task(ctx, task, delay_ms, is_alone=is_alone)
@@ -139,6 +148,7 @@ def _retry_one(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = 
 
 
 def _purge_one(ctx: ApplyContext, id: bytes) -> list[Any]:
+    """Purge the finished task or group with this ID, unless it is still needed. Return ``[state, error or None]``."""
     task = load(ctx, id)
     if task is None:
         found_group = group.load(ctx, id)
@@ -153,9 +163,9 @@ def _purge_one(ctx: ApplyContext, id: bytes) -> list[Any]:
             int(task.state),
             to_wire(InvalidState(stored_text.NOT_PURGEABLE.format(state=task.state.name.lower()))),
         ]
-    needed = undo.validate_purge(ctx.txn, task) or inputs.purge_error(inputs.find_purge_blocker(ctx.txn, task))
-    if needed is not None:
-        return [int(task.state), to_wire(needed)]
+    error = undo.validate_purge(ctx.txn, task) or inputs.purge_error(inputs.find_purge_blocker(ctx.txn, task))
+    if error is not None:
+        return [int(task.state), to_wire(error)]
     if ctx.is_read_budget_spent:
         return _read_limit_item(task)
     purge_task(ctx, task, is_explicit=True)

@@ -1,5 +1,6 @@
-"""The SUBMIT command. A batch is validated before anything is written, so a rejected item or atomic batch leaves no
-trace.
+"""The SUBMIT command, which validates a batch of tasks and creates them.
+
+A batch is validated before anything is written, so a rejected item or atomic batch leaves no trace.
 
 The *fast path* handles batches in which every task is new and has no key, delay, time limit or retry policy of its own.
 It builds headers from templates and writes them in bulk. The *general path* validates each item against the store plus
@@ -95,6 +96,11 @@ _REJECTIONS: Final = frozenset(
 
 
 def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
+    """Create a batch of tasks, and return one response item for each. The item 0 means created and pending.
+
+    If all tasks are new and have no special options, they are written in bulk. Otherwise ``_submit_general`` validates
+    them one by one. A task's *kind* is its ``(type, queue, priority)``.
+    """
     raws = command.specs
     plain = parse_plain(raws) if raws else None
     if plain is None:
@@ -143,18 +149,23 @@ def _is_unaffected_by_settings(ctx: ApplyContext, kinds: list[Kind]) -> bool:
         number = ctx.queues.numbers.get(queue)
         if number in settings.with_defaults or number in settings.fair_ordinals:
             return False
-        bound = settings.length_limits.get(number)  # type: ignore[arg-type]
-        if bound is not None and _queue_length(ctx, bound[1]) + count > bound[0]:
+        length_limit = settings.length_limits.get(number)  # type: ignore[arg-type]
+        if length_limit is not None and _queue_length(ctx, length_limit[1]) + count > length_limit[0]:
             return False
     return True
 
 
 def _queue_length(ctx: ApplyContext, counted: tuple[bytes, ...]) -> int:
+    """Return a queue's length as the sum of the task counters whose keys are in ``counted``."""
     return sum(map(ctx.counts.value, counted))
 
 
 def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: list[bytes]) -> None:
-    """Create tasks in bulk. Tasks of one kind are usually adjacent, so each run shares a template."""
+    """Create pending tasks that have no special options, with one bulk write per table.
+
+    A task's *kind* is its ``(type, queue, priority)``. Tasks of one kind share a prebuilt header template, in which
+    only the spec size and the ordinal (the position within this log entry) are filled in.
+    """
     templates: dict[Kind, list[Any]] = {}
     headers: list[bytes] = []
     ready_keys: list[bytes] = []
@@ -191,9 +202,10 @@ def _create_plain(ctx: ApplyContext, ids: list[bytes], kinds: list[Kind], raws: 
 
 
 def _build_template(ctx: ApplyContext, type_name: str, queue_name: str, priority: int, ordinal: int) -> list[Any]:
-    """Return ``[front, back, ready key prefix, queue, type, first ordinal, count]`` for one kind of task.
+    """Prebuild the packed header that all new tasks with this type, queue and priority share.
 
-    The front and back of the header each lack their last field.
+    Returns ``[front, back, ready key prefix, queue, type, first ordinal, count]``. ``front`` and ``back`` are the two
+    halves of the header. Each lacks its last 4-byte field (the spec size and the ordinal), which differs per task.
     """
     task = _new_task(ctx, Spec(bytes(16), type_name, b"", queue_name, priority), 0)
     t.check_transition(None, Event.SUBMIT, State.PENDING)
@@ -206,6 +218,7 @@ def _build_template(ctx: ApplyContext, type_name: str, queue_name: str, priority
 
 
 def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
+    """Build the initial header of a submitted task. The caller sets its state and flags, and saves it."""
     task = Task()
     task.id = spec.id
     task.flags = 0
@@ -282,6 +295,11 @@ def submit_undo(ctx: ApplyContext, raw: bytes) -> SubmitItem:
 def _submit_general(
     ctx: ApplyContext, overlay: _Overlay, command: Submit, parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
+    """Validate each task of a batch individually, create the accepted ones, and return one response item per task.
+
+    ``overlay`` collects the accepted tasks before anything is written, so that an atomic batch can be rejected as a
+    whole.
+    """
     if any(isinstance(spec, Spec) and spec.depends_on for spec in parsed):
         items = _validate_graph(ctx, overlay, command.specs, parsed)
     else:
@@ -295,7 +313,10 @@ def _submit_general(
 
 
 def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitItem]:
-    """Return the items of a rejected atomic batch. Accepted items and those at ``indirect`` become NOT_DONE."""
+    """Return the response items of a rejected atomic batch, in which only the items at fault keep their error.
+
+    All others become NOT_DONE. That includes the positions in ``indirect``, which failed only because a dependency did.
+    """
     error = to_wire(NotDone("this item was not submitted because another item in the same atomic batch was rejected"))
     not_done = [int(SubmitOutcome.NOT_DONE), None, None, error]
     return [
@@ -325,12 +346,18 @@ def _parse_or_reject(ctx: ApplyContext, raw: bytes) -> Spec | SubmitItem:
 def _validate_graph(
     ctx: ApplyContext, overlay: _Overlay, raws: list[bytes], parsed: list[Spec | SubmitItem]
 ) -> list[SubmitItem]:
+    """Validate a batch that contains dependencies or groups, and return one response item per task.
+
+    Tasks without dependencies are validated first. The others and the groups follow in dependency order, so that the
+    outcome of each parent is known before its children are validated. Items on a dependency cycle are rejected.
+    """
     items: list[SubmitItem] = [None] * len(raws)
     positions: dict[bytes, list[int]] = {}  # The positions of tasks with dependencies, by ID.
     parents: dict[bytes, list[bytes]] = {}
     resolver = overlay.resolver
 
     def process_spec(position: int, spec: Spec | SubmitItem) -> None:
+        """Validate one task, and record for its dependents whether it was rejected or under which ID it was accepted."""
         overlay.position = position
         item = items[position] = _validate(ctx, overlay, spec, raws[position])
         if isinstance(spec, Spec) and resolver.get(spec.id) is None:
@@ -384,26 +411,31 @@ def _invalid_dependency_item(message: str) -> SubmitItem:
 
 
 def _validate(ctx: ApplyContext, overlay: _Overlay, spec: Spec | SubmitItem, raw: bytes) -> SubmitItem:
+    """Validate one submitted task, and return its response item: created, duplicate or rejected.
+
+    Duplicates are detected by ID, then idempotency key, then unique key. A valid new task is only added to ``overlay``,
+    and is created later. If parsing failed, ``spec`` is already the rejection and is returned unchanged.
+    """
     if not isinstance(spec, Spec):
         return spec
-    by_key = _find_by_idempotency_key(ctx.txn, overlay, spec.idempotency_key)
+    idempotent_id = _find_by_idempotency_key(ctx.txn, overlay, spec.idempotency_key)
     state = _find_state(ctx.txn, overlay, spec.id)
     if state is not None:
-        if by_key is not None and by_key != spec.id:
+        if idempotent_id is not None and idempotent_id != spec.id:
             return _conflict_item(state, spec.id, overlay.reword(stored_text.ID_AND_KEY_DIFFER))
         if _has_same_content(ctx.txn, overlay, spec.id, spec, raw):
             return [int(SubmitOutcome.DUPLICATE), int(state), spec.id, None]
         return _conflict_item(state, spec.id, overlay.reword(stored_text.ID_TAKEN))
-    if by_key is not None:
-        state = _find_state(ctx.txn, overlay, by_key)
-        assert state is not None, f"an idempotency key refers to task {by_key.hex()}, which does not exist"
-        if _has_same_content(ctx.txn, overlay, by_key, spec, b""):
-            return [int(SubmitOutcome.DUPLICATE), int(state), by_key, None]
-        return _conflict_item(state, by_key, overlay.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
+    if idempotent_id is not None:
+        state = _find_state(ctx.txn, overlay, idempotent_id)
+        assert state is not None, f"an idempotency key refers to task {idempotent_id.hex()}, which does not exist"
+        if _has_same_content(ctx.txn, overlay, idempotent_id, spec, b""):
+            return [int(SubmitOutcome.DUPLICATE), int(state), idempotent_id, None]
+        return _conflict_item(state, idempotent_id, overlay.reword(stored_text.IDEMPOTENCY_KEY_TAKEN))
     if spec.unique is not None:
-        first = unique_ttl.find_holder(ctx.txn, spec.unique[0], ctx.time_ms)
-        if first is not None and (state := _find_state(ctx.txn, overlay, first)) is not None:
-            return [int(SubmitOutcome.DUPLICATE), int(state), first, None]
+        timed_holder = unique_ttl.find_holder(ctx.txn, spec.unique[0], ctx.time_ms)
+        if timed_holder is not None and (state := _find_state(ctx.txn, overlay, timed_holder)) is not None:
+            return [int(SubmitOutcome.DUPLICATE), int(state), timed_holder, None]
         holder = _find_unique_holder(ctx.txn, overlay, spec.unique[0])
         if holder is not None:
             state = _find_state(ctx.txn, overlay, holder)
@@ -413,9 +445,9 @@ def _validate(ctx: ApplyContext, overlay: _Overlay, spec: Spec | SubmitItem, raw
         problem = _check_dependencies(ctx.txn, overlay, spec)
         if problem is not None:
             return _invalid_dependency_item(overlay.reword(problem))
-    full = _check_queue_length(ctx, overlay, spec.queue)
-    if full is not None:
-        return full
+    queue_full_item = _check_queue_length(ctx, overlay, spec.queue)
+    if queue_full_item is not None:
+        return queue_full_item
     rejection = _reserve_names(ctx, overlay, spec)
     if rejection is not None:
         return [int(SubmitOutcome.INVALID), None, None, to_wire(rejection)]
@@ -423,6 +455,11 @@ def _validate(ctx: ApplyContext, overlay: _Overlay, spec: Spec | SubmitItem, raw
 
 
 def _check_dependencies(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | None:
+    """Return an error message if a new task's dependencies are invalid, or None.
+
+    They are invalid if the batch has too many, if a parent was rejected or does not exist, or if a parent's result is
+    needed but was already deleted.
+    """
     if overlay.edge_count + len(spec.depends_on) > limits.BATCH_EDGES_MAX:
         return stored_text.TOO_MANY_DEPENDENCIES.format(count=f"{limits.BATCH_EDGES_MAX:,}")
     if overlay.parent_rejection is not None:
@@ -442,6 +479,10 @@ def _check_dependencies(txn: ReadTxn, overlay: _Overlay, spec: Spec) -> str | No
 
 
 def _accept(ctx: ApplyContext, overlay: _Overlay, spec: Spec, raw: bytes) -> SubmitItem:
+    """Add a valid task to the batch's ``overlay`` for later creation, and return its response item.
+
+    The item is 0 in the common case of a task that is pending immediately.
+    """
     if spec.depends_on or spec.promise:
         state = State.WAITING
         overlay.edge_count += len(spec.depends_on)
@@ -458,6 +499,7 @@ def _accept(ctx: ApplyContext, overlay: _Overlay, spec: Spec, raw: bytes) -> Sub
 
 
 def _due_ms(ctx: ApplyContext, spec: Spec) -> int:
+    """Return the time at which a new task may start, according to its debounce, not-before or delay option."""
     if spec.debounce is not None:
         return debounce.due_ms(ctx.txn, spec, ctx.time_ms)
     return ctx.time_ms + spec.delay_ms if spec.not_before_ms is None else spec.not_before_ms
@@ -490,6 +532,7 @@ def _find_by_idempotency_key(txn: ReadTxn, overlay: _Overlay, key: str | None) -
 
 
 def _find_unique_holder(txn: ReadTxn, overlay: _Overlay, key: str) -> bytes | None:
+    """Return the ID of the task that holds a unique key, in the store or earlier in this batch, or None."""
     prefix = keys.unique_prefix(keys.hash_key(key))
     held = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1)
     return held[0][0][len(prefix) :] if held else overlay.by_unique.get(key)
@@ -518,6 +561,7 @@ def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, ra
 
 
 def _reserve_names(ctx: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError | None:
+    """Reserve capacity for a task's queue name and type name if they are new. Return an error if a name table is full."""
     if spec.queue not in ctx.queues.numbers:
         if not ctx.queues.has_capacity(len(overlay.queues - {spec.queue}) + 1):
             return name_limit_error("queue", spec.queue)
@@ -538,23 +582,28 @@ def _check_queue_length(ctx: ApplyContext, overlay: _Overlay, queue: str) -> Sub
     cached = overlay.full_queue_items.get(queue)
     if cached is not None or not ctx.queue_settings.length_limits:
         return cached
-    bound = ctx.queue_settings.length_limits.get(ctx.queues.numbers.get(queue))  # type: ignore[arg-type]
-    if bound is None:
+    length_limit = ctx.queue_settings.length_limits.get(ctx.queues.numbers.get(queue))  # type: ignore[arg-type]
+    if length_limit is None:
         return None
-    length = _queue_length(ctx, bound[1]) + overlay.lengths.get(queue, 0)
-    if length < bound[0]:
+    length = _queue_length(ctx, length_limit[1]) + overlay.lengths.get(queue, 0)
+    if length < length_limit[0]:
         return None
     error = QueueFull(
-        f"queue {queue!r} is full ({length} of {bound[0]} tasks). Submit again when workers have started some of them, "
+        f"queue {queue!r} is full ({length} of {length_limit[0]} tasks). Submit again when workers have started some of them, "
         "or raise the queue's `max_length`",
         retry_after=limits.QUEUE_FULL_RETRY_AFTER_MS / 1000,
-        detail={"queue": queue, "length": length, "max_length": bound[0]},
+        detail={"queue": queue, "length": length, "max_length": length_limit[0]},
     )
     full = overlay.full_queue_items[queue] = [int(SubmitOutcome.QUEUE_FULL), None, None, to_wire(error)]
     return full
 
 
 def _create(ctx: ApplyContext, spec: Spec, raw: bytes, member: Membership | None = None) -> None:
+    """Store a validated task, acquire its keys, and enqueue it or make it wait for its dependencies.
+
+    ``raw`` is the encoded spec, and ``member`` is the task's group membership. The header flags record which options
+    the task uses, so that later steps rarely need to parse the spec. A debounced task also cancels its predecessor.
+    """
     queue = ctx.queues.numbers.get(spec.queue)
     settings = ctx.queue_settings.with_defaults.get(queue)  # type: ignore[arg-type]
     stored = encode(_without_dependencies(spec)) if spec.depends_on else raw

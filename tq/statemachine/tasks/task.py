@@ -212,7 +212,7 @@ class KeyLimitIds(NamedTuple):
 
     @property
     def subqueue(self) -> bytes:
-        """The ID of the subqueue for this combination of limits, or empty if there is none."""
+        """An ID shared by all tasks with the same concurrency key and rate key, or empty if the task has neither."""
         ids = self.counted_ids
         return ids[0] if len(ids) == 1 else blake2b(b"".join(ids), digest_size=16).digest() if ids else b""
 
@@ -302,6 +302,7 @@ class Task:
     worker: str
 
     def pack(self) -> bytes:
+        """Encode the header for the TASKS table: a fixed-size struct, followed by the optional parts that the task has."""
         head = HEADER.pack(
             RECORD_VERSION, self.state, self.flags, self.reason, self.priority, self.queue, self.type, self.attempt,
             self.crashes, self.snoozes, self.history_count, self.fence, self.started_ms, self.ended_ms, self.spec_bytes,
@@ -324,10 +325,11 @@ class Task:
 
 
 class HeaderClass:
-    """Tasks whose headers share a prefix, for updating many at once.
+    """The data shared by tasks whose packed headers have the same state, flags, priority, queue and type.
 
-    ``new_prefix`` is the prefix after the update. ``header_bytes`` is the length of the header before the parts that a
-    grant changes, and ``count`` is the number of tasks updated.
+    Claims and reports use it to update many such tasks in bulk. ``new_prefix`` is the start of the header after the
+    update. ``header_bytes`` is the length of the header before the parts that a grant changes, and ``count`` is the
+    number of tasks updated.
     """
 
     __slots__ = ("band", "count", "header_bytes", "is_limited", "new_prefix", "queue", "type")
@@ -346,6 +348,7 @@ _STATES: Final = tuple(State)
 
 
 def unpack(id: bytes, raw: bytes) -> Task:
+    """Decode a row of the TASKS table. The flags in its fixed-size struct determine which optional parts follow."""
     task = Task()
     task.id = id
     (
@@ -409,15 +412,17 @@ def unpack_limits(raw: bytes) -> KeyLimitIds:
 
 
 def pack_finished_limits(limits: KeyLimitIds) -> bytes:
-    """Pack the limit IDs of a finished task, which has no order position."""
+    """Pack a finished task's limit IDs. Its position among the tasks with the same order key is cleared."""
     return LIMITS.pack(limits.order, limits.slots, limits.rate, NO_POSITION)
 
 
 def state_value_of(raw: bytes) -> int:
+    """Read ``Task.state_value``, whose meaning depends on the task's state, without unpacking the whole header."""
     return int.from_bytes(raw[STATE_VALUE_OFFSET : STATE_VALUE_OFFSET + 8])
 
 
 def with_state_value(raw: bytes, value: int) -> bytes:
+    """Return a copy of a packed task header with its 8-byte ``state_value`` field replaced."""
     return raw[:STATE_VALUE_OFFSET] + value.to_bytes(8) + raw[STATE_VALUE_OFFSET + 8 :]
 
 

@@ -64,6 +64,7 @@ def must_load(ctx: ApplyContext, id: bytes) -> Task:
 
 
 def save(ctx: ApplyContext, task: Task) -> None:
+    """Write a task's header, and update its group's member counts if it is in a group."""
     if task.member is not None:
         update_counts(ctx, task, task.member)
     ctx.txn.put(Table.TASKS, task.id, task.pack())
@@ -123,7 +124,11 @@ def to_pending(
     keeps_position: bool = False,
     position: tuple[int, int] | None = None,
 ) -> None:
-    """Move a task to PENDING at the end of its lane, at its previous position, or at an unused ``position``."""
+    """Make a task pending, so that a worker can claim it as soon as its key limits allow.
+
+    By default, the task goes to the end of the queue, or to its fair key's next turn. With ``keeps_position``, it
+    returns to its previous position. ``position`` specifies an unused ``(log index, ordinal)`` instead.
+    """
     _change_state(ctx, task, event, State.PENDING)
     if not keeps_position:
         task.due_ms = ctx.time_ms
@@ -184,6 +189,11 @@ def to_final(
     *,
     is_timed_out: bool = False,
 ) -> None:
+    """Move a task to a final state, delete its timers and checkpoint, start its retention, and notify its dependents.
+
+    If a durable task did not complete, its compensations are scheduled. ``is_timed_out`` means that the last attempt
+    timed out, so its handler was interrupted.
+    """
     was_interrupted = is_timed_out or (task.state is State.RUNNING and event in (Event.DEADLINE, Event.GRACE))
     _change_state(ctx, task, event, state)
     txn = ctx.txn
@@ -231,9 +241,10 @@ def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
 
 
 def release_inputs(ctx: ApplyContext, task: Task, *, is_purging: bool = False) -> None:
-    """Release the task's inputs, and start the retention of those that no other task needs.
+    """Record that a task no longer needs its parents' results, and start the retention of those that no other task
+    needs.
 
-    If the task is being purged, their retention counts from the time they ended.
+    If the task is being purged, each parent's retention counts from the time that parent ended.
     """
     if not task.flags & t.HAS_PARENTS:
         return
@@ -307,6 +318,7 @@ def start_result_ttl(ctx: ApplyContext, task: Task, since_ms: int) -> None:
 
 
 def stop_result_ttl(ctx: ApplyContext, task: Task) -> None:
+    """Delete the timer that would expire a task's result, if there is one. The caller saves the task."""
     if task.flags & t.HAS_RESULT_TIMER:
         until_ms = inputs.retention_start_ms(ctx.txn, task) + result_ttl_ms(ctx, task)
         ctx.txn.delete(Table.TIMERS, keys.timer(Timer.RESULT_TTL, until_ms, task.id))
@@ -352,6 +364,10 @@ def delete_state_rows(ctx: ApplyContext, task: Task) -> None:
 
 
 def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> None:
+    """Set a task's state, delete the rows of its old state, and update the counters and its unique key.
+
+    The caller writes the rows of the new state and saves the task.
+    """
     old = None if event is Event.SUBMIT else task.state
     t.check_transition(old, event, new)
     held_key = old is not None and holds_unique_key(task.flags, old)
@@ -374,6 +390,7 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
 
 
 def _band(task: Task, state: State) -> int:
+    """Return the bucket in which the task counters count a task: its priority range, or a separate one if suspended."""
     return (
         keys.SUSPENDED_BAND
         if state is State.WAITING and task.reason in SUSPENDED_REASONS
@@ -389,6 +406,7 @@ def holds_unique_key(flags: int, state: State) -> bool:
 
 
 def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> None:
+    """Delete the index rows and timers that belong to a task's current state. ``is_granted`` means that it is starting."""
     txn = ctx.txn
     state = task.state
     if state is State.PENDING:
@@ -426,6 +444,7 @@ def _end_lease(ctx: ApplyContext, task: Task) -> None:
 
 
 def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
+    """Delete the index row, result and retention timers of a finished task that is being retried or purged."""
     txn = ctx.txn
     existed = txn.delete(Table.ENDED, keys.pack_ended(task.state, task.ended_ms, task.id))
     assert existed, f"task {task.id.hex()} is missing from the index of finished tasks"
@@ -446,13 +465,15 @@ def _leave_final_state(ctx: ApplyContext, task: Task) -> None:
 
 
 def result_ttl_ms(ctx: ApplyContext, task: Task) -> int:
+    """Return how long a task's result is kept. The spec is parsed only if the header does not determine the value."""
     if task.effective_options is not None:
         return task.effective_options.result_ttl_ms
-    own = bool(task.flags & t.OWN_RESULT_TTL)
-    return read_spec(ctx, task.id).result_ttl_ms if own else limits.RESULT_TTL_MS_DEFAULT
+    has_own_ttl = bool(task.flags & t.OWN_RESULT_TTL)
+    return read_spec(ctx, task.id).result_ttl_ms if has_own_ttl else limits.RESULT_TTL_MS_DEFAULT
 
 
 def read_spec(ctx: ApplyContext, id: bytes) -> Spec:
+    """Load and parse a task's spec, and count its size toward the limit on data that one log entry may read."""
     raw = ctx.txn.get(Table.SPECS, id)
     assert raw is not None, f"task {id.hex()} has no spec"
     ctx.read_bytes += len(raw)
