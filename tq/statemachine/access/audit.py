@@ -36,6 +36,7 @@ Facts = dict[str, Any]
 
 
 def write_note(ctx: ApplyContext, command: c.AuditNote) -> None:
+    """Append the audit row that an AUDIT_NOTE command describes. The command changes nothing else."""
     write(
         ctx,
         command.by,
@@ -120,10 +121,13 @@ def _decode_row(raw: bytes) -> Facts:
 
 
 def _is_replaced(row: Facts, amendments: list[Facts]) -> bool:
-    """Return whether a newer row replaces ``row``, and remove its ``AMENDS`` marker. Pass rows newest first.
+    """Return whether an audit row must be hidden because a newer row corrects it. Pass the rows newest first.
+
+    A correcting row has the ``AMENDS`` marker, which this function removes. It replaces the latest earlier row with the
+    same caller, action and details.
 
     Args:
-        amendments: the rows that newer rows replace and that were not found yet. This function updates the list.
+        amendments: The corrections whose original row was not found yet. This function updates the list.
     """
     is_amendment = row["facts"].pop(AMENDS, False)
     details = {name: value for name, value in row["facts"].items() if name != REJECTED}
@@ -141,6 +145,7 @@ def _row_number(key: bytes) -> int:
 
 
 def _describe_job(command: c.JobStart) -> tuple[str, Facts]:
+    """Return the audit action name of a bulk operation, and its filter as the details."""
     filter_fields = attrs.asdict(Filter.from_command(command.filter))
     details: Facts = {name: value for name, value in filter_fields.items() if value is not None}
     if "states" in details:

@@ -140,6 +140,7 @@ class Keyring:
         self.active.clear()
 
     def _index(self, key: ApiKey) -> None:
+        """Update the in-memory maps. An inactive key must not evict a newer active key that has the same name."""
         self.keys[key.id] = key
         if key.ended_ms is None:
             self.active[key.name] = key
@@ -192,7 +193,11 @@ def create_key(ctx: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqErro
 
 
 def _check_repeated_create(existing: ApiKey, requested: ApiKey) -> dict[str, Any] | TqError:
-    """Return the existing key if the request repeats its creation, even from another caller. Else an error."""
+    """Handle a request to create an API key whose ID already exists.
+
+    Returns the existing key's view if it is active and has the same secret and settings, even if another caller created
+    it. Returns an error otherwise.
+    """
     if existing.ended_ms is not None:
         status = "was revoked" if existing.is_revoked else "has expired"
         return InvalidState(f"API key {existing.id} {status} and cannot be created again. Create a new key instead")
@@ -250,6 +255,7 @@ def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
 
 
 def _new_secret(fields: list[Any]) -> Secret:
+    """Convert a command's ``[scheme, hash]`` to a secret that has no expiry time of its own."""
     return (fields[0], fields[1], None)
 
 

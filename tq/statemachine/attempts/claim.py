@@ -388,7 +388,7 @@ def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
 
 
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
-    """Keep one task for each of the worker's free slots, and cut the rest at the first task that cannot be prefetched."""
+    """Keep one task per free worker slot, and cut the rest at the first task that cannot be prefetched."""
     for index, id in enumerate(ids[slots:], slots):
         if not t.is_prefetchable(headers[id]):
             return ids[:index]

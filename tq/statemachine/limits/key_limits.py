@@ -550,7 +550,7 @@ def _adopt_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
 
 
 def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
-    """Mark a limit as used. If it has just gained or run out of capacity, unblock or block the tasks that wait for it."""
+    """Mark a limit as used. If it has just gained or run out of capacity, unblock or block its waiting tasks."""
     limit.used_ms = ctx.time_ms
     if limit.head_count and limit.is_open(ctx.time_ms) != was_open:
         _reevaluate_heads(ctx, limit)

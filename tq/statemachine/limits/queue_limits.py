@@ -73,8 +73,9 @@ def read_moment_ns(txn: ReadTxn, queue: int) -> int:
 
 
 def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> list[Pair]:
-    """Cut the rows at the first task beyond the worker's free slots that is in a limited queue. It cannot be
-    prefetched.
+    """Cut the selected tasks at the first one that would be prefetched from a queue with a concurrency or rate limit.
+
+    The first ``slots`` tasks start immediately, so they are always kept.
     """
     for index, (key, _) in enumerate(ready_rows[slots:], slots):
         if keys.U32.unpack_from(key)[0] in ctx.queue_settings.limited:
@@ -93,7 +94,7 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
 
 
 def refund_rate(ctx: ApplyContext, queue: int) -> None:
-    """Refund the start of a task that was released before it did any work."""
+    """Return the rate limit allowance that a task used when it started, because the task was released."""
     _consume_rate(ctx, queue, -1)
 
 
@@ -162,6 +163,7 @@ def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
 
 
 def _timer_id(queue: int) -> bytes:
+    """Pad a queue number to the 16 bytes that the ID in a timer's key must have."""
     return keys.U32.pack(queue).ljust(16, b"\0")
 
 

@@ -73,4 +73,5 @@ class TaskCounts:
 
 
 def _queue_numbers(counter_keys: Iterable[bytes]) -> set[int]:
+    """Return the queue numbers in these counter keys. One-byte keys are global counters, which have no queue."""
     return {keys.U32.unpack_from(key, 1)[0] for key in counter_keys if len(key) > 1}

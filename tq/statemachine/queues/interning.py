@@ -32,6 +32,11 @@ class NameTable:
     """
 
     def __init__(self, txn: ReadTxn, kind: bytes, sweep: int = 0) -> None:
+        """Load the names of one kind. If garbage collection ``sweep`` is running, also load the names that it must
+        keep.
+
+        Those marks are stored in the name-to-number rows, whose keys start with the upper-case form of ``kind``.
+        """
         self._kind: Final = kind
         rows = txn.scan(Table.NAMES, kind, keys.prefix_end(kind), limits.NAMES_MAX)
         self.names: dict[int, str] = {keys.unpack_name_number(key): name.decode() for key, name in rows}

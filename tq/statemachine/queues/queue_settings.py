@@ -275,6 +275,7 @@ class QueueSettingsIndex:
         self._index(number, settings)
 
     def _index(self, number: int, settings: QueueSettings) -> None:
+        """Update the in-memory lookup tables, so that a queue appears in exactly those whose setting it uses."""
         for feature_index in (
             self.paused,
             self.length_limits,

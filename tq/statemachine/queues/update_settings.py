@@ -82,4 +82,5 @@ def _wake_claims(ctx: ApplyContext, number: int) -> None:
 
 
 def _emit(ctx: ApplyContext, kind: EventKind, number: int, extra: object) -> None:
+    """Emit an event that concerns the queue with this number, not a task."""
     ctx.events.add(int(kind), NO_TASK, number, NO_TYPE, 0, extra)

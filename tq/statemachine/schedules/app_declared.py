@@ -86,7 +86,11 @@ def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
 
 
 def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, delta: int, initial_row: list[Any] | None) -> bool:
-    """Change the number of sessions that declare a definition. Return whether any still do."""
+    """Add ``delta`` to the number of sessions that declare a schedule definition. Return whether any still do.
+
+    ``digest`` identifies the definition, and field 4 of its row is the count. ``initial_row`` is used if the definition
+    is new.
+    """
     key = keys.declared(id, digest)
     raw = txn.get(Table.KEYS, key)
     row = initial_row if raw is None else cbor.loads(raw)

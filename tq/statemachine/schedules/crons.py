@@ -174,6 +174,7 @@ def iter_names(txn: ReadTxn) -> Iterator[str]:
 
 
 def _unpack(raw: bytes) -> Schedule:
+    """Decode a stored schedule."""
     name, plan, *rest = cbor.loads(raw)
     return Schedule(name, ScheduleSpec(**plan), *rest)
 
@@ -190,6 +191,7 @@ def save(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule) -> No
 
 
 def _update_timer(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule | None) -> None:
+    """Replace the timer of a schedule's ``previous`` version with that of the new one. Either version can be None."""
     old_key, new_key = [
         None if version is None or version.timer_ms is None else keys.timer(Timer.CRON, version.timer_ms, version.id)
         for version in (previous, schedule)
@@ -232,7 +234,10 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
 
 
 def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
-    """Return the schedule with its next run time to be recomputed from now, or from a due run that was not handled."""
+    """Return a copy of the schedule that asks the leader to recompute its next run time.
+
+    The leader searches from now, or from just before an overdue run so that this run is not lost.
+    """
     from_ms = ctx.time_ms
     if schedule.next_ms is not None:
         from_ms = min(from_ms, schedule.next_ms - 1 if schedule.is_next_known else schedule.next_ms)
@@ -240,6 +245,8 @@ def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
 
 
 def set_schedule(ctx: ApplyContext, command: CronSet) -> object:
+    """Create or replace a schedule at a user's request. Repeating the operation ID changes nothing."""
+
     def apply_change() -> Schedule | TqError:
         check_name("by", command.by, limits.KEY_CHARS_MAX)
         return upsert(

@@ -348,7 +348,7 @@ def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int
 
 
 def _matches(ctx: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool:
-    """Return whether a task matches the job's filter. Charge any history that was read to the log entry's read budget."""
+    """Return whether a task matches the job's filter. Charge any history read to the log entry's read budget."""
     before = matcher.history_bytes
     is_match = matcher.matches(id, raw)
     ctx.read_bytes += matcher.history_bytes - before

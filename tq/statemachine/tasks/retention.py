@@ -213,7 +213,7 @@ def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
 
 
 def _oldest_finished(txn: ReadTxn, scan_positions: dict[int, bytes]) -> tuple[int, bytes] | None:
-    """Return ``(end time, ID)`` of the oldest finished task after the scan positions, or None. Dead tasks are excluded."""
+    """Return ``(end time, ID)`` of the oldest finished task after the scan positions, or None. Skip dead tasks."""
     candidates = [row for state in FINISHED_STATES if (row := _oldest(txn, scan_positions, state)) is not None]
     return min(candidates, default=None)
 

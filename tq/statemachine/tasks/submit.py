@@ -357,7 +357,7 @@ def _validate_graph(
     resolver = overlay.resolver
 
     def process_spec(position: int, spec: Spec | SubmitItem) -> None:
-        """Validate one task, and record for its dependents whether it was rejected or under which ID it was accepted."""
+        """Validate one task, and record for its dependents whether it was rejected or which ID it now has."""
         overlay.position = position
         item = items[position] = _validate(ctx, overlay, spec, raws[position])
         if isinstance(spec, Spec) and resolver.get(spec.id) is None:
@@ -561,7 +561,7 @@ def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, ra
 
 
 def _reserve_names(ctx: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError | None:
-    """Reserve capacity for a task's queue name and type name if they are new. Return an error if a name table is full."""
+    """Reserve capacity for a task's queue and type names if they are new. Return an error if there is none."""
     if spec.queue not in ctx.queues.numbers:
         if not ctx.queues.has_capacity(len(overlay.queues - {spec.queue}) + 1):
             return name_limit_error("queue", spec.queue)

@@ -302,7 +302,7 @@ class Task:
     worker: str
 
     def pack(self) -> bytes:
-        """Encode the header for the TASKS table: a fixed-size struct, followed by the optional parts that the task has."""
+        """Encode the header for the TASKS table: a fixed-size struct, followed by the task's optional parts."""
         head = HEADER.pack(
             RECORD_VERSION, self.state, self.flags, self.reason, self.priority, self.queue, self.type, self.attempt,
             self.crashes, self.snoozes, self.history_count, self.fence, self.started_ms, self.ended_ms, self.spec_bytes,

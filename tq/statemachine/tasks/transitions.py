@@ -406,7 +406,7 @@ def holds_unique_key(flags: int, state: State) -> bool:
 
 
 def _leave_state(ctx: ApplyContext, task: Task, *, is_granted: bool = False) -> None:
-    """Delete the index rows and timers that belong to a task's current state. ``is_granted`` means that it is starting."""
+    """Delete the index rows and timers of a task's current state. ``is_granted`` means that it is starting."""
     txn = ctx.txn
     state = task.state
     if state is State.PENDING:

@@ -44,6 +44,7 @@ def dry_run(txn: ReadTxn, verb: int, task_filter: Filter, until_ms: int) -> Iter
 
 
 def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
+    """Yield pages of the matching tasks that a bulk cancel would affect, starting at the highest ID."""
     last: bytes | None = None
     while rows := txn.scan_back(Table.TASKS, b"", last, UNFINISHED_PAGE):
         candidates = [(id, raw) for id, raw in rows if is_cancel_candidate(raw, states, until_ms)]
@@ -53,6 +54,7 @@ def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_
 
 
 def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> Iterator[list[Task]]:
+    """Yield pages of the matching tasks that reached this final state by ``until_ms``, oldest first."""
     start = bytes((state,))
     stop = bytes((state,)) + (until_ms + 1).to_bytes(8, "big")
     while rows := txn.scan(Table.ENDED, start, stop, ENDED_PAGE):

@@ -50,7 +50,11 @@ DurableListing = tuple[list[dict[str, Any]], bytes | None, dict[str, int] | None
 
 
 def list_durable_tasks(get_txn: Callable[[], ReadTxn], query: DurableQuery) -> Generator[None, None, DurableListing]:
-    """Return a page of durable tasks. Entries may be applied whenever this generator yields."""
+    """Return a page of durable tasks, the cursor for the next page, and the counts by status if requested.
+
+    This generator yields periodically so that a long scan does not block the broker. Log entries may be applied at each
+    yield. Counting requires a full scan, which continues after the page is full.
+    """
     counts = dict.fromkeys(DURABLE_STATUSES, 0)
     views: list[dict[str, Any]] = []
     cursor, read_bytes = None, 0
@@ -90,7 +94,7 @@ def _read_candidates(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], b
 
 
 def _read_paused_ids(txn: ReadTxn, before: bytes | None) -> tuple[list[bytes], bytes | None]:
-    """Like ``_read_candidates``, for the tasks that have a pause record."""
+    """Return one chunk of paused tasks' IDs below ``before``, and where the next chunk starts (None at the end)."""
     stop = keys.prefix_end(keys.pause()) if before is None else keys.pause(before)
     ids = [key[-limits.ID_BYTES :] for key, _raw in txn.scan_back(Table.KEYS, keys.pause(), stop, _CHUNK_ROWS)]
     return ids, ids[-1] if len(ids) == _CHUNK_ROWS else None

@@ -104,6 +104,7 @@ def explain(
 
 
 def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Return a clause about the compensation or rerun of a finished task's steps, or an empty string."""
     header = step_log.read_header(txn, task)
     if header.has_successor:
         facts["is_undone"], facts["run_again_by"] = True, header.successor
@@ -118,6 +119,7 @@ def _explain_compensation(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
 
 
 def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Describe why a task is waiting: it is paused, is an open promise, awaits a signal or other tasks, or sleeps."""
     if task.reason == Reason.DIVERGED:
         next_try = format_duration(max(0, task.due_ms - now_ms))
         return f"paused: {facts['divergence']['message']}; it is tried again in {next_try}"
@@ -141,6 +143,10 @@ def _explain_waiting(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is
 
 
 def _explain_dependencies(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts, is_visible: VisibilityCheck) -> str:
+    """Describe the first unfinished task, group or promise that a task waits for, and list them in ``facts``.
+
+    Dependencies that the caller may not see are not named.
+    """
     unresolved = dependency_edges.unresolved_edges(txn, task)
     states = [(parent, condition, dependency_edges.read_state(txn, parent)[0]) for parent, condition in unresolved]
     unfinished = [
@@ -206,16 +212,17 @@ def _explain_scheduled(txn: ReadTxn, task: Task, now_ms: int, facts: WireFacts) 
 def _explain_pending(
     txn: ReadTxn, task: Task, now_ms: int, workers: Container[tuple[str, ...]] | None, facts: WireFacts
 ) -> str:
-    pair = queue_and_type(txn, task)
+    """Describe why a pending task has not started: no suitable worker, a per-key limit, or tasks ahead of it."""
+    queue_and_type_names = queue_and_type(txn, task)
     if workers is not None:
         needed = required_features(inputs.queue_and_lane(txn, task)[1])
-        is_served = pair in workers
-        has_worker = facts["has_worker"] = (*pair, *needed) in workers if needed else is_served
+        is_served = queue_and_type_names in workers
+        has_worker = facts["has_worker"] = (*queue_and_type_names, *needed) in workers if needed else is_served
         if not has_worker and is_served:
             missing = " and ".join([_FEATURE_DESCRIPTIONS[feature] for feature in needed])
-            return f"pending: no connected worker for type {pair[1]!r} supports {missing}; upgrade tq on a worker"
+            return f"pending: no connected worker for type {queue_and_type_names[1]!r} supports {missing}; upgrade tq on a worker"
         if not has_worker:
-            return f"pending: no connected worker runs type {pair[1]!r} from queue {pair[0]!r}"
+            return f"pending: no connected worker runs type {queue_and_type_names[1]!r} from queue {queue_and_type_names[0]!r}"
     if task.flags & t.LIMITED and task.state_value != key_limits.READY:
         return f"pending: {_explain_key_limit(txn, task, now_ms, facts)}"
     position = keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
@@ -224,9 +231,11 @@ def _explain_pending(
     facts["ahead"] = min(ahead, AHEAD_MAX)
     facts["ahead_is_more"] = ahead > AHEAD_MAX
     if not ahead:
-        return f"pending: the next task of type {pair[1]!r} in queue {pair[0]!r}"
+        return f"pending: the next task of type {queue_and_type_names[1]!r} in queue {queue_and_type_names[0]!r}"
     count_text = f"more than {AHEAD_MAX:,} tasks" if ahead > AHEAD_MAX else pluralize(ahead, "task")
-    return f"pending: queued behind {count_text} of type {pair[1]!r} in queue {pair[0]!r}"
+    return (
+        f"pending: queued behind {count_text} of type {queue_and_type_names[1]!r} in queue {queue_and_type_names[0]!r}"
+    )
 
 
 def _add_queue_conditions(txn: ReadTxn, task: Task, now_ms: int, sentence: str, facts: WireFacts) -> str:
@@ -324,6 +333,10 @@ def _no_retry_reason(error: list[str] | None) -> str:
 def _explain_finished(
     txn: ReadTxn, task: Task, facts: WireFacts, is_visible: VisibilityCheck, compensation: str
 ) -> str:
+    """Describe how a finished task ended, followed by the ``compensation`` clause and the last error if relevant.
+
+    A task with no fencing token was never run by a worker. If it completed or failed, it is a promise.
+    """
     error = next((row["error"] for row in reversed(facts["history"]) if row["error"]), None)
     suffix = compensation + (
         f"; last error: {': '.join(part for part in (error[ERROR_TYPE], error[ERROR_MESSAGE][:200]) if part)}"

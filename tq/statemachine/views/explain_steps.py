@@ -16,7 +16,11 @@ LAST_ROWS: Final = 3  # A run reports repeats as it ends, and the run that compl
 
 
 def explain_repeats(txn: ReadTxn, task: Task, facts: WireFacts) -> str:
-    """Return a clause that names the steps that a plain task seems to have repeated, or an empty string."""
+    """Return a clause that names the steps that may have run twice, or an empty string.
+
+    A task that is not declared durable reruns a step if a replay does not match the stored result. The worker records
+    that in one of the task's last step records.
+    """
     count = step_log.count_records(txn, task)
     for number in reversed(range(max(0, count - LAST_ROWS), count)):
         ((_time_ms, row),), _cursor, _size = step_log.read_page(txn, task.id, keys.U32.pack(number), 0)

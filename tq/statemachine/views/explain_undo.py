@@ -82,6 +82,7 @@ def _name_step(txn: ReadTxn, task: Task, number: int) -> str:
 
 
 def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str:
+    """Describe why the next compensation task (the encoded spec ``undo``) has not been submitted yet."""
     spec = parse(undo)
     if not may_name_queues:
         return "the next compensation is waiting for capacity in its queue"

@@ -76,6 +76,7 @@ class FailureGroup:
     steps: dict[int, int] = attrs.field(factory=dict)
 
     def add(self, failure: Failure) -> None:
+        """Count a failure in the totals and in its time bucket (``steps``). The latest one becomes the example."""
         if failure.is_dead:
             self.dead += 1
             self.compensated += failure.is_compensated
@@ -117,7 +118,10 @@ class FailureSearch:
     next_cache: dict[bytes, Failure | None] = attrs.field(factory=dict)
 
     def run(self, txn: ReadTxn) -> Iterator[None]:
-        """Run the search, yielding periodically. The state may change at each yield."""
+        """Group the dead tasks and the tasks that await a retry by their error, and store the result in ``groups``.
+
+        This generator yields periodically so that it does not block the broker. The state may change at each yield.
+        """
         cost = 0.0
         dead = scan_range(txn, Table.ENDED, *_DEAD_RANGE, PAGE_TASKS, is_reversed=True)  # Newest first.
         scheduled = scan_range(txn, Table.TIMERS, *_SCHEDULED_RANGE, PAGE_TASKS)
@@ -150,6 +154,7 @@ class FailureSearch:
 
 
 def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
+    """Return the latest failure of a task that is dead or awaits a retry, or None if it has none."""
     raw = txn.get(Table.TASKS, id)
     if raw is None or raw[t.STATE_OFFSET] not in _FAILED_STATES:
         return None

@@ -103,13 +103,16 @@ class Filter:
 
     @classmethod
     def from_command(cls, fields: list[Any]) -> Filter:
-        """Parse the command form. Raise InvalidRequest for an invalid field."""
+        """Parse a filter from the array that a log command stores. Raise InvalidRequest for an invalid field.
+
+        Older log formats have shorter arrays, so missing fields are padded with None.
+        """
         if len(fields) not in FORMAT_BY_FILTER_LENGTH:
             raise InvalidRequest.of(
                 "filter", fields, f"must have {' or '.join(map(str, FORMAT_BY_FILTER_LENGTH))} fields"
             )
         state, queue, type_, tag, ended_before, *more = fields
-        states, prefix, worker, error, created_since, created_before, ended_since, position, payload = [
+        states, prefix, worker, error, created_since, created_before, ended_since, location, payload = [
             *more,
             *[None] * 9,
         ][:9]
@@ -123,7 +126,7 @@ class Filter:
             prefix,
             _check_string("worker", worker),
             _check_string("error", error),
-            _check_string("place", position),
+            _check_string("place", location),
             _check_string("payload", payload),
             _check_time("created_since_ms", created_since),
             _check_time("created_before_ms", created_before),
@@ -139,6 +142,9 @@ class Filter:
         return {name: value for name, value in {"state": state, **fields}.items() if value is not None}
 
     def to_command(self) -> list[object]:
+        """Return the filter as the shortest array that holds its fields, so that it needs the oldest possible log
+        format.
+        """
         states = None if self.states is None else [int(state) for state in self.states]
         state = states[0] if states is not None and len(states) == 1 else None
         more: list[object] = [
@@ -154,13 +160,14 @@ class Filter:
 
 
 class Matcher:
-    """A filter with its names resolved. Tasks in queues outside the scope never match.
+    """Tests stored tasks against a filter and against the queues that the caller may see.
 
     ``is_empty`` means that the filter names an unknown queue or type. ``row_reads``, ``spec_bytes`` and
     ``history_bytes`` count the reads beyond headers, so that callers can bound their work.
     """
 
     def __init__(self, txn: ReadTxn, task_filter: Filter, scope: QueueScope = ALL_QUEUES) -> None:
+        """Convert the filter's values to their stored byte form, so that most tasks are tested without being unpacked."""
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
@@ -261,6 +268,7 @@ class Matcher:
         return False
 
     def _matches_last_error(self, task: t.Task) -> bool:
+        """Return whether the task's latest error matches. A failed task without one is matched by why it ended."""
         for row in self._read_history(task):
             if row[history.ROW_ERROR] is not None:
                 return self._matches_error(row[history.ROW_ERROR])

@@ -142,8 +142,8 @@ def _purged_view(id: bytes, group_id: bytes) -> dict[str, Any]:
 def _unfinished_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
     """Return ``[id, state]`` for the first unfinished members."""
     ids = dict.fromkeys([row.id for row in group.read_members(txn, record.id, b"", SCANNED_MAX)])
-    ends = [(id, end) for id in ids if (end := _read_state(txn, id)) is not None]
-    return [[id, state.name.lower()] for id, (state, _reason) in ends if state not in FINAL_STATES][:SHOWN_MAX]
+    states = [(id, state_and_reason) for id in ids if (state_and_reason := _read_state(txn, id)) is not None]
+    return [[id, state.name.lower()] for id, (state, _reason) in states if state not in FINAL_STATES][:SHOWN_MAX]
 
 
 def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:

@@ -34,14 +34,18 @@ _ERRORS: Final = {
 
 
 def note_key(id: bytes, fence: int | str) -> str:
-    """Return the note's key. It is longer than the protocol allows, so no client can read or write the note."""
+    """Return the key under which an attempt's last log lines are kept in the key-value store.
+
+    The key is padded beyond the length that the protocol allows, so that no client can read or write it.
+    """
     return f"last lines {id.hex()} {fence}".ljust(limits.KEY_CHARS_MAX + 1)
 
 
 def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes]:
-    """Return the notes that store the lines, if the attempt is running or ended without a report from its worker.
+    """Return the key-value entries that store an attempt's last log lines (``text``).
 
-    The second note lists the task's fences, so that ``keys_of_purged`` finds the lines when the history is gone.
+    The result is empty unless the attempt is running or ended without a report from its worker. A second entry lists
+    the task's fencing tokens, so that ``keys_of_purged`` finds the lines when the history is gone.
     """
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -56,7 +60,7 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
 
 
 def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
-    """Return the keys of the notes that a purged task has left behind."""
+    """Return the key-value store keys that still hold the log lines of a purged task."""
     note = key_values.read(txn, note_key(id, _FENCES))
     return [] if note is None else [note_key(id, fence) for fence in (*cbor.loads(note[1]), _FENCES)]
 
@@ -70,7 +74,10 @@ def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> N
 
 
 def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
-    """Return a task's error with the lines of the attempt that it describes."""
+    """Fill an error's empty traceback with the last log lines of the attempt that timed out or crashed, if stored.
+
+    That attempt is the latest one with an error, or else the latest one that is not a stale report.
+    """
     if error is None or error[2]:
         return error
     last = None

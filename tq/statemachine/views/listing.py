@@ -177,20 +177,25 @@ def _restrict_to_ended(task_filter: Filter) -> Filter:
 
 
 def _parse_cursor(task_filter: Filter, cursor: bytes | None, oldest_first: bool) -> _Cursor:
+    """Choose the listing's sort order, and check that ``cursor`` (whose first byte is its order) matches it.
+
+    A filter that selects only finished tasks is sorted by end time, and any other by ID.
+    """
     by_end = (
         task_filter.states is not None and task_filter.id_prefix is None and FINAL_STATES.issuperset(task_filter.states)
     )
-    mark = (BY_END if by_end else BY_ID) + (OLDEST_FIRST if oldest_first else 0)
+    order = (BY_END if by_end else BY_ID) + (OLDEST_FIRST if oldest_first else 0)
     if cursor is None:
-        return _Cursor(mark, b"")
-    if cursor[:1] != bytes((mark,)) or len(cursor) != 1 + limits.ID_BYTES + (8 if by_end else 0):
+        return _Cursor(order, b"")
+    if cursor[:1] != bytes((order,)) or len(cursor) != 1 + limits.ID_BYTES + (8 if by_end else 0):
         raise InvalidRequest.of(
             "cursor", cursor, "must come from the previous page of a list with the same filter and order"
         )
-    return _Cursor(mark, cursor[1:])
+    return _Cursor(order, cursor[1:])
 
 
 def _choose_scan(txn: ReadTxn, task_filter: Filter, matcher: Matcher, scan_cursor: _Cursor) -> Iterator[_Row]:
+    """Return an iterator of ``(position, ID, header)`` over the cheapest index that covers the filter."""
     if scan_cursor.is_by_end:
         assert task_filter.states is not None
         return _scan_ended(txn, task_filter, task_filter.states, scan_cursor)
@@ -237,6 +242,7 @@ def _scan_ended(txn: ReadTxn, task_filter: Filter, states: Iterable[State], scan
 
 
 def _scan_ids(txn: ReadTxn, ids: set[bytes], scan_cursor: _Cursor) -> Iterator[_Row]:
+    """Yield ``(position, ID, header)`` for those of ``ids`` that come after the cursor, in its order."""
     start, stop = scan_cursor.remaining_range(b"", b"", None)
     remaining = sorted(
         [id for id in ids if id >= start and (stop is None or id < stop)], reverse=not scan_cursor.is_oldest_first
@@ -252,7 +258,10 @@ def _scan_ids(txn: ReadTxn, ids: set[bytes], scan_cursor: _Cursor) -> Iterator[_
 
 
 def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], matcher: Matcher) -> set[bytes] | None:
-    """Return candidate IDs from the indexes of these states, or None if there may be too many."""
+    """Collect the IDs of unfinished tasks from the per-state indexes, which avoids a scan of all tasks.
+
+    Returns a superset of the matching IDs, or None if a state has no index or there may be too many tasks.
+    """
     if not _INDEXED_STATES.issuperset(state for state in states if state is not State.WAITING):
         return None
     holders = (

@@ -157,6 +157,8 @@ def worker_coverage(txn: ReadTxn) -> Container[tuple[str, ...]]:
 
 
 class _WorkerCoverage:
+    """A container of the ``(queue, task type, *features)`` tuples that some open worker session can run."""
+
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
 
@@ -289,6 +291,7 @@ def _next_queue(txn: ReadTxn, start: int) -> int | None:
 
 
 def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
+    """Return a queue's name, settings and task counts by state. Pending tasks are counted by priority range."""
     row: dict[str, Any] = {"name": find_name(txn, keys.KIND_QUEUE, number)}
     row |= _NO_TASKS
     pending = row["pending"] = dict.fromkeys(BANDS, 0)
@@ -307,10 +310,9 @@ def _read_queue(txn: ReadTxn, number: int) -> dict[str, Any]:
 
 
 def _read_head(txn: ReadTxn, start: bytes, stop: bytes) -> tuple[int | None, int | None, bytes | None]:
-    """Return the ready time and type of the first task from ``start``, and the key where the next lane or priority
-    begins.
+    """Return ``(ready since, type number, next start key)`` for the first ready task in a key range, or three Nones.
 
-    Only the first task of each lane and priority can be the oldest in its queue.
+    The next start key skips the other tasks of the same lane and priority, because none of them can be the oldest.
     """
     row = txn.first(Table.READY, start, stop)
     if row is None:

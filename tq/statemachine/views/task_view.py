@@ -130,7 +130,7 @@ def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> d
 
 
 def view_bytes(view: Mapping[str, Any]) -> int:
-    """Return the weight of a shown task's variable parts, in bytes. Pages and replies are limited by this weight."""
+    """Estimate the size of a task view's payload, result, errors and dependencies, to limit the size of responses."""
     errors = [view.get("error"), *[attempt["error"] for attempt in view.get("history", ())]]
     return (
         len(view.get("payload") or b"")

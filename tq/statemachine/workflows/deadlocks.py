@@ -34,6 +34,7 @@ class DeadlockDetector:
     """
 
     def __init__(self, txn: ReadTxn, id: bytes) -> None:
+        """Collect the unfinished tasks and groups that transitively wait for ``id``, and the order keys that they hold."""
         self._txn = txn
         self.waiters: set[bytes] = set()
         self.order_key_holders: dict[bytes, bytes] = {}
@@ -77,7 +78,11 @@ class DeadlockDetector:
         return self._find_order_key_deadlock(set(ids))
 
     def _find_order_key_deadlock(self, ids: set[bytes]) -> str | None:
-        """Look for one of ``ids``, or a member of one, among the last tasks queued for each held order key."""
+        """Describe a deadlock in which one of ``ids`` needs an order key that a task waiting for it would hold.
+
+        Members of the groups among ``ids`` count too. Only the last tasks queued for each key are checked. Returns None
+        if no deadlock is found.
+        """
         for limit, holder in self.order_key_holders.items():
             prefix = keys.limit_order(limit)
             for _, other in self._txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), VISITS_MAX):
@@ -87,6 +92,7 @@ class DeadlockDetector:
         return None
 
     def _is_member_of(self, task: bytes, ids: set[bytes]) -> bool:
+        """Return whether an unfinished task belongs to one of the groups ``ids``, directly or through nested groups."""
         item = _read_unfinished(self._txn, task)
         while item is not None and item.member is not None:
             if item.member.group in ids:
@@ -104,6 +110,7 @@ class DeadlockDetector:
 
 
 def _order_key_held(id: bytes, key: str | None, holder: bytes) -> str:
+    """Return the deadlock description for a task ``id`` that needs the order key of ``holder``."""
     return stored_text.ORDER_KEY_HELD.format(id=id.hex(), key=repr(key), holder=holder.hex())
 
 

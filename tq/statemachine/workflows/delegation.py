@@ -67,20 +67,23 @@ def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
     mark_parent(ctx, id)
-    other = load(ctx, id)
-    if other is not None and other.state in FINAL_STATES and not inputs.has_consumer(txn, other):
-        pause_retention(ctx, other)
+    target = load(ctx, id)
+    if target is not None and target.state in FINAL_STATES and not inputs.has_consumer(txn, target):
+        pause_retention(ctx, target)
     inputs.save_delegate(txn, task.id, id, parameter)
     to_waiting(ctx, task, Event.FOLLOW)
     _wait_for(ctx, task, id)
 
 
 def _wait_for(ctx: ApplyContext, task: Task, id: bytes, *, is_retried: bool = False) -> None:
-    """Wait for ``id``. With ``is_retried``, a target that ended without completing restarts in this entry."""
+    """Make a task wait for the task or group ``id``, or resume it immediately if that has already finished.
+
+    ``is_retried`` means that a target that failed is being restarted in this log entry, so the task waits for it again.
+    """
     txn = ctx.txn
     task.ready_index, task.ready_ordinal = ctx.next_position()
-    other = load(ctx, id)
-    state = group.state_of(txn, id) if other is None else other.state
+    target = load(ctx, id)
+    state = group.state_of(txn, id) if target is None else target.state
     if state is State.COMPLETED or (state in FINAL_STATES and not is_retried):
         resume(ctx, task)
         return
@@ -98,14 +101,17 @@ RETRY_SCAN_MAX: Final = 1_000
 
 
 def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFunction) -> bool:
-    """Retry a finished task by retrying its delegates. Return False if it has none or they cannot be retried."""
+    """Retry a finished task by retrying the tasks to which it delegated its result, and make it wait for them again.
+
+    Returns False if it did not delegate, or if those tasks cannot be retried.
+    """
     delegated = inputs.read_delegate(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if delegated is None or ctx.state_format < WORKFLOW_RULES_FORMAT:
         return False
-    parts = _find_incomplete(ctx, delegated[0])
-    if parts is None:
+    incomplete_ids = _find_incomplete(ctx, delegated[0])
+    if incomplete_ids is None:
         return False
-    for id in parts:
+    for id in incomplete_ids:
         _retry_delegate(ctx, id, delay_ms, retry)
     to_waiting(ctx, task, Event.RETRY)
     start_time_limits(ctx, task, None, read_spec(ctx, task.id).deadline_ms)
@@ -136,6 +142,7 @@ def _find_incomplete(ctx: ApplyContext, id: bytes) -> list[bytes] | None:
 
 
 def _retry_delegate(ctx: ApplyContext, id: bytes, delay_ms: int, retry: RetryFunction) -> None:
+    """Retry one task or group that a delegating task needs, if it ended without completing."""
     task = load(ctx, id)
     if task is None:
         found_group = group.load(ctx, id)

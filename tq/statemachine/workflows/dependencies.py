@@ -73,7 +73,7 @@ _RESUMED_ORDINAL_BASE: Final = 1 << 31  # Higher than any ordinal that an entry 
 
 
 def begin_waiting(ctx: ApplyContext, task: Task, spec: Spec) -> None:
-    """Register the edges of a new task. All of its parents must exist."""
+    """Store a new task's dependencies, then make it wait, run or be skipped according to its parents' states."""
     task.flags |= t.HAS_PARENTS
     # A task of this very batch may have replaced a parent since the batch was validated.
     spec = with_resolved_parents(spec, debounce.find_replacements(ctx.txn, [parent for parent, _on in spec.depends_on]))
@@ -116,11 +116,18 @@ def delete_edges(ctx: ApplyContext, task: Task) -> Edges:
 
 
 def request_delivery(ctx: ApplyContext, _command: DependentsStep) -> None:
+    """Make this log entry continue the queued work on dependents and groups. The command has no other effect."""
     ctx.has_workflow_work = True
 
 
 def deliver_notification(ctx: ApplyContext, budget: int) -> int:
-    """Deliver the oldest notification to at most ``budget`` edges. Return the cost, or 0 if there is none."""
+    """Update up to ``budget`` dependents of the task or group with the oldest queued notification.
+
+    If that parent ENDED, its waiting children are resumed, released or skipped. If it was RETRIED, the children that
+    were skipped because of it are restored. A row whose position no longer matches the child's header is obsolete.
+
+    Returns the amount of ``budget`` used, or 0 if no notification is queued.
+    """
     txn = ctx.txn
     first = txn.first(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END)
     if first is None:
@@ -156,6 +163,11 @@ def deliver_notification(ctx: ApplyContext, budget: int) -> int:
 
 
 def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int | None) -> None:
+    """Check the parents of a submitted or retried task, and decide what happens to the task.
+
+    It is skipped if a dependency can never be met, and queued if all are met. Otherwise it waits, and is registered
+    with each unfinished parent. ``delay_ms`` overrides the task's own delay. Field 3 of TIMES is the deadline.
+    """
     txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(task.id))
     assert raw is not None, f"task {task.id.hex()} has no dependency record"
@@ -186,6 +198,7 @@ def _evaluate_edges(ctx: ApplyContext, task: Task, event: Event, delay_ms: int |
 
 
 def _register_inputs(ctx: ApplyContext, task: Task, task_inputs: Inputs) -> None:
+    """Record that a task needs its parents' results, and stop the retention timers of parents that have finished."""
     ids = list(dict.fromkeys([id for id, _to in task_inputs]))
     for id, raw in mark_parents(ctx, ids).items():
         if t.state_of(raw) in FINAL_STATES:
@@ -224,7 +237,10 @@ def mark_parents(ctx: ApplyContext, parents: Sequence[bytes]) -> dict[bytes, byt
 
 
 def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, edges: Edges) -> None:
-    """Replace the child's ``previous`` edges. ``times`` starts with the packed TIMES to store before them."""
+    """Replace a task's ``previous`` dependencies with ``edges``, which are ``(parent, condition)`` pairs.
+
+    ``times`` starts with the task's packed delay and time limits (TIMES), which are stored in the same row.
+    """
     txn = ctx.txn
     txn.put(Table.KEYS, keys.parents(child), times[: TIMES.size] + b"".join([EDGE.pack(*edge) for edge in edges]))
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:  # See ``retention_refs``.
@@ -278,7 +294,11 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
 
 
 def _resolve_edge(ctx: ApplyContext, child: Task, cause: SkipCause, reason: int) -> None:
-    """Resolve one of a child's edges, and release or skip the child if that decides it."""
+    """Update a waiting task after one of its parents has finished, as described by ``cause``.
+
+    The task is skipped if the parent's outcome does not meet the condition, and queued if this was its last dependency.
+    ``child.state_value`` counts the dependencies that remain.
+    """
     skip_reason_code = skip_reason(cause.on, cause.state, reason)
     if skip_reason_code is not None:
         _skip(ctx, child, cause, skip_reason_code)
@@ -290,6 +310,10 @@ def _resolve_edge(ctx: ApplyContext, child: Task, cause: SkipCause, reason: int)
 
 
 def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
+    """Queue a waiting task whose dependencies are all met. Its delay and expiry start counting now.
+
+    ``delay_ms`` overrides the task's own delay. An empty skip cause records that the dependencies are permanently met.
+    """
     if inputs.read_delegate(ctx.txn, task.id) is not None:
         resume(ctx, task)
         return
@@ -302,10 +326,10 @@ def _release(ctx: ApplyContext, task: Task, delay_ms: int | None) -> None:
 
 
 def resume(ctx: ApplyContext, task: Task) -> None:
-    """Make a task pending again after it waited for its delegate or children.
+    """Make a task pending again after it waited for its children, or for the task to which it delegated.
 
-    It does not queue behind everything submitted since. Its position is just after those of the entry that last granted
-    it.
+    The task does not queue behind everything submitted since. It returns to the queue position of the log entry that
+    last started it, which is derived from its fencing token.
     """
     index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
     to_pending(ctx, task, Event.DEPENDENCY, position=(index, _RESUMED_ORDINAL_BASE + ordinal))
@@ -341,11 +365,15 @@ def _delete_skip_cause(txn: Txn, task: Task) -> None:
 
 
 def _skipped_key(task: Task, parent: bytes, condition: int) -> bytes:
+    """Return the key of the row that makes a retry of ``parent`` restore this skipped task."""
     return keys.child(parent, RETRIED, keys.POSITION.pack(task.ready_index, task.ready_ordinal), task.id, condition)
 
 
 def _restore_skipped(ctx: ApplyContext, task: Task) -> None:
-    """Restore a task whose skip cause was retried. If another parent still blocks it, that becomes the cause."""
+    """Retry a skipped task because the parent that caused the skip was retried.
+
+    If another parent's outcome still prevents it from running, the task stays skipped with that parent as the cause.
+    """
     result = evaluate(ctx.txn, with_replacements(ctx.txn, read_edges(ctx.txn, task.id)))
     if isinstance(result, tuple):
         (parent, condition, state), reason = result

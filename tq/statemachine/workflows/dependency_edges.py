@@ -55,6 +55,7 @@ class SkipCause(NamedTuple):
 
 
 def read_edges(txn: ReadTxn, id: bytes) -> Edges:
+    """Return a task's dependencies as ``(parent ID, condition)`` pairs."""
     raw = txn.get(Table.KEYS, keys.parents(id))
     return () if raw is None else tuple(EDGE.iter_unpack(raw[TIMES.size :]))
 
@@ -90,6 +91,7 @@ class RootCauseFinder:
         return root
 
     def _direct_cause(self, id: bytes) -> bytes | None:
+        """Return the parent whose failure made this task be skipped, or None. For a group, return its failed member."""
         raw = self._txn.get(Table.TASKS, id)
         if raw is None or t.state_of(raw) is not State.SKIPPED or t.reason_of(raw) != Reason.UNMET:
             return None
@@ -157,7 +159,10 @@ def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
 
 
 def _scan_children(txn: ReadTxn, parent: bytes, kind: int, state: State, max_count: int) -> Iterator[tuple[Task, int]]:
-    """Yield ``(child, condition)`` for the rows of one kind that are still current."""
+    """Yield ``(child, condition)`` for the dependents that wait for ``parent`` or were skipped because of it.
+
+    ``kind`` selects which of the two. A row is obsolete if the child's state or position has changed since.
+    """
     prefix = keys.children(parent, kind)
     for row, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count):
         *_, position, id, condition = keys.CHILD.unpack(row)
@@ -184,7 +189,11 @@ def has_workflow_work(txn: ReadTxn) -> bool:
 
 
 def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
-    """Count the edges to be resolved before this task's. Return None if a parent has not finished."""
+    """Return how many other dependents the broker must update before it has updated this waiting task.
+
+    Dependents of finished tasks are updated from a queue, in slices. Counting stops at ``max_count``. Returns None if
+    one of the task's parents has not finished.
+    """
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     remaining = {
         keys.child(parent, ENDED, position, task.id, condition) for parent, condition in unresolved_edges(txn, task)
@@ -217,9 +226,9 @@ def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
 
 
 def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, bytes]:
-    """Return the key range of the child rows that a notification applies to.
+    """Return the key range of the dependents that a queued "parent ended" or "parent retried" notification covers.
 
-    Children added later, for example after a retry, wait for the parent's next end.
+    Children added later, for example after a retry, are excluded and wait for the parent's next end.
     """
     kind, parent, _state, _reason, until, *_heirs = notification
     prefix = keys.children(parent, kind)
@@ -227,12 +236,16 @@ def notification_range(key: bytes, notification: list[Any]) -> tuple[bytes, byte
 
 
 def is_unreleased(txn: ReadTxn, task: Task) -> bool:
-    """Return whether the task has edges that were never all met."""
+    """Return whether the task has dependencies that have never all been met. An empty skip cause means they were."""
     return bool(task.flags & t.HAS_PARENTS) and txn.get(Table.KEYS, keys.skip_cause(task.id)) != b""
 
 
 def skip_reason(condition: int, state: State, reason: int) -> Reason | None:
-    """Return why a child is skipped, or None if the edge is met. Children of an unneeded task are unneeded too."""
+    """Return why a task is skipped given its parent's final ``state`` and ``reason``, or None if ``condition`` is met.
+
+    UNMET means that the parent had to succeed but did not. UNNEEDED means that the task is a failure handler whose
+    parent succeeded, or that it depends on such a handler.
+    """
     if condition == ON_DONE:
         return None
     if reason == Reason.UNNEEDED:
@@ -256,7 +269,11 @@ def read_state(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
 
 
 def evaluate(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tuple[bytes, int, State | None], Reason]:
-    """Return the unresolved edges, or the first edge that cannot be met and the reason."""
+    """Check ``(parent, condition)`` dependencies against the parents' current states.
+
+    Returns a list of the dependencies whose parent is unfinished, which is empty if all are met. If one can never be
+    met, returns the tuple ``((parent, condition, parent state), skip reason)`` instead.
+    """
     remaining = []
     headers = txn.get_many(Table.TASKS, [parent for parent, _on in edges])
     for parent, condition in edges:

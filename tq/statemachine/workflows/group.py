@@ -196,7 +196,10 @@ def member_at(txn: ReadTxn, group: bytes, position: bytes) -> bytes | None:
 
 
 def has_row_for(txn: ReadTxn, group: bytes, calls: Container[bytes]) -> bool:
-    """Return whether a recent row records one of these calls, from one request, as another task's duplicate."""
+    """Return whether one of these submitted IDs was recently added to the group as a duplicate of another task.
+
+    Such a member row stores the submitted ID after the member's ID and one byte of flags.
+    """
     prefix = keys.members(group)
     rows = txn.scan_back(Table.KEYS, prefix, keys.prefix_end(prefix), BATCH_TASKS_MAX)
     return any(raw[ID_BYTES + 1 :] in calls for _key, raw in rows)
@@ -245,6 +248,7 @@ def close(ctx: ApplyContext, group: Group) -> None:
 
 
 def _timer_key(group: Group) -> bytes:
+    """Return the key of a group's timer, which abandons an open group or purges a finished one."""
     return keys.timer(Timer.GROUP_OPEN if group.open_ms else Timer.GROUP_KEPT, group.timer_ms, group.id)
 
 
@@ -252,7 +256,10 @@ def _timer_key(group: Group) -> bytes:
 
 
 def join(ctx: ApplyContext, item: Task | Group, member: Membership, call: bytes = b"") -> None:
-    """Add a member. The caller must count it, which saving a task does. ``call`` is the call's ID if it differs."""
+    """Add a task or nested group to a group. The caller must update the counts, which saving a task does.
+
+    ``call`` is the ID that was submitted, if it was deduplicated to this item.
+    """
     group = must_load(ctx, member.group)
     item.member = member
     if isinstance(item, Task):
@@ -262,14 +269,14 @@ def join(ctx: ApplyContext, item: Task | Group, member: Membership, call: bytes 
 
 
 def add_alias(ctx: ApplyContext, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
-    """Add a position for a call that resolved to an existing member."""
+    """Give the existing member ``id`` a second position in the group, because the submitted ID ``call`` duplicates it."""
     position = keys.POSITION.pack(*ctx.next_position())
     group.placeholder_rows += 1
     ctx.txn.put(Table.KEYS, keys.members(group.id) + position, id + bytes((is_step * STEP | ALIAS,)) + call)
 
 
 def update_counts(ctx: ApplyContext, item: Task | Group, member: Membership) -> None:
-    """Move a member to the column for its current state."""
+    """Update a group's per-status member counts after one of its members has changed state."""
     column = _column(item, member)
     if column == member.counted_as:
         return
@@ -309,13 +316,18 @@ def remove_member(ctx: ApplyContext, member: Membership) -> None:
 
 
 def delete_placeholder(ctx: ApplyContext, group: Group, position: bytes) -> None:
-    """Delete an alias or placeholder row of a group that is being purged."""
+    """Delete a position in a group that is being purged. The position belongs to a duplicate or a purged member."""
     ctx.txn.delete(Table.KEYS, keys.members(group.id) + position)
     group.placeholder_rows -= 1
     mark_dirty(ctx, group)
 
 
 def _column(item: Task | Group, member: Membership) -> int:
+    """Return the index in ``Group.counts`` under which a member is counted.
+
+    This is normally its state. Intermediate tasks of a chain (steps) and members whose end is not a failure have their
+    own counters.
+    """
     if member.is_step:
         return STEP_ENDED if item.state in FINAL_STATES else STEP_UNFINISHED
     return UNNEEDED if item.reason in NO_FAILURE else int(item.state)
@@ -352,12 +364,13 @@ def purge(ctx: ApplyContext, group: Group) -> TqError | None:
 
 
 def _queue_member_work(ctx: ApplyContext, group: Group, action: int, argument: int) -> None:
+    """Queue an action, such as CANCEL, for all current members of a group. It is applied in slices."""
     mark_dirty(ctx, group)
     until = keys.POSITION.pack(*ctx.next_position())
     queue_work(ctx, [action, group.id, b"", until, argument])
 
 
 def queue_work(ctx: ApplyContext, work: list[Any]) -> None:
-    """Append work to the end of the work queue."""
+    """Queue background work on a group or task, as ``[action, ID, resume position, last position, argument]``."""
     ctx.has_workflow_work = True
     ctx.txn.put(Table.KEYS, keys.group_work(keys.POSITION.pack(*ctx.next_position())), cbor.dumps(work))

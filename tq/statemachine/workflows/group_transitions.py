@@ -48,7 +48,10 @@ def finish_entry(ctx: ApplyContext) -> None:
 
 
 def on_timer(ctx: ApplyContext, id: bytes) -> None:
-    """Handle a group's abandonment or retention timer."""
+    """Purge a finished group whose retention is over, or abandon a group that was left open and idle.
+
+    The timer is set again if the group is still referenced or still has unfinished members.
+    """
     record = group.must_load(ctx, id)
     group.clear_timer(ctx, record)
     if record.state in FINAL_STATES and ctx.state_format >= WORKFLOW_RULES_FORMAT:
@@ -74,6 +77,7 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
 
 
 def _settle_groups(ctx: ApplyContext) -> None:
+    """Finish, resume or delete each group whose members have changed. That can in turn affect enclosing groups."""
     while ctx.dirty_groups:
         record = ctx.groups[heappop(ctx.dirty_groups)]
         record.is_dirty = False
@@ -93,6 +97,7 @@ def _settle_groups(ctx: ApplyContext) -> None:
 
 
 def _derive_state(record: Group) -> State:
+    """Return the state that a group should have, given its member counts and flags."""
     if record.unfinished_count or record.open_ms:
         return State.RUNNING
     if record.is_cancelled:
@@ -101,6 +106,7 @@ def _derive_state(record: Group) -> State:
 
 
 def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
+    """Move a group to a final state, start its retention timer, and notify the tasks that depend on it."""
     record.state, record.ended_ms = state, ctx.time_ms
     record.reason = 0
     if state is State.DEAD:
@@ -149,6 +155,7 @@ def _evict_groups(ctx: ApplyContext) -> None:
 
 
 def _resume(ctx: ApplyContext, record: Group) -> None:
+    """Return a finished group to the running state after a retry, and restore the tasks skipped because of it."""
     group.clear_timer(ctx, record)
     record.state, record.reason, record.ended_ms = State.RUNNING, 0, 0
     record.is_cancelled = record.is_abandoned = record.is_purging = False
@@ -184,7 +191,12 @@ def _purge_group(ctx: ApplyContext, record: Group) -> None:
 
 
 def _run_work_slice(ctx: ApplyContext, budget: int) -> int:
-    """Run one slice of the oldest work. Return its cost, or 0 if there is no work."""
+    """Run part of the oldest queued background work. Return how much of ``budget`` it used, or 0 if none is queued.
+
+    UNDO submits a task's compensations. ABANDON cancels the orphaned tasks whose IDs are concatenated in ``id``. The
+    other actions cancel, retry or purge a group's members between the positions ``after`` and ``until``. Unfinished
+    work stays queued. ``-(-a // b)`` divides and rounds up.
+    """
     txn = ctx.txn
     first = txn.first(Table.KEYS, keys.GROUP_WORK, group.WORK_END)
     if first is None:
@@ -229,6 +241,7 @@ def _exists(ctx: ApplyContext, id: bytes) -> bool:
 
 
 def _delete_placeholder(ctx: ApplyContext, id: bytes, position: bytes) -> None:
+    """Delete the position of a duplicate or purged member, if its group is still being purged."""
     record = group.must_load(ctx, id)
     if record.is_purging:  # Otherwise the group has resumed.
         group.delete_placeholder(ctx, record, position)
@@ -247,6 +260,7 @@ def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool
 
 
 def _purge_member(ctx: ApplyContext, id: bytes, _argument: int) -> None:
+    """Purge one member of a group, unless it is unfinished, its result is needed, or it awaits compensation."""
     task = load(ctx, id)
     if task is None:
         group.purge(ctx, group.must_load(ctx, id))

@@ -72,7 +72,7 @@ def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
 
 
 def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
-    """Return the task's queue and lane, as stored in READY."""
+    """Return the task's queue number and lane. A lane is the type number plus a bit per required worker feature."""
     lane = task.type
     if next_attempt_inputs(txn, task):
         lane |= NEEDS_INPUTS
@@ -86,26 +86,28 @@ def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
 
 
 def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
+    """Store which parents' results a task receives, and register the task as a consumer so that they are retained."""
     txn.put(Table.KEYS, keys.inputs(id), cbor.dumps(inputs))
     txn.put_many(Table.KEYS, [(keys.input_consumer(parent, id), b"") for parent, _to in inputs])
     txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _to in inputs]))
 
 
 def save_delegate(txn: Txn, id: bytes, other: bytes, parameter: str) -> None:
+    """Record that task ``id`` delegated to ``other``, and retain the result of ``other`` for it."""
     txn.put(Table.KEYS, keys.followed(id), cbor.dumps([other, parameter]))
     txn.put(Table.KEYS, keys.input_consumer(other, id), b"")
     txn.delete(Table.KEYS, keys.freed(other))
 
 
 def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
-    """Unregister a task as a consumer. Return the parents that now have no consumers."""
-    free = []
+    """Record that a task no longer needs its parents' results. Return the parents that no other task needs."""
+    unneeded = []
     for parent in dict.fromkeys(
         [parent for parent, _to in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
     ):
         if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:
-            free.append(parent)
-    return free
+            unneeded.append(parent)
+    return unneeded
 
 
 def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
@@ -114,11 +116,13 @@ def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
 
 
 def list_consumers(txn: ReadTxn, parent: bytes, max_count: int) -> list[bytes]:
+    """Return up to ``max_count`` tasks that may still need this parent's result."""
     start = keys.freed(parent)
     return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), max_count)]
 
 
 def has_consumer(txn: ReadTxn, task: Task) -> bool:
+    """Return whether another task may still need this task's result."""
     return bool(task.flags & t.HAS_CHILDREN) and find_consumer(txn, task.id) is not None
 
 
@@ -134,10 +138,9 @@ def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
 
 
 def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
-    """Return a consumer that prevents a manual purge of this finished task or group.
+    """Return a task that still needs this finished task or group and so prevents its manual purge, or None.
 
-    A consumer that was skipped because of it does not count, except in older state formats, which retain it only
-    briefly.
+    A task that was skipped because of it does not count, except in older state formats, which retain it only briefly.
     """
     if format_version.load(txn) < WORKFLOW_RULES_FORMAT:
         return find_consumer(txn, id)

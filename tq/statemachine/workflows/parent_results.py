@@ -38,7 +38,10 @@ _PAGE_ROWS: Final = 100
 
 
 def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
-    """Return the grants with their inputs and step logs attached."""
+    """Add the parents' results and the step history to the task grants that need them, before they go to a worker.
+
+    Only as much as fits a byte budget is attached. A cursor lets the worker fetch the rest.
+    """
     extended = [number for number, grant in enumerate(grants) if len(grant) > GRANT_INPUTS]
     if not extended:
         return grants
@@ -64,7 +67,10 @@ def attach_inputs(txn: ReadTxn, grants: list[Any]) -> list[Any]:
 
 
 def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str]:
-    """Return the parameter name for each input."""
+    """Return the handler parameter that receives each parent's result.
+
+    For a parent that is a group, the name gets a prefix that tells the worker whether to include failed members.
+    """
     conditions: dict[bytes, int] | None = None
     names = []
     for id, parameter in task_inputs:
@@ -82,7 +88,10 @@ def _parameter_names(txn: ReadTxn, spec: bytes, task_inputs: Inputs) -> list[str
 
 
 def read_more(txn: ReadTxn, id: bytes, fence: int, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:
-    """Return at least one more row and the next cursor. The rows are None if the attempt has ended."""
+    """Return the next page of parent results for a running attempt, and the cursor for the page after it.
+
+    Returns ``(None, None)`` if the attempt has ended.
+    """
     raw = txn.get(Table.TASKS, id)
     task = None if raw is None else t.unpack(id, raw)
     if task is None or task.state is not State.RUNNING or task.fence != fence:
@@ -99,6 +108,8 @@ def _row_bytes(row: Row) -> int:
 
 
 class _ResultReader:
+    """Reads the results and errors of a task's parents as rows for its worker."""
+
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
         self._causes = dependency_edges.RootCauseFinder(txn)
@@ -106,11 +117,15 @@ class _ResultReader:
     def read_rows(
         self, task_inputs: Inputs, first: int, budget: int, after: bytes = b"", rows_min: int = 0
     ) -> tuple[list[Row], bytes | None]:
-        """Return the rows that fit in ``budget`` and a cursor. ``after`` is a position from ``_read_members``."""
+        """Return the parents' results that fit into ``budget`` bytes, and a cursor if more remain.
+
+        Reading starts at input number ``first``. If that input is a group, it resumes after the member position
+        ``after``. At least ``rows_min`` rows are returned regardless of the budget.
+        """
         rows: list[Row] = []
         for number in range(first, len(task_inputs)):
-            for position, end in self._read_input(task_inputs[number][0], after):
-                row = [number, *end]
+            for position, outcome in self._read_input(task_inputs[number][0], after):
+                row = [number, *outcome]
                 budget -= _row_bytes(row)
                 if (budget < 0 or len(rows) >= limits.INPUTS_MAX) and len(rows) >= rows_min:
                     return rows, keys.U32.pack(number) + after
@@ -127,12 +142,16 @@ class _ResultReader:
             yield from self._read_members(id, after)
 
     def _read_members(self, id: bytes, after: bytes, depth: int = 0) -> Iterator[tuple[bytes, Row]]:
-        """Yield the rows after ``after``. For a nested group, its position is followed by the one within it."""
-        deep = [depth] if depth else []
-        current, rest = after[: keys.POSITION.size], after[keys.POSITION.size :]
+        """Yield ``(position, result row)`` for a group's members after the position ``after``, including nested groups.
+
+        The position of a nested member is its group's position followed by its own, so reading can resume inside a
+        nested group. Intermediate tasks of chains (steps) and unneeded failure handlers are omitted.
+        """
+        depth_field = [depth] if depth else []
+        current, nested_position = after[: keys.POSITION.size], after[keys.POSITION.size :]
         last = group.member_at(self._txn, id, current) if current else None
         if last is not None and group.read(self._txn, last) is not None:
-            yield from self._read_nested(last, current, rest, depth)
+            yield from self._read_nested(last, current, nested_position, depth)
         while page := group.read_members(self._txn, id, current, _PAGE_ROWS):
             for current, member, is_step, _is_again in page:
                 if is_step:
@@ -140,11 +159,11 @@ class _ResultReader:
                 raw = self._txn.get(Table.TASKS, member)
                 if raw is not None:
                     if t.reason_of(raw) != Reason.UNNEEDED:
-                        yield current, [*self._read_task(member), *deep]
+                        yield current, [*self._read_task(member), *depth_field]
                 elif group.read(self._txn, member) is None:
-                    yield current, [member, PURGED, None, None, final_error(PURGED), *deep]
+                    yield current, [member, PURGED, None, None, final_error(PURGED), *depth_field]
                 else:
-                    yield current, [member, GROUP, None, None, None, *deep]
+                    yield current, [member, GROUP, None, None, None, *depth_field]
                     yield from self._read_nested(member, current, b"", depth)
 
     def _read_nested(self, id: bytes, current: bytes, after: bytes, depth: int) -> Iterator[tuple[bytes, Row]]:
@@ -153,6 +172,10 @@ class _ResultReader:
             yield current + position, end
 
     def _read_task(self, id: bytes) -> Row:
+        """Return ``[id, state, content type, result, error]`` for a parent task.
+
+        A debounced task is reported as its replacement, and a skipped task as the task whose failure caused the skip.
+        """
         txn = self._txn
         id = self._causes.find(debounce.find_finished_replacement(txn, id))
         raw = txn.get(Table.TASKS, id)

@@ -49,7 +49,11 @@ _WORKFLOW_FLAGS: Final = t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
 
 
 def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bool = False) -> bytes | None:
-    """Return a task or group that still needs this finished item, or None."""
+    """Return a task or group that still needs this finished item, directly or transitively, or None.
+
+    This is a bounded breadth-first search for a referrer that is unfinished or within its own retention. With
+    ``is_over_capacity``, only unfinished and dead referrers count. Results are cached for the items on the way.
+    """
     if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
         return None
     cache = ctx.referrer_cache  # Includes the items visited by earlier searches.
@@ -75,6 +79,7 @@ def find_referrer(ctx: ApplyContext, item: Task | Group, *, is_over_capacity: bo
 
 
 def _load(ctx: ApplyContext, id: bytes) -> Task | Group | None:
+    """Load a task or group, and count the visit toward the limit on data that one log entry may read."""
     ctx.read_bytes += VISIT_COST_BYTES
     return load(ctx, id) or ctx.groups.get(id) or group.read(ctx.txn, id)
 
@@ -91,6 +96,11 @@ def find_outermost_group(ctx: ApplyContext, item: Task | Group) -> Group | None:
 
 
 def _is_retained(ctx: ApplyContext, referrer: Task | Group, *, is_over_capacity: bool) -> bool:
+    """Return whether a task or group is unfinished or within its own retention, and so keeps what it refers to.
+
+    When too many finished tasks are stored (``is_over_capacity``), the only finished referrers that count are dead
+    ones.
+    """
     if referrer.state not in FINAL_STATES:
         return True
     if is_over_capacity and referrer.state is not State.DEAD:
@@ -115,7 +125,10 @@ def _direct_referrers(ctx: ApplyContext, item: Task | Group) -> list[bytes]:
 
 
 def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
-    """Return the ``kept_for`` ID of the group's first task, as a list of at most one item."""
+    """Return the task for which a group is retained, as a list of at most one ID.
+
+    That task is named in the ``kept_for`` option of the group's first task, which can be inside a nested group.
+    """
     for _ in range(limits.GROUP_DEPTH_MAX):
         first = next(iter(group.read_members(txn, id, b"", 1)), None)
         if first is None:

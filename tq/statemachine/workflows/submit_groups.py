@@ -79,6 +79,11 @@ class GroupSubmission:
         created: Mapping[bytes, tuple[Spec, bytes, State]],
         resolver: IdResolver,
     ) -> None:
+        """Parse the requested groups, and reject those with a repeated ID or member.
+
+        ``by`` is the ``[task ID, fence]`` of the running attempt that adds members, or None. A request with that task's
+        ID refers to the task's own group. ``specs`` holds all submitted tasks, and ``created`` the new ones.
+        """
         self._ctx = ctx
         self._adding_lease = by
         self._specs = specs
@@ -153,6 +158,11 @@ class GroupSubmission:
     # ---- Validation. These methods raise TqError ----
 
     def _plan(self, request: GroupRequest) -> tuple[SubmitOutcome, State, bytes]:
+        """Validate a request to create or extend a group, and save the planned changes for ``create``.
+
+        A *call* is a member as it was submitted. Deduplication can resolve its ID to that of an existing task. Returns
+        ``(outcome, group state, group ID)``, and raises TqError if the request is invalid.
+        """
         ctx, id = self._ctx, request.id
         resolved = {
             call_id: self._resolve_member(call_id) for call_id in request.all_ids
@@ -186,11 +196,11 @@ class GroupSubmission:
                 existing_calls.add(call_id)
         if other_groups:
             return self._match_existing_group(request, resolved, other_groups, new)
-        has_others = self._keeps_aliases and existing is not None and self._has_new_aliases(existing, request, new)
+        has_new_aliases = self._keeps_aliases and existing is not None and self._has_new_aliases(existing, request, new)
         calls = {
             call_id: member_id
             for call_id, member_id in resolved.items()
-            if call_id not in existing_calls or (has_others and call_id != member_id)
+            if call_id not in existing_calls or (has_new_aliases and call_id != member_id)
         }
         if calls and existing is not None:
             self._check_addition(existing, new)
@@ -205,12 +215,19 @@ class GroupSubmission:
         )
 
     def _has_new_aliases(self, existing: Group, request: GroupRequest, new: Mapping[bytes, bool]) -> bool:
-        """Return whether calls that resolve to existing members are new calls, not a repeated request."""
+        """Return whether submitted duplicates of existing members must get their own positions in the group.
+
+        They must if the request adds to an existing group (it has no name) and is not a repeat of an earlier request.
+        """
         return request.name is None and (
             bool(new) or not group.has_row_for(self._ctx.txn, existing.id, set(request.all_ids))
         )
 
     def _resolve_member(self, call_id: bytes) -> bytes:
+        """Return the task or group that a submitted member ID refers to after deduplication and debouncing.
+
+        A debounced task that already belongs to a group is not swapped for its replacement.
+        """
         resolved = self._resolver.get(call_id)
         if resolved is None:
             raise InvalidRequest(
@@ -278,6 +295,7 @@ class GroupSubmission:
         return SubmitOutcome.DUPLICATE, existing.state, existing.id
 
     def _check_addition(self, existing: Group, new: Iterable[bytes]) -> None:
+        """Raise an error unless the ``new`` members may be added to an existing group without a risk of deadlock."""
         id = existing.id.hex()
         if self._extended_group not in (None, existing.id):
             raise InvalidRequest(
@@ -304,6 +322,7 @@ class GroupSubmission:
             )
 
     def _check_order_keys(self, id: bytes, new: Iterable[bytes]) -> None:
+        """Reject a new member that needs an order key held by a task that waits for the group. That would deadlock."""
         specs = [self._created[member_id][0] for member_id in new if member_id in self._created]
         ordered = [spec for spec in specs if spec.order_key is not None]
         detector = DeadlockDetector(self._ctx.txn, id) if ordered else None
@@ -321,6 +340,7 @@ class GroupSubmission:
         return None if task is None or task.member is None else task.member.group
 
     def _is_adder_running(self) -> bool:
+        """Return whether the attempt that is adding the members still holds its lease."""
         task = None if self._adding_lease is None else load(self._ctx, self._adding_lease[0])
         return (
             task is not None
@@ -352,6 +372,11 @@ class GroupSubmission:
         return None
 
     def _may_wait_for_group(self, id: bytes, current: bytes) -> bool:
+        """Return whether the existing task or group ``current`` could be waiting for the group ``id``.
+
+        The check is conservative. It rules out only completed items, tasks without dependencies and the group's own
+        tasks.
+        """
         task = load(self._ctx, current)
         if task is None:
             return group.state_of(self._ctx.txn, current) not in (None, State.COMPLETED)
@@ -365,6 +390,7 @@ class GroupSubmission:
         )
 
     def _check_limits(self, existing: Group | None, new: Sized, queues: set[str], height: int) -> None:
+        """Raise InvalidRequest if the group would have too many members or queues, or would be nested too deeply."""
         if (0 if existing is None else sum(existing.counts) + existing.placeholder_rows) + len(
             new
         ) > limits.GROUP_MEMBERS_MAX:
@@ -383,7 +409,11 @@ class GroupSubmission:
     # ---- Writing ----
 
     def create(self) -> dict[bytes, Membership]:
-        """Write the groups. Return the membership of each task that the submission creates."""
+        """Create or extend the validated groups, and give each submitted member a position in its group.
+
+        Existing tasks join immediately. Returns the memberships by task ID, so that the caller can apply them to the
+        new tasks that it creates next.
+        """
         ctx = self._ctx
         members: dict[bytes, Membership] = {}
         calls: dict[bytes, bytes] = {}
@@ -465,6 +495,7 @@ def _is_within(ctx: ApplyContext, inner_id: bytes, id: bytes) -> bool:
 
 
 def _can_never_wait(task: Task) -> bool:
+    """Return whether a task cannot be part of a dependency cycle, because it has completed or has no parents."""
     return task.state is State.COMPLETED or not task.flags & t.HAS_PARENTS
 
 
