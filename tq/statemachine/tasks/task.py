@@ -228,8 +228,7 @@ class Task:
 
     - ``due_ms`` is the due time while scheduled, the wake time while suspended, and otherwise the time it became ready.
     - ``state_value`` is the end of the grace period while cancelling, the end of retention with OWN_RETENTION, the
-      number
-      of unresolved edges while waiting, and the task's location while pending (see ``key_limits``).
+      number of unresolved edges while waiting, and the task's location while pending (see ``key_limits``).
 
     ``ready_index`` and ``ready_ordinal`` are the queue position. For a waiting or skipped task, they are the position
     of its rows under its parents.
