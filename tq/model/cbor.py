@@ -72,7 +72,10 @@ def loads(data: bytes) -> Any:
 
 
 def loads_shaped(data: bytes) -> Any:
-    """Decode like ``loads``, for a caller that checks the exact type of every item that it uses."""
+    """Decode exactly one CBOR value, but skip the slow check for unsupported types that ``loads`` makes.
+
+    The caller must check the exact type of every item that it uses.
+    """
     return _read(_readers, CBOR_DEPTH_MAX, data)
 
 
@@ -122,6 +125,10 @@ _entry_readers: list[Reader] = []
 
 
 def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
+    """Decode exactly one CBOR value with a decoder from the pool ``readers``. Raise ValueError for invalid input.
+
+    Creating a decoder costs as much as decoding a small message. A decoder that fails is not returned to the pool.
+    """
     try:
         reader = readers.pop()
     except IndexError:
@@ -142,7 +149,10 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
 
 
 def require_plain(value: object) -> None:
-    """Raise ValueError if ``value`` contains something that ``loads_shaped`` accepts but ``loads`` does not."""
+    """Raise ValueError unless a decoded value consists only of the types that tq supports.
+
+    These are None, booleans, 64-bit integers, finite floats, strings, bytes, lists, and maps with string keys.
+    """
     if type(value) in _ALWAYS_PLAIN:
         return
     pending = [value]

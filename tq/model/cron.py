@@ -72,7 +72,11 @@ class Timetable:
     """The run times of a schedule. Times are whole seconds, expressed as Unix time in milliseconds."""
 
     def __init__(self, expression: str, zone: str, start_ms: int | None = None, end_ms: int | None = None) -> None:
-        """Parse the expression. ``start_ms`` and ``end_ms`` are inclusive. Raises InvalidRequest."""
+        """Parse a cron expression or ``@every`` interval. ``start_ms`` and ``end_ms`` are inclusive.
+
+        If the minute or hour field (``fields[-5:-3]``) starts with ``*``, runs stay evenly spaced across daylight
+        saving changes. Raises InvalidRequest.
+        """
         self._zone = _load_zone(zone)
         self._start_ms = start_ms
         self._end_ms = _LAST_MS if end_ms is None else min(end_ms, _LAST_MS)
@@ -121,6 +125,10 @@ class Timetable:
             return None
 
     def _next_by_wall_clock(self, after_s: int) -> int | None:
+        """Return the Unix time of the next run after ``after_s``, for a schedule with fixed local times, or None.
+
+        A local time that occurs twice because of daylight saving time runs only at its first occurrence.
+        """
         wall_s = self._next_match(after_s + self._utc_offset(after_s))
         while wall_s is not None:
             next_s = self._first_occurrence(wall_s)
@@ -140,7 +148,11 @@ class Timetable:
         return self._find_offset_change(int(local.replace(fold=1).timestamp()), at_s)
 
     def _next_by_elapsed_time(self, after_s: int) -> int | None:
-        """Search with the current UTC offset until the next clock change, and then continue with the new offset."""
+        """Return the Unix time of the next run after ``after_s``, for a schedule such as "every 15 minutes", or None.
+
+        Such runs stay evenly spaced across daylight saving changes. The search uses the current UTC offset until the
+        next clock change, and then continues with the new offset. It looks for changes one day ahead.
+        """
         while True:
             offset_s = self._utc_offset(after_s + 1)
             wall_s = self._next_match(after_s + offset_s)
@@ -252,6 +264,7 @@ def _parse_expression(expression: str, fields: list[str]) -> CronSim:
 
 
 def _parse_interval_ms(expression: str, fields: list[str]) -> int:
+    """Parse the words of an expression such as ``@every 1h30m`` into milliseconds. Raises InvalidRequest."""
     text = "".join(fields[1:]).lower()
     parts = _PART.findall(text)
     every_ms = sum(int(number) * _UNITS[unit] for number, unit in parts)
@@ -275,6 +288,7 @@ def _zone_names() -> tuple[str, ...]:
 
 @cache
 def _load_zone(name: str) -> ZoneInfo:
+    """Load a time zone from the ``tzdata`` package, so that nodes do not depend on their system's zone files."""
     if name not in _zone_names():
         suggestion = _suggest_zone(name)
         hint = f". Did you mean {suggestion!r}?" if suggestion else ', such as "Europe/Berlin" or "UTC"'
@@ -300,6 +314,10 @@ def _suggest_zone(name: str) -> str | None:
 
 
 def _is_misspelling(typed: str, zone: str) -> bool:
+    """Return whether ``typed`` is the zone's city alone, or its name with one letter dropped, doubled or swapped.
+
+    Typos count only if the city's name is long. Both arguments must be in lower case.
+    """
     city = zone.rpartition("/")[2]
     if typed == city:
         return True

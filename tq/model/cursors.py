@@ -19,7 +19,10 @@ _UUID7: Final = 7
 
 
 def reached_ms(cursor: bytes) -> int | None:
-    """Return the submission or finishing time that the listing has reached, or None if it is unknown."""
+    """Return the submission or finishing time that a listing's cursor has reached, or None if it is unknown.
+
+    A cursor in ID order reveals a time only if the ID is a UUIDv7, whose first six bytes are a timestamp.
+    """
     order, position = cursor[:1], cursor[1:]
     if order in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):
         return int.from_bytes(position[:8])

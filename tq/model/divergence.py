@@ -105,7 +105,11 @@ def is_divergence(body: Any) -> bool:
 
 
 def encode_resolution(action: Action, position: int, name: str, by: str) -> bytes:
-    """Encode the step record of a resolution. ``name`` is the held call, or the record if it is skipped."""
+    """Encode the step record that stores how an operator chose to continue a paused task.
+
+    ``position`` is the record that the code no longer matches. ``name`` is the new call that the action applies to, or
+    that record's name if it is skipped.
+    """
     return cbor.dumps([RESOLUTION_KIND, b"", name, 0, action.value, position, by])
 
 
@@ -115,4 +119,5 @@ def is_durable_row(row: bytes) -> bool:
 
 
 def _truncate(text: str, chars_max: int = limits.NAME_CHARS_MAX) -> str:
+    """Shorten text to ``chars_max`` characters, and replace any that cannot be encoded as UTF-8."""
     return text[:chars_max].encode(errors="replace").decode()

@@ -42,16 +42,19 @@ class Rate(NamedTuple):
         return -(-self.per_ms * _NS // self.starts)
 
     def available(self, moment_ns: int, now_ms: int) -> int:
-        """Return how many tasks may start now."""
+        """Return how many tasks may start now. ``moment_ns`` is the GCRA limiter's theoretical arrival time."""
         interval_ns, now_ns = self.interval_ns, now_ms * _NS
         return max(0, (now_ns + self.burst * interval_ns - max(moment_ns, now_ns)) // interval_ns)
 
     def consume(self, moment_ns: int, now_ms: int, count: int) -> int:
-        """Return the theoretical arrival time after ``count`` starts. A negative count refunds starts."""
+        """Return the GCRA limiter's state (``moment_ns``) after ``count`` starts. A negative count refunds starts."""
         return max(0, max(moment_ns, now_ms * _NS) + count * self.interval_ns)
 
     def adopt(self, moment_ns: int, now_ms: int) -> int:
-        """Convert the theoretical arrival time of a previous rate, so that at most one burst of this rate is owed."""
+        """Carry the GCRA limiter's state over from a previous rate to this one.
+
+        The state is capped at one burst of this rate, so that a slow old rate does not keep blocking tasks.
+        """
         return min(moment_ns, now_ms * _NS + self.burst * self.interval_ns)
 
     def next_start_ms(self, moment_ns: int) -> int:
@@ -76,4 +79,5 @@ def parse(field: str, text: Any) -> Rate:
 
 
 def _default_burst(starts: int, per_ms: int) -> int:
+    """Return how many starts the rate allows in RATE_BURST_MS, but at least one."""
     return max(1, starts * limits.RATE_BURST_MS // per_ms)

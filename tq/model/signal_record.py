@@ -16,6 +16,7 @@ _NUMBER_MAX: Final = (1 << 63) - 1
 
 
 def encode(key: bytes, name: str, ms: int, content_type: str, data: bytes, signal: str, number: int) -> bytes:
+    """Encode the step record of a received signal. ``number`` is the signal's number in the task's mailbox."""
     return cbor.dumps([SIGNAL_KIND, key, name, ms, content_type, data, signal, number])
 
 

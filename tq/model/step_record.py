@@ -122,7 +122,7 @@ class StepRecord:
 
     @property
     def is_end(self) -> bool:
-        """Whether this record ends its operation."""
+        """Whether this record is the final outcome of a step or wait: a result, error, timeout or finished wait."""
         return self.kind in (Kind.RESULT, Kind.ERROR, Kind.CUT) or (self.kind is Kind.TASKS and not self.is_open)
 
     def ends_ms(self, time_ms: int) -> int | None:
@@ -131,10 +131,12 @@ class StepRecord:
 
 
 def encode_result(key: bytes, name: str, ms: int, content_type: str, data: bytes | None) -> bytes:
+    """Encode the record of a step that returned ``data`` after running for ``ms`` milliseconds."""
     return cbor.dumps([int(Kind.RESULT), key, name, ms, content_type, data])
 
 
 def encode_error(key: bytes, name: str, ms: int, error: list[str], raises: Any) -> bytes:
+    """Encode the record of a step that raised. ``raises`` is the data from which a replay recreates the exception."""
     return cbor.dumps([int(Kind.ERROR), key, name, ms, error, raises])
 
 
@@ -174,20 +176,28 @@ def encode_passed(keys: Sequence[bytes]) -> bytes:
 
 
 def encode_failure_note(failure: StepRecord) -> bytes:
-    """Encode a row to display the step that failed a plain task, whose error is an extra. A retry ignores the row."""
+    """Encode a display-only record of the step whose error failed a task that is not declared durable.
+
+    The caller appends the error with ``with_extras``. A retry ignores the record.
+    """
     return cbor.dumps([int(Kind.PASSED), failure.key, failure.name, failure.ms, []])
 
 
 def encode_try(key: bytes, name: str, ms: int) -> bytes:
-    """Encode a failed try of a step. The row needs the extra ``tries``."""
+    """Encode the record of one failed try of a step that has its own retry policy.
+
+    The caller must append ``tries`` with ``with_extras``. The kind PASSED makes version 0.3.0 ignore the record.
+    """
     return cbor.dumps([int(Kind.PASSED), key, name, ms, []])
 
 
 def encode_patch(key: bytes, name: str) -> bytes:
+    """Encode the record that a task has adopted the code change (patch) with this name."""
     return cbor.dumps([int(Kind.PATCH), key, name, 0])
 
 
 def encode_retry(keys: Sequence[bytes]) -> bytes:
+    """Encode the record that tells the next attempt to rerun the failed steps with these keys."""
     return cbor.dumps([int(Kind.RETRY), b"", "", 0, list(keys)])
 
 
@@ -195,7 +205,10 @@ START_ROW = cbor.dumps([int(Kind.START), b"", "", 0])
 
 
 def with_extras(row: bytes, **extras: Any) -> bytes:
-    """Append extras to an encoded row that has none, without decoding it. The names are those in ``StepRecord``."""
+    """Append a map of optional ``StepRecord`` attributes to an encoded record, without decoding the record.
+
+    The record must not have such a map yet. Its first byte is the CBOR array header, and its second is its kind.
+    """
     count = row[0] - _ARRAY_HEADER
     # Optional fields are filled in first, because older versions would take the map for one of them.
     padding = _OPTIONAL_FIELDS.get((row[1], count), ())

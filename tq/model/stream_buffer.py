@@ -65,7 +65,11 @@ class StreamBuffer:
             self._add(StreamEntry(EntryKind.PART, source.step_id, message))
 
     def _admit(self, source: Source) -> bool:
-        """Mark a restart if this is a new execution of its step, and return whether it is the latest one."""
+        """Return whether a partial result comes from the latest execution of its step, and so must be kept.
+
+        The first result of a newer execution adds a RESTART entry, which supersedes the step's earlier results. At most
+        STEPS_MAX steps are tracked, and the oldest is forgotten first.
+        """
         latest = self._sources.get(source.step_id)
         if latest is None:
             if len(self._sources) < STEPS_MAX:

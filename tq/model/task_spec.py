@@ -75,7 +75,10 @@ def promise_id(queue: str, name: str, key: str) -> bytes:
 
 
 def encode(spec: Spec) -> bytes:
-    """Encode a spec, omitting defaults. This does not validate it: ``parse`` does."""
+    """Encode a spec as CBOR, omitting defaults. This does not validate it: ``parse`` does.
+
+    The first five fields are the ID, type, payload, queue and priority. The remaining fields are the options.
+    """
     if spec[5:] == _DEFAULT_OPTIONS:
         if spec[3:5] == _QUEUE_AND_PRIORITY:
             return dumps(spec[:3])
@@ -143,9 +146,10 @@ Kind = tuple[str, str, int]
 
 
 def parse_plain(raws: Sequence[bytes]) -> tuple[list[bytes], list[Kind]] | None:
-    """Return the IDs and kinds of a batch of valid tasks that have no options except the JSON content type.
+    """Quickly return the ID and ``(type, queue, priority)`` of each task in a batch of simple tasks, as two lists.
 
-    Returns None for any other batch, and if a task is not encoded in the shortest form, which ``encode`` always uses.
+    Returns None if any task is invalid, has options other than the JSON content type, or is not encoded in the shortest
+    form, which ``encode`` always uses. The caller must then parse the tasks individually.
     """
     rows = _plain_rows(raws)
     return None if rows is None else ([row[0] for row in rows], [(row[1], row[3], row[4]) for row in rows])
@@ -168,7 +172,10 @@ def _parse_or_error(raw: bytes) -> Spec | TqError:
 
 
 def _plain_rows(raws: Sequence[bytes]) -> list[list[Any]] | None:
-    """Return the five fields of each task, or None if the batch needs the general path.
+    """Decode a batch of simple tasks into ``[id, type, payload, queue, priority]`` rows.
+
+    Returns None if any task is invalid or has options other than the JSON content type. The caller must then parse the
+    tasks individually.
 
     Almost every task takes this path, so it is optimized: it uses one decoder for the whole batch, and validates names
     only when they change. Slicing out the ID and payload by hand and caching the rest by its bytes is slower.
@@ -474,6 +481,7 @@ _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
 
 
 def _checker_for(option: Option) -> Callable[[Any], Any]:
+    """Return an option's validator. Those of plain string and duration options are built from their definitions."""
     if option not in SCALAR_OPTIONS:  # A KeyError means that the option has neither a row in FIELDS nor a validator.
         return _CHECKS[option]
     name, form = option.name.lower(), SCALAR_OPTIONS[option]
@@ -604,7 +612,10 @@ def _check_options_cached(options: bytes, format_: int | None) -> tuple[Any, ...
 
 
 def _flatten_options(options: bytes) -> list[Any]:
-    """Decode an options map, or ``b""``, into a flat list of alternating numbers and values."""
+    """Decode an options map, or ``b""``, into a flat list of alternating numbers and values.
+
+    The map's header is replaced with an array header (0x98), so the decoder never builds a map with integer keys.
+    """
     if not options:
         return []
     major, argument, offset = _read_header(options, 0)
@@ -615,6 +626,10 @@ def _flatten_options(options: bytes) -> list[Any]:
 
 
 def _format_of(raw: bytes, since: Mapping[int, int]) -> int:
+    """Return the lowest log entry format that supports one encoded task's options, or 1 if the task is malformed.
+
+    ``since`` maps option numbers to formats. A byte search for the newer numbers avoids decoding most options.
+    """
     try:
         short = _read_short(raw)
         options = raw[_options_at(raw) :] if short is None else short[1]
@@ -649,7 +664,11 @@ def _options_at(raw: bytes) -> int:
 
 
 def _read_short(raw: bytes) -> tuple[list[Any], bytes] | None:
-    """Decode like ``_read_general``, four times faster. Return None for a large or unusually encoded spec."""
+    """Decode a spec's five leading fields by hand, and return them with the still encoded options.
+
+    This is four times faster than ``_read_general``, but returns None for a large or unusually encoded spec. In a CBOR
+    header, a size below 24 is stored inline, 24 means that one size byte follows, and 25 means two.
+    """
     if raw[:2] != _HEADS_OF_SIX_AND_ID:
         return None
     fields: list[Any] = [raw[2:_ID_END]]

@@ -52,6 +52,7 @@ def is_secure(brokers: str | Iterable[str]) -> bool | None:
 
 
 def _split_list(brokers: str | Iterable[str]) -> list[str]:
+    """Return the non-empty addresses of a list, or of a string that is separated by commas or semicolons."""
     texts = brokers.replace(";", ",").split(",") if isinstance(brokers, str) else brokers
     return [text.strip() for text in texts if text.strip()]
 
@@ -125,6 +126,10 @@ class AddressRotation:
         return address
 
     def _advance(self) -> Address:
+        """Return the next address: a leader hint if there is one, and otherwise the next in round-robin order.
+
+        After each full round of the configured addresses, the other members that the cluster reported are tried once.
+        """
         if self._hint is None and self._remaining_members:
             return self._remaining_members.pop(0)
         address, self._hint = self._hint or self._configured[self._next], None
@@ -137,7 +142,10 @@ class AddressRotation:
         return address
 
     def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
-        """Validate the broker that answered at ``address``, and switch to its cluster if that replaces the pinned one.
+        """Check that the broker that answered at ``address`` belongs to the cluster that this program uses (the pin).
+
+        A different cluster, such as one restored from a backup, is adopted once every known address has been tried
+        without finding the pinned cluster. A working restore is adopted immediately if the pinned cluster never worked.
 
         Raises:
             WrongBroker: the caller must close the connection and try the next address.
@@ -158,19 +166,22 @@ class AddressRotation:
 
     @property
     def has_replacement(self) -> bool:
-        """Whether a cluster answers that will be accepted if the pinned one stays unreachable."""
+        """Whether a different cluster has answered that will be adopted if the original one stays unreachable."""
         return self._search is not None and bool(self._search.candidates)
 
     @property
     def should_keep_searching(self) -> bool:
-        """Whether a replacement answers, but some addresses have not been tried for the pinned cluster yet."""
+        """Whether a different cluster has answered, but the original one may still be at an untried address."""
         search = self._search
         if search is None or not search.candidates:
             return False
         return not search.tried.issuperset([*self._configured, *self._members])
 
     def pause(self) -> None:
-        """Discard the failed attempts, because the pinned cluster can return while the client is idle."""
+        """Forget which addresses were tried in the search for the original cluster.
+
+        That cluster can return while the client is idle, so old failures must not justify a switch to another one.
+        """
         if self._search is not None:
             self._search = ReplacementSearch(self._search.since_ms)
 

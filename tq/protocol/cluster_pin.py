@@ -40,7 +40,9 @@ class WrongBroker(ConnectionLost):
 
 @attrs.define(eq=False)
 class ClusterPin:
-    """What a program knows about its cluster. Connections on different threads can share one pin.
+    """The identity of the cluster that a program reached first, which keeps it from using another by accident.
+
+    Connections on different threads can share one pin.
 
     Attributes:
         on_replaced: called with the old cluster ID, the new one and the address at which the new cluster answered.
@@ -91,13 +93,21 @@ class ClusterPin:
         self.members = current
 
     def could_be_replaced_by(self, hello: HelloReply, address: Address) -> bool:
-        """Return whether the broker belongs to another cluster that meets condition 1."""
+        """Return whether the broker belongs to a different cluster that may be the pinned one's replacement.
+
+        That cluster must have been restored from a backup, or answer at an address that the pinned cluster used.
+        """
         if self.cluster_id is None or hello.cluster_id in (self.cluster_id, NO_CLUSTER) or REMOVED in hello.features:
             return False
         return RESTORED in hello.features or address in self.members or address in self.entry_points
 
     def yields_immediately_to(self, hello: HelloReply, address: Address) -> bool:
-        """Return whether the exception to conditions 2 and 3 applies to the broker's cluster."""
+        """Return whether to switch to the broker's cluster without first searching for the pinned one.
+
+        This applies if the broker's cluster was restored from a backup and has a leader, while the pinned cluster has
+        never reported a leader or served a request. The pinned one is then probably a leftover node from before the
+        restore.
+        """
         is_working_restore = RESTORED in hello.features and hello.leader is not None
         return not self.is_confirmed and is_working_restore and self.could_be_replaced_by(hello, address)
 
@@ -112,7 +122,9 @@ class ClusterPin:
 
 @attrs.define
 class ReplacementSearch:
-    """The evidence for conditions 2 and 3 that one connection has collected since it last reached its cluster.
+    """One connection's search for its original cluster, after a possible replacement cluster has answered.
+
+    It holds the evidence for conditions 2 and 3 of the module docstring.
 
     Attributes:
         since_ms: when a possible replacement first answered, in monotonic time.
@@ -125,9 +137,14 @@ class ReplacementSearch:
     candidates: set[Address] = attrs.field(factory=set)
 
     def attempt(self, address: Address) -> None:
+        """Record a new connection attempt. The address stops being a candidate until a replacement answers again."""
         self.tried.add(address)
         self.candidates.discard(address)
 
     def has_waited(self, pin: ClusterPin, now_ms: int) -> bool:
+        """Return whether the search has lasted long enough to give up on the pinned cluster.
+
+        Only a cluster with several nodes needs a wait, because a load balancer can hide them behind one address.
+        """
         had_several_nodes = pin.has_several_voters or len(pin.members) > 1
         return not had_several_nodes or now_ms - self.since_ms >= REPLACEMENT_WAIT_MS

@@ -49,7 +49,12 @@ def encode(message: Message) -> bytes:
 
 
 def decode(type_: int, body: bytes) -> Message:
-    """Parse and validate the body of a frame. See the module docstring for the errors."""
+    """Parse and validate the body of a frame, and return its message.
+
+    Raises:
+        ProtocolError: the bytes are malformed or a field has the wrong type. The connection must end.
+        InvalidRequest, PayloadTooLarge, Unsupported: only this request fails. ``detail["rid"]`` has its ID.
+    """
     decoder = _DECODERS.get(type_)
     if decoder is None:
         _reject_unknown(type_, body)
@@ -160,6 +165,7 @@ def _build_decoder(cls: type[Message]) -> tuple[type[Message], tuple[f.Check, ..
 
 
 def _build_field_check(cls: type[Message], name: str, hint: Any) -> f.Check:
+    """Build a message field's validator from the field type in its ``Annotated`` type hint."""
     kind: f.FieldType = hint.__metadata__[0]
     return kind(f"{message_name(cls)}.{name}")
 

@@ -226,7 +226,10 @@ class _Connection(Generic[EventT]):
         raise NotImplementedError
 
     def _transition(self, trigger: Trigger) -> bool:
-        """Apply a trigger if the table allows it, and return whether it does."""
+        """Change the connection's state if ``trigger`` is allowed in the current one, and return whether it is.
+
+        Frames must be small until the handshake succeeds, so the size limit is raised when the connection opens.
+        """
         state = self._states.get((self.state, trigger))
         if state is None:
             return False
@@ -237,11 +240,13 @@ class _Connection(Generic[EventT]):
         return True
 
     def _transition_on_receive(self, trigger: Trigger, description: str) -> None:
+        """Change the state for a received message. Raise ProtocolError if the peer may not send it now."""
         if not self._transition(trigger):
             when = "before HELLO" if self.state is State.GREETING else f"while the connection was {self.state.value}"
             raise ProtocolError(f"received {description} {when}")
 
     def _transition_on_send(self, trigger: Trigger, message: Message) -> None:
+        """Change the state for an outgoing message. Sending one that the state forbids is a bug in tq."""
         before = self.state
         is_allowed = self._transition(trigger)
         assert is_allowed, f"{type(message).__name__} sent while the connection was {before.value}"
@@ -268,6 +273,11 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         )
 
     def _handle_frame(self, type_: int, body: bytes) -> Message | RejectedRequest:
+        """Decode a client's request and register it as in flight, together with the reply type that it needs.
+
+        Returns a RejectedRequest if the request is invalid or the connection has too many in flight. Raises
+        ProtocolError if the client has violated the protocol.
+        """
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(f"message type {type_:#04x} is not a request")
         # An ordinary request on an open connection does not change the state, so it skips the table.
@@ -383,6 +393,7 @@ class ClientConnection(_Connection[Message]):
         return data
 
     def _handle_frame(self, type_: int, body: bytes) -> Message:
+        """Decode a message from the broker. Raise ProtocolError for a reply that matches no request in flight."""
         if type_ <= REQUEST_TYPE_MAX:
             raise ProtocolError(f"the broker sent request type {type_:#04x}, but only clients may send requests")
         message = decode(type_, body)

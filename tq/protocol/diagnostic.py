@@ -24,6 +24,7 @@ def diagnostic(value: object) -> str:
 
 
 def _render_parts(value: Any) -> Iterator[str]:
+    """Lazily yield the text of a value in CBOR diagnostic notation, so that the caller can stop at any length."""
     kind = type(value)
     if kind is str:
         yield json.dumps(value[:CHARS_MAX], ensure_ascii=False) + ("..." if len(value) > CHARS_MAX else "")

@@ -25,7 +25,7 @@ class EventFilter:
 
     @staticmethod
     def from_row(row: Sequence[Any] | None) -> EventFilter | None:
-        """Parse the ``only`` field of SUBSCRIBE."""
+        """Build a filter from the ``[queue, type, kinds]`` of a SUBSCRIBE request, or return None if it has none."""
         return None if row is None else EventFilter(row[0], row[1], frozenset(row[2]))
 
     def to_row(self) -> list[Any]:

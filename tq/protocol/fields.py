@@ -104,6 +104,8 @@ def rid(field: str) -> Check:
 
 
 def flag(field: str) -> Check:
+    """Return the validator for a boolean field."""
+
     def check(value: Any) -> None:
         if value is not True and value is not False:
             raise_wrong_type(field, value, "a boolean")
@@ -112,6 +114,8 @@ def flag(field: str) -> Check:
 
 
 def text(chars_max: int, chars_min: int = 0) -> FieldType:
+    """Return the field type for a string of ``chars_min`` to ``chars_max`` characters."""
+
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not str:
@@ -125,6 +129,8 @@ def text(chars_max: int, chars_min: int = 0) -> FieldType:
 
 
 def byte_string(bytes_max: int) -> FieldType:
+    """Return the field type for a byte string of at most ``bytes_max`` bytes."""
+
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not bytes:
@@ -150,6 +156,8 @@ def id16(field: str) -> Check:
 
 
 def nullable(inner: FieldType) -> FieldType:
+    """Return the field type that accepts null or any value of type ``inner``."""
+
     def kind(field: str) -> Check:
         check_inner = inner(field)
 
@@ -252,7 +260,7 @@ def number_or(inner: FieldType) -> FieldType:
 
 
 def plain(field: str) -> Check:
-    """Return the check for any value that ``cbor.loads`` accepts."""
+    """Return the validator for a free-form field, which may hold only JSON-like values and byte strings."""
 
     def check(value: Any) -> None:
         try:
@@ -264,7 +272,7 @@ def plain(field: str) -> Check:
 
 
 def plain_map(field: str) -> Check:
-    """Return the check for a map from strings to any values that ``cbor.loads`` accepts."""
+    """Return the validator for a map from strings to JSON-like values and byte strings."""
     check_plain = plain(field)
 
     def check(value: Any) -> None:
@@ -344,6 +352,7 @@ def queue_changes(field: str) -> Check:
 
 
 def check_count(field: str, value: Any, maximum: int) -> None:
+    """Raise an error unless the field's value is an array of at most ``maximum`` items."""
     if type(value) is not list:
         raise_wrong_type(field, value, "an array")
     if len(value) > maximum:
@@ -370,6 +379,7 @@ def leases(field: str) -> Check:
 
 
 def check_lease(field: str, id: Any, fence: Any) -> None:
+    """Validate a task ID and a fencing token that identify a lease in the array ``field``."""
     if type(id) is not bytes or type(fence) is not int:
         raise_wrong_type(f"an item of {field}", [id, fence], "an array that starts with id and fence")
     if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
@@ -515,6 +525,7 @@ def promise_outcome(field: str) -> Check:
 
 
 def _check_result(item_field: str, body: Any) -> None:
+    """Validate a task result, which is ``[content type, bytes]``, and its size limits."""
     if (
         type(body) is not list
         or len(body) != 2

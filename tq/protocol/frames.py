@@ -42,7 +42,10 @@ def encode_header(type_: int, body_bytes: int) -> bytes:
 
 
 def _detect_protocol(prefix: bytes) -> str | None:
-    """Return the name of the protocol that starts with these four bytes, or None. None of them is a valid length."""
+    """Recognize HTTP, JSON or TLS from the first four bytes that a peer sent. Return None for anything else.
+
+    Read as a frame length, each of these prefixes exceeds the limit, so a valid frame is never mistaken for one.
+    """
     if prefix in (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC", b"CONN", b"PRI "):
         return "HTTP"
     if prefix[:1] in (b"{", b"["):
@@ -68,6 +71,7 @@ class FrameReader:
         self._missing_bytes = 0
 
     def receive(self, data: bytes) -> None:
+        """Append bytes from the socket to the unread input, and discard the input that was already parsed."""
         self._data = self._data[self._offset :] + data if self._offset < len(self._data) else data
         self._offset = 0
 
@@ -122,8 +126,9 @@ class FrameReader:
 
     @property
     def is_length_self_inclusive(self) -> bool:
-        """Whether the peer wrongly included the length field in the length: the body is valid, but four bytes are
-        missing.
+        """Whether the peer seems to have counted the 4-byte length field as part of the frame's length.
+
+        The frame then lacks exactly four bytes, although the body received so far is already valid CBOR.
         """
         if self._missing_bytes != _LENGTH_BYTES:
             return False

@@ -51,11 +51,15 @@ def check_checkpoint(data: bytes) -> None:
 
 
 def is_valid_content_type(value: object) -> bool:
+    """Return whether ``value`` is a string within the length limit that can be encoded as UTF-8."""
     return isinstance(value, str) and len(value) <= limits.CONTENT_TYPE_CHARS_MAX and replace_surrogates(value) == value
 
 
 def estimate_size(item: OutcomeItem) -> int:
-    """Return the approximate encoded size of an item."""
+    """Return how many bytes an attempt's ``[id, fence, outcome, body]`` counts toward a request's size limit.
+
+    The last case is a failure, whose error text can take up to four bytes per character.
+    """
     _id, _fence, outcome, body = item
     if body.__class__ is not list:
         return ITEM_BYTES
@@ -112,7 +116,7 @@ def build_error(type_: str, message: str, trace: str) -> list[str]:
 
 
 def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
-    """Return the error with as many of the attempt's last log lines as fit, placed before the traceback.
+    """Prepend an attempt's last log lines to the traceback of its ``[type, message, traceback]``, as far as they fit.
 
     Every version then displays the lines as part of the traceback, and the error's location remains at its end.
     """
@@ -130,7 +134,7 @@ def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
 
 
 def split_log(trace: str) -> tuple[str, str]:
-    """Split the result of ``attach_log`` into the log lines and the original traceback."""
+    """Split a stored traceback into the log lines that ``attach_log`` prepended and the original traceback."""
     if not trace.startswith(LOG_HEADER):
         return "", trace
     lines, _blank, rest = trace[len(LOG_HEADER) :].partition("\n\n")

@@ -107,6 +107,7 @@ class Keepalive:
 
     @property
     def _interval_ms(self) -> int:
+        """The silence after which to ping. It is shorter after a long idle time, when a NAT may have dropped us."""
         return min(self.ping_after_ms, RESUMED_PING_AFTER_MS) if self.is_after_long_idle else self.ping_after_ms
 
     def next_deadline_ms(self, *, is_busy: bool = True) -> int:

@@ -56,6 +56,7 @@ SIGNAL_WAIT_LENGTH: Final = 5
 
 
 def is_signal_wait(outcome: int, body: Any) -> bool:
+    """Return whether an attempt's outcome suspends the task with the longer body that lists signal names."""
     return outcome == WAIT and len(body) == SIGNAL_WAIT_LENGTH
 
 
@@ -229,6 +230,7 @@ class Report(Command):
 
     @property
     def format(self) -> int:
+        """The lowest log entry format that supports every reported outcome and the fields in its body."""
         items: list[list[Any]] = self.items
         outcomes = {item[ITEM_OUTCOME] for item in items}
         if PAUSE in outcomes or CONTINUE in outcomes:
@@ -245,6 +247,7 @@ class Report(Command):
 
     @property
     def preferred_format(self) -> int:
+        """The log format to use once all voters support it. Delegation (FOLLOW) has better rules in a newer one."""
         has_follow = FOLLOW in [item[ITEM_OUTCOME] for item in self.items]
         return max(self.format, WORKFLOW_RULES_FORMAT if has_follow else 1)
 
@@ -289,7 +292,7 @@ class RunAgain(Command):
 
     @property
     def preferred_format(self) -> int:
-        """A long history is worth the format in which it is copied in slices."""
+        """The log format to use once all voters support it. The newer one copies a long step history in slices."""
         return DURABLE_FORMAT if len(self.rows) >= limits.ENTRY_OPERATIONS_MAX else self.format
 
 
@@ -505,11 +508,16 @@ class Remember(Command):
 
     @property
     def preferred_format(self) -> int:
+        """The log format to use once all voters support it.
+
+        The newer format retains the tasks that a step record (``item[3]``) refers to.
+        """
         items: list[Any] = self.items
         return DURABLE_FORMAT if any(record_ids.read_ids(item[3]) for item in items) else self.format
 
     @property
     def format(self) -> int:
+        """The lowest log entry format that supports the kind of every step record (``item[3]``)."""
         items: list[list[Any]] = self.items
         return DURABLE_FORMAT if any(is_durable_row(item[3]) for item in items) else self.SINCE
 
@@ -695,6 +703,7 @@ class Audited(Command):
 
     @property
     def format(self) -> int:
+        """The lowest log entry format for the wrapped command. Only RESOLVE is newer than this wrapper."""
         return Resolve.SINCE if self.command[:1] == [Op.RESOLVE] else self.SINCE
 
 
@@ -830,6 +839,7 @@ class NoteAction(enum.IntEnum):
 
 
 def _is_note_change(value: Any) -> bool:
+    """Check for one change to the key-value store: ``[action, key, body, ttl_ms]``, plus an optional rank for SET."""
     if value.__class__ is not list or not 4 <= len(value) <= RANKED_NOTE_LENGTH:
         return False
     action, key, body, ttl_ms, *rank = value

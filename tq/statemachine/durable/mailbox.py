@@ -50,6 +50,7 @@ class Message(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
+        """The size that counts toward the mailbox's limit: the signal's data and any task spec sent with it."""
         return len(self.data) + len(self.start or b"")
 
 

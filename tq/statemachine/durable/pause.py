@@ -38,12 +38,16 @@ NO_SUCH_RECORD_ERROR: Final = ["InvalidState", "the worker reported a divergence
 
 
 def can_pause(ctx: ApplyContext, task: Task, body: list[Any]) -> bool:
-    """Return whether the body of a PAUSE outcome names a record of this task."""
+    """Return whether the step record at which a worker reports a divergence exists in the task's history."""
     return Divergence(*body).position < step_log.count_records(ctx.txn, task)
 
 
 def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
-    """Pause a running task until its next automatic try."""
+    """Pause a running task whose replay diverged from its step history, and schedule an automatic retry.
+
+    The run does not count as an attempt. If an operator's resolution arrived during the run, it is applied now,
+    provided that the task diverged at the same record again.
+    """
     previous = pause_record.read(ctx.txn, task.id)
     if previous is None:
         history.record(ctx, task, history.PAUSED, Outcome.PAUSE, None)
@@ -89,6 +93,10 @@ def resolve(ctx: ApplyContext, command: Resolve) -> object:
 
 
 def _resolve_one(ctx: ApplyContext, command: Resolve, id: bytes, position: int) -> list[Any]:
+    """Apply an operator's resolution to one paused task, or defer it if the task is running.
+
+    Returns ``[state, error or None]``.
+    """
     task = load(ctx, id)
     if task is None:
         return [None, to_wire(task_not_found(ctx.txn, id))]
@@ -120,7 +128,10 @@ def _validate(
 
 
 def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqError | None:
-    """Keep a valid resolution until the running try has ended, unless a different one is already kept."""
+    """Store an operator's resolution until the task's current run has ended.
+
+    Returns Conflict if a different resolution, other than a plain retry, is already stored.
+    """
     choice = [command.action, command.call]
     if pause.deferred is not None and pause.deferred[0] != Action.RETRY and pause.deferred[:2] != choice:
         return Conflict(f"cannot resolve task {task.id.hex()}: it was already resolved with {pause.deferred[0]}")

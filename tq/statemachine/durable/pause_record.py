@@ -47,6 +47,7 @@ def read(txn: ReadTxn, id: bytes) -> Pause | None:
 
 
 def write(ctx: ApplyContext, task: Task, pause: Pause) -> None:
+    """Store a task's pause record, and count the task as paused if it had none."""
     if ctx.txn.get(Table.KEYS, keys.pause(task.id)) is None:
         ctx.counts.add(keys.count_paused(task.queue), 1)
     ctx.txn.put(Table.KEYS, keys.pause(task.id), cbor.dumps(list(pause)))

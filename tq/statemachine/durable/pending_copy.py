@@ -20,7 +20,7 @@ assert limits.STEP_LOG_ROWS_MAX < FILLER
 
 
 class PendingCopy(NamedTuple):
-    """The progress of one copy.
+    """The progress of copying step records from a finished task to its successor, the task that reruns it.
 
     Attributes:
         source: The ID of the task whose records are copied.
@@ -39,7 +39,7 @@ class PendingCopy(NamedTuple):
         return head + struct.pack(f">{len(self.numbers)}H", *self.numbers)
 
     def read_source_row(self, txn: ReadTxn, number: int) -> bytes:
-        """Return the stored value that the successor's record with this number inherits."""
+        """Read the source's record that becomes the successor's record ``number``, or a no-op if it is omitted."""
         old_number = self.numbers[number]
         value = (
             _FILLER_ROW if old_number == FILLER else txn.get(Table.HISTORY, keys.step_log_row(self.source, old_number))
@@ -49,6 +49,7 @@ class PendingCopy(NamedTuple):
 
 
 def read_pending_copy(txn: ReadTxn, successor: bytes) -> PendingCopy | None:
+    """Return the unfinished copy of step records into a rerun task, or None. Each record number takes two bytes."""
     raw = txn.get(Table.KEYS, keys.pending_copy(successor))
     if raw is None:
         return None

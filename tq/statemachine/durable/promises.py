@@ -78,7 +78,7 @@ def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
 
 
 def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
-    """Submit the promise that an early outcome describes."""
+    """Create a promise whose result has arrived before the promise itself was submitted."""
     item: Any = submit(ctx, Submit([spec]))[0]
     if item[SUBMIT_ITEM_OUTCOME] == SubmitOutcome.CREATED:
         return must_load(ctx, item[SUBMIT_ITEM_ID])
@@ -92,7 +92,10 @@ def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
 
 
 def _check_repeat(ctx: ApplyContext, task: Task, outcome: int, body: Any) -> TqError | None:
-    """Return why a task that is not an open promise rejects this outcome, or None if it already has the outcome."""
+    """Handle an attempt to complete a task that is not an open promise.
+
+    Returns None if it is a promise that already has exactly this outcome, and an error otherwise.
+    """
     id = task.id.hex()
     if not read_spec(ctx, task.id).promise:
         return InvalidState(

@@ -42,7 +42,10 @@ _CLOSED: Final = b"\1"
 
 
 def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
-    """Retain the existing tasks, groups and promises that a new step record refers to."""
+    """Keep the tasks, groups and promises that a new step record names for as long as the recording task exists.
+
+    A child of that task, whose ID starts with the same timestamp, is also protected from a manual purge.
+    """
     if ctx.state_format < DURABLE_FORMAT:
         return
     txn = ctx.txn
@@ -58,7 +61,11 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
 
 
 def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
-    """Flag an item so that retention looks for its referrers, and note an owned promise. Return whether it exists."""
+    """Flag the task or promise ``id``, so that retention checks who refers to it before purging it.
+
+    If it is an open promise that belongs to ``task_id``, that is recorded so that it is cancelled when the task
+    finishes. Returns whether a task, promise or group with this ID exists.
+    """
     raw = ctx.txn.get(Table.TASKS, id)
     if raw is None:
         return group.read(ctx.txn, id) is not None  # Retention always looks for the referrers of a group.
@@ -110,9 +117,10 @@ def is_open_promise(txn: ReadTxn, id: bytes) -> bool:
 
 
 def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
-    """Return whether a finished promise had been requested, and not only by tasks that had finished before it.
+    """Return whether anyone may still have been waiting for a promise when it finished.
 
-    ``was_open`` means that the promise is known to have existed before its outcome arrived.
+    That is not so if its outcome created it, or if all tasks that refer to it had finished earlier. ``was_open`` means
+    that the promise is known to have existed before its outcome arrived.
     """
     raw = txn.get(Table.TASKS, id)
     if raw is None:

@@ -111,6 +111,7 @@ def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spe
 
 
 def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
+    """Submit the new task that reruns a finished one. Return it, or the error that rejects it."""
     # The old task's options may need a newer format than this entry has. The state already has that format.
     entry_format, ctx.format = ctx.format, ctx.state_format
     item: Any = submit(ctx, Submit([encode(spec)]))[0]

@@ -38,7 +38,11 @@ from tq.store.txn import ReadTxn
 
 
 def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
-    """Apply a SIGNAL command. Return ``[receiver's ID, is_new, has_started]`` or an error."""
+    """Add a signal to a task's mailbox, first submitting the task if the command carries a spec and it is absent.
+
+    Returns ``[receiver's ID, is_new, has_started]`` or an error. ``is_new`` is false for a repeated signal, and
+    ``has_started`` means that this signal submitted the task.
+    """
     try:
         address, spec = parse_receiver(command.to)
     except TqError as error:
@@ -103,9 +107,10 @@ def no_holder_error(key: str) -> NotFound:
 
 
 def forward_unread(ctx: ApplyContext, task: Task) -> None:
-    """Move a completed task's unread signals that came with a spec to a new task, which the oldest spec describes.
+    """Start a new task for the signal-with-start messages that a completed task did not read.
 
-    If that submission is rejected, the signals stay in the completed task's mailbox.
+    The new task is built from the oldest message's spec, and receives all these messages. If that submission is
+    rejected, the signals stay in the completed task's mailbox.
     """
     if not task.flags & t.HAS_UNIQUE or ctx.state_format < DURABLE_FORMAT:
         return
@@ -125,6 +130,7 @@ def _digest(fields: list[object]) -> bytes:
 
 
 def _repeat_response(content: bytes, first_content: bytes, id: bytes, has_started: bool) -> list[Any] | TqError:
+    """Return the response for a signal whose idempotency key was seen before, or Conflict if its value differs."""
     if content != first_content:
         return Conflict(
             "cannot send the signal: its idempotency key was already used for a different value. Use a new key for "

@@ -32,7 +32,10 @@ _UNLIMITED: Final = 1 << 62
 
 
 def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
-    """Give the successor the chosen records and their undos. The caller saves the successor."""
+    """Start copying the chosen step records to the task that reruns ``task``. The caller saves that successor.
+
+    Their compensations (undos) are copied immediately. A large history is completed in later slices.
+    """
     txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
     _finish(ctx, task.id)  # The task may itself be a recent successor.
     numbers = record_numbers
@@ -72,6 +75,7 @@ def release(ctx: ApplyContext, task: t.Task) -> None:
 
 
 def _finish(ctx: ApplyContext, successor: bytes) -> None:
+    """Copy all remaining step records into a rerun task now, if a copy into it is in progress."""
     copy = _take(ctx, successor)
     if copy is not None:
         _copy_slice(ctx, successor, copy, _UNLIMITED)

@@ -103,7 +103,11 @@ def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
 def _append_step(
     ctx: ApplyContext, id: bytes, fence: int, number: int, record: bytes, undo: bytes | None, has_progressed: bool
 ) -> Any:
-    """Append one record if the fence is current and ``number`` is the next free number. Return its ReportItem."""
+    """Append a step record, with its optional compensation (``undo``), to a running task's history.
+
+    Returns APPLIED, ALREADY for a repeated record, FULL at a size limit, or STALE if ``fence`` is not current or
+    ``number`` leaves a gap. Recording a signal removes it from the mailbox, and progress resets the attempt count.
+    """
     txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -186,6 +190,7 @@ def read_header(txn: ReadTxn, task: t.Task) -> Header:
 
 
 def read_header_of(txn: ReadTxn, id: bytes) -> Header:
+    """Return the summary of a task's step log by task ID. An extra trailing byte means ``is_durable``."""
     raw = txn.get(Table.HISTORY, keys.step_log_head(id))
     return _EMPTY_HEADER if raw is None else Header._make((*_HEADER.unpack_from(raw), len(raw) > _HEADER.size))
 

@@ -56,7 +56,11 @@ def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | Non
 
 
 def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
-    """Suspend a running task. ``body`` is the body of its WAIT outcome (see ``Suspension``)."""
+    """Suspend a running task until an awaited task or group finishes, a signal arrives, or a timer fires.
+
+    ``body`` is the body of its WAIT outcome (see ``Suspension``). The task resumes immediately if one of these has
+    already happened, or if an awaited item does not exist. A run that made progress does not count as an attempt.
+    """
     items, until_ms, has_progressed, *_more = body
     txn = ctx.txn
     if has_progressed:

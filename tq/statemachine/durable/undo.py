@@ -118,9 +118,10 @@ def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
 
 
 def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) -> InvalidState | None:
-    """Return why a successor cannot reuse exactly these step records of a finished task, or None.
+    """Return why a rerun of a finished task cannot reuse exactly these step records, or None if it can.
 
-    No task may build on a step that another task compensates.
+    The rerun (the successor) must not build on a step that another task compensates, and must not repeat a step whose
+    compensation (undo) has yet to run.
     """
     header = step_log.read_header(txn, task)
     if not header.undo_count:
@@ -149,7 +150,7 @@ def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) ->
 
 
 def transfer(ctx: ApplyContext, task: Task, successor: Task) -> None:
-    """Record that a successor has taken over the task's undos, so that the task itself no longer runs them."""
+    """Record that a rerun of the task has taken over its compensations, so that the task no longer runs them."""
     header = step_log.read_header(ctx.txn, task)
     if not header.is_undone and step_log.read_header(ctx.txn, successor).undo_count:
         _set_timer(ctx, task.id, header._replace(is_undone=True, successor=successor.id), 0)

@@ -20,7 +20,11 @@ from tq.store.tables import Table
 
 
 def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
-    """Submit up to ``max_count`` of the task's undos. Return how many were attempted, and at least 1."""
+    """Submit up to ``max_count`` of a task's compensations (undos), newest step first, each after the previous one.
+
+    If a queue is full, the rest wait for a backoff. Any other rejection is recorded, and that compensation is skipped.
+    Returns how many were attempted, but at least 1, as the cost of this slice.
+    """
     task = load(ctx, id)
     if task is None:
         return 1

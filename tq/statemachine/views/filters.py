@@ -142,9 +142,7 @@ class Filter:
         return {name: value for name, value in {"state": state, **fields}.items() if value is not None}
 
     def to_command(self) -> list[object]:
-        """Return the filter as the shortest array that holds its fields, so that it needs the oldest possible log
-        format.
-        """
+        """Return the filter as the shortest array that holds its fields, which needs the oldest log format."""
         states = None if self.states is None else [int(state) for state in self.states]
         state = states[0] if states is not None and len(states) == 1 else None
         more: list[object] = [

@@ -34,7 +34,7 @@ class DeadlockDetector:
     """
 
     def __init__(self, txn: ReadTxn, id: bytes) -> None:
-        """Collect the unfinished tasks and groups that transitively wait for ``id``, and the order keys that they hold."""
+        """Collect the unfinished tasks and groups that transitively wait for ``id``, and their order keys."""
         self._txn = txn
         self.waiters: set[bytes] = set()
         self.order_key_holders: dict[bytes, bytes] = {}

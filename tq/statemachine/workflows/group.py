@@ -269,7 +269,7 @@ def join(ctx: ApplyContext, item: Task | Group, member: Membership, call: bytes 
 
 
 def add_alias(ctx: ApplyContext, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
-    """Give the existing member ``id`` a second position in the group, because the submitted ID ``call`` duplicates it."""
+    """Give the existing member ``id`` another position in the group, for the submitted duplicate ``call``."""
     position = keys.POSITION.pack(*ctx.next_position())
     group.placeholder_rows += 1
     ctx.txn.put(Table.KEYS, keys.members(group.id) + position, id + bytes((is_step * STEP | ALIAS,)) + call)
