@@ -107,7 +107,10 @@ class Keepalive:
 
     @property
     def _interval_ms(self) -> int:
-        """The silence after which to ping. It is shorter after a long idle time, when a NAT may have dropped us."""
+        """The silence after which to ping.
+
+        It is shorter after a long idle time, because a NAT or load balancer may have dropped the connection.
+        """
         return min(self.ping_after_ms, RESUMED_PING_AFTER_MS) if self.is_after_long_idle else self.ping_after_ms
 
     def next_deadline_ms(self, *, is_busy: bool = True) -> int:

@@ -165,7 +165,7 @@ class Matcher:
     """
 
     def __init__(self, txn: ReadTxn, task_filter: Filter, scope: QueueScope = ALL_QUEUES) -> None:
-        """Convert the filter's values to their stored byte form, so that most tasks are tested without being unpacked."""
+        """Convert the filter's values to their stored byte form, so that most tasks need no unpacking."""
         self.row_reads = 0
         self.spec_bytes = 0
         self.history_bytes = 0
