@@ -47,7 +47,12 @@ class OperationHost(Generic[V_co]):
 def client_method(
     operation: Callable[Concatenate[V, P], Operation[T]],
 ) -> Callable[Concatenate[OperationHost[V], P], Coroutine[Any, Any, T]]:
-    """Wrap a request generator in a coroutine method that returns its result."""
+    """Turn an operation into a coroutine method of the client, with the same name, signature and docstring.
+
+    An operation is a generator that yields broker requests and receives their replies. The method runs it through the
+    client's middleware and returns its result. While a transactional outbox is active, submissions are written to the
+    outbox instead of being sent.
+    """
     name = operation.__name__
     may_use_outbox = name in SUBMIT_METHODS
 
@@ -108,6 +113,10 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
         await anyio.lowlevel.checkpoint()
 
     async def __aenter__(self) -> Self:
+        """Open the client by starting the background task that manages its connection.
+
+        On asyncio, that task is standalone, so that a different task can exit the ``async with`` block.
+        """
         if self._tasks is not None:
             raise InvalidState("an AsyncClient can be opened only once. Create a new one.")
         if current_loop_library() == "asyncio":
@@ -398,10 +407,12 @@ class AsyncEvents(EventsBase):
         self._row_arrived = anyio.Event()
 
     def _enqueue(self, row: ListOf[Any] | TqError) -> None:
+        """Buffer an event, or the error that ends the subscription, and wake the waiting reader."""
         self._rows.append(row)
         self._row_arrived.set()
 
     async def _open(self) -> Self:
+        """Subscribe at the broker unless that has already been done, and return this iterator."""
         if not self._is_open:
             await self._driver.run(self._operations.listen(self._subscription))
             self._is_open = True

@@ -58,7 +58,10 @@ def current_user() -> str:
 
 
 def copy_signature(method: Callable[..., Any], operation: Callable[..., Any]) -> None:
-    """Copy the name, docstring and signature of ``operation`` to the ``method`` that runs it."""
+    """Copy the name, docstring and signature of the generator function ``operation`` to the ``method`` that runs it.
+
+    The return annotation ``Operation[T]`` becomes ``T``, so that ``help()`` shows what the method really returns.
+    """
     update_wrapper(method, operation)
     signature = inspect.signature(operation)
     result = str(signature.return_annotation).partition("[")[2].removesuffix("]")
@@ -276,10 +279,19 @@ class EventsBase(Unpicklable):
 def _make_bounded_sink(
     put: Callable[[list[Any] | TqError], None], count: Callable[[], int], event_filter: EventFilter | None
 ) -> Callable[[list[list[Any]] | TqError], None]:
-    """Return the core's event callback, which must not reference the iterator so that it can be garbage-collected."""
+    """Return the callback that buffers a subscription's incoming events, up to a limit.
+
+    ``put`` adds an event or an error to the buffer, and ``count`` returns the buffer's size. If the buffer overflows,
+    the callback adds a ``Backpressure`` error and drops all later events. The callback holds no reference to the event
+    iterator, so that an abandoned iterator can be garbage-collected.
+    """
     is_full = False
 
     def sink(rows: list[list[Any]] | TqError) -> None:
+        """Buffer the events that match the filter, or the error that ends the subscription.
+
+        When the buffer would overflow, add a ``Backpressure`` error instead, and ignore everything after it.
+        """
         nonlocal is_full
         if is_full:
             return

@@ -42,9 +42,10 @@ CALLER: Final = _CallerState()
 
 
 def call_for_coroutine(cancelled: threading.Event, call: Callable[[], Any]) -> Any:
-    """Run ``call`` in this thread on behalf of a coroutine.
+    """Run the blocking function ``call`` in this thread, on behalf of a coroutine that awaits its result.
 
-    Its waits raise ``CallerGone`` once ``cancelled`` is set.
+    The coroutine sets ``cancelled`` when it is cancelled. Client waits inside ``call`` then raise ``CallerGone``, which
+    frees the thread.
     """
     CALLER.cancelled = cancelled
     try:
@@ -88,8 +89,10 @@ def is_in_async_handler() -> bool:
 
 
 def report_blocking_wait(alternatives: str) -> None:
-    """Warn that the caller is about to block an event loop. In a handler, raise ``InvalidState`` to protect other
-    tasks.
+    """Warn that the caller is about to block an event loop, and suggest the asynchronous ``alternatives``.
+
+    Inside an ``async def`` task handler, raise ``InvalidState`` instead, because the wait would stall the worker's
+    other tasks.
     """
     message = f"this synchronous wait blocks the event loop and every coroutine on it. Use {alternatives}."
     if is_in_async_handler():

@@ -159,7 +159,11 @@ def format_arguments(headers: dict[str, Any]) -> str:
 
 
 def _format_kwargs(text: str) -> str:
-    """Reformat ``{'to': 'ana', 'n': 3}`` as ``to='ana', n=3``."""
+    """Reformat the ``repr`` of a dict as keyword arguments: ``{'to': 'ana', 'n': 3}`` becomes ``to='ana', n=3``.
+
+    The text is split into tokens, and only keys outside nested brackets are rewritten. Text that is not enclosed in
+    braces is returned unchanged.
+    """
     if not (text.startswith("{") and text.endswith("}")):
         return text
     pieces, depth, is_item_start = [], 0, True

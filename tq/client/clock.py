@@ -36,6 +36,11 @@ class SteadyClock:
         return self.monotonic_ms() / 1000
 
     def monotonic_ms(self) -> int:
+        """Return the monotonic time in milliseconds, corrected if a test library has frozen or shifted the clock.
+
+        A reading is normally trusted. It is checked against the kernel's tick counter if it went backwards, if too many
+        readings were equal, or if the periodic check is due.
+        """
         now_ms = self._read_ms() + self._offset_ms
         if self._last_ms < now_ms < self._next_check_ms:
             self._last_ms = now_ms
@@ -46,7 +51,11 @@ class SteadyClock:
         return self._check_against_ticks(now_ms)
 
     def _check_against_ticks(self, now_ms: int) -> int:
-        """Compare a reading with the kernel's ticks, correct the offset if it has drifted, and return the time."""
+        """Return the clock reading ``now_ms``, or the real time if the reading has drifted from it.
+
+        The real time is an earlier reading (``_reference``) plus the kernel ticks that have elapsed since. A correction
+        is stored in ``_offset_ms``, so that it also applies to later readings.
+        """
         ticks_ms = _ticks_ms()
         reference_ms, reference_ticks_ms = self._reference
         real_ms = reference_ms + ticks_ms - reference_ticks_ms

@@ -63,7 +63,10 @@ def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
 
 
 def restored_at_ms(client: Client, timeout: float) -> int | None:
-    """Return the approximate time at which the client's cluster was restored, or None if it never was.
+    """Return the approximate time at which the client's cluster was restored from a backup, or None if it never was.
+
+    The log index of a restored cluster starts at the time of the restore in microseconds, so the time can be derived
+    from the current index.
 
     Raises:
         TqError: the cluster did not respond within ``timeout`` seconds.
@@ -90,7 +93,11 @@ def _resolve_addresses(addresses: Iterable[Address]) -> set[Address]:
 
 
 def _identify(addresses: Sequence[Address], own_tls: ClientTls | None) -> str | Match:
-    """Return the fingerprint of the cluster at ``addresses``, or the reason why there is none."""
+    """Connect to ``addresses`` without an API key, and return the fingerprint that identifies their cluster.
+
+    Return ``_KEY_REQUIRED`` for an old broker that identifies itself only to authenticated clients. Return
+    ``Match.UNREACHABLE`` if nothing responds, and ``Match.UNKNOWN`` if the response does not identify a cluster.
+    """
     reason = Match.UNREACHABLE
     for tls in (own_tls, ClientTls(None) if own_tls is None else None):  # A load balancer may add or remove TLS.
         try:

@@ -169,7 +169,7 @@ class Call:
 
 @attrs.define(eq=False)
 class Subscription:
-    """An event subscription that continues from ``position`` across connections.
+    """An event subscription, which resumes after the last received event (``position``) when the client reconnects.
 
     ``sink`` receives lists of event rows, or the error that ends the subscription.
     """
@@ -208,9 +208,9 @@ DriverAction = Connect | Close | Wait
 
 
 class ClientCore:
-    """The state machine behind a client. See the module's docstring.
+    """The client's I/O-free state machine, which queues, sends and retries requests while a driver operates the socket.
 
-    One thread owns the core. Methods that are safe on other threads say so.
+    See the module's docstring. One thread owns the core. Methods that are safe on other threads say so.
     """
 
     def __init__(
@@ -288,7 +288,11 @@ class ClientCore:
             self._queue.append(call)
 
     def give_up(self, call: Call) -> None:
-        """Fail a call now, because its deadline has passed or its caller has left. A later reply is dropped."""
+        """Fail a pending call with a timeout error, because its deadline has passed or its caller has stopped waiting.
+
+        A reply that arrives later is dropped. The call is not left in ``finished``, because the driver has no caller to
+        wake.
+        """
         if call.done:
             return
         if self._in_flight.get(to_request_id(call.number)) is call:
@@ -298,7 +302,11 @@ class ClientCore:
         self.finished.remove(call)
 
     def abandon(self, call: Call) -> None:
-        """Handle a caller that has left. Give up its call, or return any tasks that an unread claim reply leased."""
+        """Clean up after a caller that has stopped waiting for its call.
+
+        A pending call is failed. If the call was a claim whose reply has already leased tasks, nobody will run them, so
+        the broker is asked to release them.
+        """
         if not call.done:
             self.give_up(call)
         elif has_grants(call) and not call.is_abandoned:
@@ -361,7 +369,10 @@ class ClientCore:
 
     @property
     def _has_untried_address(self) -> bool:
-        """Whether another address might respond sooner. In later rounds, each address gets the full timeout."""
+        """Whether a broker address has not been tried since the last successful connection.
+
+        Until every address has been tried, connection attempts use a short timeout.
+        """
         return self._addresses.has_alternatives and self._failed_connections < len(self._addresses)
 
     @property
@@ -376,7 +387,10 @@ class ClientCore:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the connection is ready and expects no reply, event or cancellation, so that it can be lent out."""
+        """Whether the connection is ready and expects no reply, event or cancellation.
+
+        A calling thread can then use the socket directly, without going through the I/O thread.
+        """
         return (
             self.is_steady
             and not (self.has_pending_work or self.on_cancel or self._output)
@@ -417,8 +431,10 @@ class ClientCore:
     # ---- Interface for the driver --------------------------------------------------------------------
 
     def step(self) -> DriverAction:
-        """Handle timers, and return the driver's next action. Call this again after performing ``Connect`` or
-        ``Close``.
+        """Handle due timers, and return what the driver must do next: ``Connect``, ``Close`` or ``Wait``.
+
+        The timers resend rejected requests, expire overdue calls, end the reconnection backoff and detect a silent
+        broker. The driver must call this again after performing ``Connect`` or ``Close``.
         """
         now_ms = self.stepped_ms = self._clock.monotonic_ms()
         if self.is_steady and now_ms < self._next_overdue_check_ms:  # This is the common case.
@@ -455,7 +471,11 @@ class ClientCore:
         return Wait(self._next_wakeup_ms())
 
     def _connect_timeout_ms(self, full_timeout_ms: int) -> int:
-        """Return the timeout for connecting to the current address, which is shorter if there are better candidates."""
+        """Return the timeout for connecting to the current broker address.
+
+        It is shorter than ``full_timeout_ms`` for an address that was discovered instead of configured, and while other
+        addresses remain to be tried.
+        """
         assert self._address is not None
         if self._addresses.is_discovered(self._address):
             return DISCOVERED_TIMEOUT_MS
@@ -477,7 +497,12 @@ class ClientCore:
             self._fail_connection(f"{self.address}: {reason}")
 
     def on_rejected(self, error: TqError) -> None:
-        """Handle an error from connection setup or in reply to HELLO, which may be permanent or temporary."""
+        """Handle an error from connection setup or from the HELLO handshake, and move on to another broker address.
+
+        A non-retryable error is saved, so that it can fail the queued calls once every address has been tried. A client
+        that has connected before does this only for authentication errors, because an operator will probably fix the
+        others.
+        """
         if self.state is State.CLOSED:
             return
         if not error.retryable and (self.hello is None or isinstance(error, Unauthenticated)):
@@ -570,7 +595,11 @@ class ClientCore:
                 self._send_queued()
 
     def _on_hello_reply(self, hello: m.HelloReply) -> None:
-        """Finish the handshake: verify the broker's cluster, then send the queued calls."""
+        """Finish the handshake: verify that the broker belongs to the expected cluster, then send the queued calls.
+
+        A different cluster ID is accepted only if that cluster replaces the previous one, as after a restore. Log
+        indexes from the previous cluster are then discarded.
+        """
         assert self._address is not None
         try:
             self._addresses.admit(hello, self._address, self._clock.monotonic_ms())
@@ -592,7 +621,11 @@ class ClientCore:
         self._send_queued()
 
     def _forget_log_positions(self) -> None:
-        """Start reads and event streams at the beginning of a replacement cluster's log."""
+        """Reset the highest seen log index and the subscriptions' positions, after another cluster has replaced ours.
+
+        Positions in the old cluster's log are meaningless in the new one. Subscriptions are marked as having missed
+        events.
+        """
         self.index_cell = [0]
         for call in [*self._queue, *(call for _due_ms, call in self._retries)]:
             call.frame = None  # The encoded request can contain an index of the old cluster.
@@ -601,9 +634,10 @@ class ClientCore:
                 call.subscription.complete = False
 
     def _on_error_reply(self, rid: int | None, error: TqError) -> None:
-        """Handle an error reply by retrying or failing its call.
+        """Handle a broker's error reply by retrying or failing the call with the request ID ``rid``.
 
-        Without ``rid``, the error ends the whole connection.
+        Rate limiting and a missing leader lead to a retry. If ``rid`` is None, the error concerns the whole connection,
+        which is dropped.
         """
         if rid is None:
             if not error.retryable and not isinstance(
@@ -637,8 +671,10 @@ class ClientCore:
         return call.deadline_ms is None or self._clock.monotonic_ms() + _retry_delay_ms(error) < call.deadline_ms
 
     def _retry_later(self, call: Call, error: TqError) -> None:
-        """Schedule a call to be resent. Switch brokers if another one is the leader, or this one has long had no
-        leader.
+        """Schedule a call to be resent after a broker rejected it because it is not the leader or is unavailable.
+
+        The client also switches brokers if the error names another node as the leader, or if this connection has been
+        rejecting the call for ``LEADERLESS_SWITCH_MS``.
         """
         call.last_rejection = error
         now_ms = self._clock.monotonic_ms()
@@ -754,9 +790,12 @@ class ClientCore:
     # ---- Connection failures -------------------------------------------------------------------------
 
     def _fail_connection(self, reason: str, *, has_responded: bool = False) -> None:
-        """Handle a connection that never became ready. Try the next address, with backoff once all have been tried.
+        """Handle a connection attempt that failed before the handshake finished, and prepare to try the next address.
 
-        After each full round, a permanent rejection by any broker fails the queued calls.
+        ``has_responded`` is true if a broker sent the ``reason``. Addresses that were discovered instead of configured
+        do not count as attempts. Once all addresses have been tried, the client backs off between attempts. After each
+        pass over the addresses, the queued calls fail if any broker rejected the client permanently, for example for
+        its API key.
         """
         self._last_failure = reason
         self._has_peer_responded = has_responded
@@ -794,9 +833,10 @@ class ClientCore:
             self._finish(call, error=self.timeout_error(call))
 
     def _expire_overdue_calls(self, cutoff_ms: int) -> None:
-        """Give up the calls whose deadline is before ``cutoff_ms``.
+        """Fail the calls whose deadline is at or before ``cutoff_ms``.
 
-        Their callers were interrupted before they could.
+        A caller normally ends its own call at the deadline. This cleans up after callers that were interrupted before
+        they could do so.
         """
         calls = [*self._in_flight.values(), *self._queue, *(call for _due_ms, call in self._retries)]
         for call in calls:
@@ -829,7 +869,7 @@ class ClientCore:
     # ---- Helpers -------------------------------------------------------------------------------------
 
     def _finish(self, call: Call, reply: Any = None, error: TqError | None = None) -> None:
-        """Complete a call with a reply or an error, and list it for the driver to wake its caller."""
+        """Complete a call with a reply or an error, and add it to ``finished`` so that the driver wakes its caller."""
         call.reply = reply
         call.error = error
         call.done = True

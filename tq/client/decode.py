@@ -93,7 +93,11 @@ def task_info(row: dict[str, Any], index: int) -> TaskInfo:
 
 
 def _decode_durable_fields(values: dict[str, Any]) -> None:
-    """Replace the ``divergence`` and ``running_steps`` maps of a task view with records."""
+    """Convert a decoded task's durable execution fields from plain dicts to records, in place.
+
+    ``divergence`` describes where the task's code stopped matching its step history. ``running_steps`` lists the steps
+    in progress.
+    """
     if (row := values.get("divergence")) is not None:
         fields = row | {"held": tuple(row["held"]), "since_at": to_seconds(row["since_ms"])}
         values["divergence"] = DivergenceInfo(**{name: fields[name] for name in attrs.fields_dict(DivergenceInfo)})
@@ -114,7 +118,11 @@ def attempt(row: dict[str, Any]) -> Attempt:
 
 
 def explanation(why: str, row: dict[str, Any]) -> Explanation:
-    """Decode an EXPLAIN reply, converting its IDs to strings and its times to seconds."""
+    """Decode the broker's explanation of a task's state, converting IDs to strings and times to seconds.
+
+    ``why`` is the human-readable summary, and ``row`` holds the supporting facts. Which facts are present depends on
+    the state.
+    """
     facts = _convert_times(row)
     _decode_durable_fields(facts)
     if "id" in facts:
@@ -154,12 +162,13 @@ def queue_settings(row: dict[str, Any]) -> QueueSettings:
     if pause is not None:
         values["paused"] = QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
     if retry is not None:
-        attempts, *backoff_fields = retry[:5]
-        values["retry"] = Retry(attempts, *[value / 1000 for value in backoff_fields])
+        attempts, *backoff_thousandths = retry[:5]
+        values["retry"] = Retry(attempts, *[value / 1000 for value in backoff_thousandths])
     return QueueSettings(**values)
 
 
 def failure_group(row: dict[str, Any]) -> FailureGroup:
+    """Decode the broker's summary of tasks that failed with the same error, converting its times to seconds."""
     values = {**row, "example": to_text(row["example"]), "lately": tuple(row.get("lately", ()))}
     first_at, last_at = [to_seconds(values.pop(name)) for name in ("first_ms", "last_ms")]
     return FailureGroup(**values, first_at=first_at, last_at=last_at)
@@ -193,6 +202,7 @@ def history(row: dict[str, Any]) -> History:
 
 
 def _run_times(row: dict[str, Any]) -> RunTimes:
+    """Decode a task type's run time statistics, converting milliseconds to seconds. ``slow_ms`` is the p95."""
     trend = tuple(None if value is None else value / 1000 for value in row["trend_ms"])
     return RunTimes(row["queue"], row["type"], row["median_ms"] / 1000, row["slow_ms"] / 1000, trend)
 

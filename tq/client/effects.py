@@ -1,4 +1,4 @@
-"""The effects that client operations yield to the driver that runs them.
+"""The effects (send a request, wait, subscribe) that client methods yield to the driver that performs their I/O.
 
 An *operation* is a generator that uses no threads or sockets and never blocks. It yields effects and receives their
 results. A driver performs the effects, either by blocking or with ``await`` (see ``io/runner.py``). A failed call

@@ -60,8 +60,11 @@ class IdGenerator:
         return list(islice(ids, count))
 
     def _start_counter(self, ms: int) -> Iterator[int]:
-        """Return the ID counter for a millisecond, creating it with a random start if necessary, and drop
-        old counters.
+        """Return the iterator of consecutive IDs for the millisecond ``ms``, creating it if no other thread has done
+        so.
+
+        The first ID has the UUIDv7 layout: 48 bits of time, the version, 12 random bits, the variant, and a 62-bit
+        counter with a random start. Only the iterators of the latest few milliseconds are kept.
         """
         random_bits = int.from_bytes(self._random.bytes(10), "big")
         head = ms << 80 | _VERSION | (random_bits & 0xFFF) << 64 | _VARIANT
@@ -85,6 +88,9 @@ class KeyedIdGenerator:
         return [self._derive_id(number) for number in islice(self._numbers, count)]
 
     def _derive_id(self, number: int) -> int:
+        """Return the ID at position ``number`` of this key's sequence: a hash of both values in UUID form, as an
+        integer.
+        """
         return uuid.UUID(bytes=sha256(b"%d %s" % (number, self._key)).digest()[:16], version=5).int
 
 

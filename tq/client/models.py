@@ -103,6 +103,7 @@ class Changed:
 
     @classmethod
     def of(cls, id: bytes, item: Sequence[Any]) -> Changed:
+        """Decode the ``[state, error]`` pair that the broker returned for the task ``id``."""
         return cls(to_text(id), state_name(item[0]), decode_error(item[1]))
 
 
@@ -156,6 +157,7 @@ class Job:
 
     @classmethod
     def of(cls, fields: Sequence[Any]) -> Job:
+        """Decode the short status list that brokers of version 0.1.0 send for a bulk operation."""
         operation, verb, done, matched, finished = fields
         return cls(to_text(operation), name_at(JOB_OPERATIONS, verb), done, matched, bool(finished))
 
@@ -257,6 +259,7 @@ class TaskEvent:
 
     @classmethod
     def of(cls, row: Sequence[Any]) -> TaskEvent:
+        """Decode an event from the wire format. An all-zero task ID, as in queue events, becomes an empty string."""
         index, ordinal, kind, task, time_ms, queue, type_, fence, extra = row[:9]
         name = name_at(EVENT_KINDS, kind)
         return cls(index, ordinal, name, to_text(task) if any(task) else "", time_ms / 1000, queue, type_, fence, extra)

@@ -90,7 +90,11 @@ def parse_single_reply(data: bytes, rid: int, reply_type: int) -> m.Message | No
 
 
 def _raise_invalid_argument(message: m.Message, error: InvalidRequest | ProtocolError | Unsupported) -> NoReturn:
-    """Re-raise a message validation error in the caller's terms. Message fields are named after method arguments."""
+    """Raise ``InvalidRequest`` for a message that failed protocol validation, naming the caller's argument.
+
+    Message fields are named after method arguments, so the name is taken from the field path in the error. CBOR type
+    names in the constraint are replaced with Python's.
+    """
     match = _FIELD_PATTERN.search(str(error.detail.get("field")))
     if match is None:
         raise InvalidRequest(error.message) from error

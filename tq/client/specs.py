@@ -45,7 +45,10 @@ _ONLY_JSON = _get_options(vars(TaskSpec("", content_type=JSON)))
 
 
 def encode(spec: TaskSpec, id: bytes) -> bytes:
-    """Encode a task with the given ID. Raises ``InvalidRequest`` for a field that cannot be encoded."""
+    """Encode a task with the given ID. Raises ``InvalidRequest`` for a field that cannot be encoded.
+
+    For speed, the encoded bytes around the ID and the payload (the envelope) are reused if they are cached.
+    """
     payload = spec.payload
     if payload.__class__ is not bytes:
         payload = as_bytes("payload", payload)
@@ -65,9 +68,10 @@ Envelope = tuple[bytes, bytes, bytes]
 
 
 def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | None:
-    """Return the cached envelope of a task that has no options except a JSON content type, as most tasks do.
+    """Return the cached encoding of everything except a task's ID and payload, as three byte strings (the envelope).
 
-    Return None if the task has other options or an invalid field.
+    This works for tasks that have no options except a JSON content type, as most tasks do. Return None if the task has
+    other options or an invalid field.
     """
     name, queue, priority = spec.type, spec.queue, spec.priority
     if not (name.__class__ is queue.__class__ is str and priority.__class__ is int and -1 < priority < 256):
@@ -83,7 +87,11 @@ def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | Non
 
 @lru_cache(1_000)
 def _cached_envelope(name: str, queue: str, priority: int, is_json: bool) -> Envelope:
-    """Build the envelope of a task without options, omitting trailing fields that have their defaults."""
+    """Encode a task without options, and return the bytes before its ID, between ID and payload, and after the payload.
+
+    Trailing fields that have their defaults are omitted: the options unless ``is_json`` is set, and then the queue and
+    priority.
+    """
     fields = [bytes(limits.ID_BYTES), name, b"", queue, priority, {int(Option.CONTENT_TYPE): JSON}]
     if not is_json:
         fields = fields[: 3 if (queue, priority) == ("default", limits.PRIORITY_DEFAULT) else 5]
@@ -91,7 +99,10 @@ def _cached_envelope(name: str, queue: str, priority: int, is_json: bool) -> Env
 
 
 def _split_envelope(raw: bytes, name: str) -> Envelope:
-    """Split an encoded task that has an empty payload into its envelope."""
+    """Split an encoded task into the bytes before its ID, between its ID and its payload, and after its payload.
+
+    ``name`` is the task type. The payload must be empty, which takes one byte in CBOR.
+    """
     id_offset = 2  # After the CBOR heads of the array and of the ID.
     type_offset = id_offset + limits.ID_BYTES
     payload_offset = type_offset + len(dumps(name))
@@ -222,6 +233,7 @@ def _encode_dependency(after: TaskId | After) -> list[Any]:
 
 
 def _encode_debounce(debounce: Debounce) -> list[Any]:
+    """Convert a debounce rule to ``[key, wait in ms, maximum total wait in ms]``, where a maximum of 0 means no limit."""
     wait_ms = to_bounded_milli("debounce.seconds", debounce.seconds, 1, limits.DURATION_MS_MAX)
     at_most = debounce.at_most
     at_most_ms = 0 if at_most is None else to_bounded_milli("debounce.at_most", at_most, 1, limits.DURATION_MS_MAX)
@@ -229,6 +241,7 @@ def _encode_debounce(debounce: Debounce) -> list[Any]:
 
 
 def _encode_unique(unique: Unique | str) -> list[Any]:
+    """Convert a deduplication key to ``[key, how long it is held]``. A plain string is held until the task finishes."""
     if isinstance(unique, str):
         return [check_text("unique", unique), UNIQUE_RUNNING]
     if not isinstance(unique, Unique):

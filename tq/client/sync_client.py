@@ -48,7 +48,12 @@ class OperationHost(Generic[V_co]):
 def client_method(
     operation: Callable[Concatenate[V, P], Operation[T]],
 ) -> Callable[Concatenate[OperationHost[V], P], T]:
-    """Wrap a request generator in a method that blocks until its result is available."""
+    """Turn an operation into a blocking method of the client, with the same name, signature and docstring.
+
+    An operation is a generator that yields broker requests and receives their replies. The method runs it through the
+    client's middleware and returns its result. While a transactional outbox is active, submissions are written to the
+    outbox instead of being sent.
+    """
     name = operation.__name__
     may_use_outbox = name in SUBMIT_METHODS
 
@@ -408,7 +413,11 @@ class Events(EventsBase):
         return self._to_event(row)
 
     def _wait_for_row(self) -> list[Any] | TqError:
-        """Wait for the next buffered item. Raises ``queue.Empty`` on timeout."""
+        """Wait for the next buffered event, or for the error that ended the subscription.
+
+        Raises ``queue.Empty`` on timeout. If this thread is waiting on behalf of a coroutine, it wakes periodically and
+        raises ``CallerGone`` once that coroutine has been cancelled.
+        """
         caller_cancelled, left_s = CALLER.cancelled, self._timeout
         if caller_cancelled is None:
             return self._rows.get(timeout=left_s)

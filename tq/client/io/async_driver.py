@@ -61,7 +61,7 @@ async def open_socket(address: Address, access: ConnectionOptions) -> ConnectedS
 
 
 class AsyncDriver(AsyncRunner):
-    """Runs a ``ClientCore`` on the event loop that opened the client."""
+    """The async client's network I/O, run on the event loop for the protocol state machine (``ClientCore``)."""
 
     def __init__(self, core: ClientCore, clock: Clock, connector: Connector) -> None:
         self._core = core
@@ -75,7 +75,7 @@ class AsyncDriver(AsyncRunner):
         self._blocked_socket: socket.socket | None = None  # The socket that a writer task is waiting on.
         self._is_coalescing = False  # The reader will flush the callers' requests shortly.
         self._awaited_calls: set[Call] = set()
-        self._next_wakeup_ms: float = math.inf  # the keeper
+        self._next_wakeup_ms: float = math.inf  # When the supervisor will next wake up on its own.
         self._wakeup: anyio.Event
         self._closed: anyio.Event
         self._owner_thread = 0  # The thread of the event loop that runs the supervisor.
@@ -100,10 +100,12 @@ class AsyncDriver(AsyncRunner):
         return call
 
     async def _pause(self, wait_ms: int) -> None:
+        """Sleep for ``wait_ms``, or until the client is closed."""
         with anyio.move_on_after(wait_ms / 1000):
             await self._closed.wait()
 
     def _give_up(self, calls: list[Call]) -> None:
+        """Fail calls that nobody waits for any more, and send the broker any resulting notices."""
         for call in calls:
             self._core.give_up(call)
         self._flush()
@@ -130,7 +132,11 @@ class AsyncDriver(AsyncRunner):
             )
 
     def _after_start(self) -> None:
-        """Flush a new call's request, and wake the supervisor if it must connect or check the connection."""
+        """Write a newly started call's request, unless the reader task is about to write several requests together.
+
+        Also wake the background task that manages the connection (``supervise``) if there is no ready connection, or if
+        the connection has been idle for so long that it must be checked.
+        """
         if self._core.has_output and not self._is_coalescing:
             self._flush()
         if not self._core.is_ready or self._core.silence.is_after_long_idle:
@@ -158,6 +164,7 @@ class AsyncDriver(AsyncRunner):
         return call.reply
 
     def _wake_callers(self) -> None:
+        """Wake the coroutines whose calls have received a reply or an error."""
         finished = self._core.finished
         if finished:
             for call in finished:
@@ -219,7 +226,9 @@ class AsyncDriver(AsyncRunner):
         return earliest_ms
 
     async def _wait(self, until_ms: float) -> None:
-        """Sleep until the supervisor is woken, or until the monotonic time ``until_ms``."""
+        """Put the background task (``supervise``) to sleep until ``_wakeup`` is set or the monotonic time is
+        ``until_ms``.
+        """
         self._next_wakeup_ms = until_ms
         if until_ms == math.inf:
             await self._wakeup.wait()
@@ -267,7 +276,12 @@ class AsyncDriver(AsyncRunner):
             sock.close()
 
     async def _read_loop(self, sock: socket.socket) -> None:
-        """Pass incoming bytes to the core and wake finished callers, until the connection ends."""
+        """Pass incoming bytes to the protocol core and wake the callers whose replies arrived, until the connection
+        ends.
+
+        The loop also stops if another connection has replaced ``sock``. If many callers are woken together, their next
+        requests are collected into one write.
+        """
         while True:
             await anyio.wait_readable(sock)
             try:

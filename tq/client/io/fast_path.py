@@ -72,7 +72,7 @@ class UnfinishedTrip:
 
 
 class ConnectionLoan:
-    """A connection that callers may use directly, one round trip at a time."""
+    """An idle connection that the I/O thread lets calling threads use directly, one request at a time."""
 
     def __init__(self, descriptor: int, reclaimed_descriptor: int, index_cell: list[int], finished_call: Call) -> None:
         """Lend out the socket with the file descriptor ``descriptor``.
@@ -92,7 +92,11 @@ class ConnectionLoan:
     # ---- Callers -------------------------------------------------------------------------------------
 
     def begin(self, call: Call) -> RoundTrip | None:
-        """Append a round trip for ``call``. Return None if another one is in progress or the loan has ended."""
+        """Reserve the connection for ``call``, and return the record of its write and read.
+
+        Return None if another call is in progress or the I/O thread has taken the connection back. No lock is used:
+        competing threads append to the previous round trip's ``successors``, and the first entry wins.
+        """
         last = self.last_trip
         if not last.call.done:
             return None
@@ -104,7 +108,12 @@ class ConnectionLoan:
         return trip
 
     def perform(self, trip: RoundTrip, wait_ms: int) -> None:
-        """Write the request and read the reply. If the call is not done afterwards, the I/O thread must continue it."""
+        """Write a call's request and read its reply on the calling thread, waiting up to ``wait_ms`` for the reply.
+
+        If the call is not done afterwards, the I/O thread must continue it. Each ``extend(map(...))`` consumes a
+        single-use permit, makes the system call and records the result in one uninterruptible step. It does nothing if
+        the I/O thread has already taken that permit.
+        """
         call = trip.call
         call.sent = True
         try:
@@ -132,9 +141,11 @@ class ConnectionLoan:
     # ---- The I/O thread ------------------------------------------------------------------------------
 
     def end(self) -> UnfinishedTrip | None:
-        """End the loan, and prevent any further action.
+        """Take the connection back for the I/O thread, and return how far the last call got, or None if it is done.
 
-        Return the state of the last round trip, or None if it is done.
+        A caller needs a single-use permit for its write and another for its read. If this method gets a permit, that
+        action has not happened and never will. Otherwise, it waits briefly for the caller to record the result. If no
+        result appears, the number of written bytes is reported as unknown.
         """
         trip = self._end_chain()
         if trip.call.done:
@@ -150,13 +161,20 @@ class ConnectionLoan:
         return UnfinishedTrip(trip.call, trip.written[0], trip.read[0])
 
     def revoke(self) -> None:
-        """Prevent any further use in a forked child, because the connection belongs to the parent."""
+        """Prevent any further use in a forked child, because the connection belongs to the parent.
+
+        Consuming the single-use permits stops a call in progress from writing or reading.
+        """
         trip = self._end_chain()
         next(trip.write_permit, None)
         next(trip.read_permit, None)
 
     def _end_chain(self) -> RoundTrip:
-        """Stop new round trips from starting, and return the last one."""
+        """Stop callers from starting further round trips on the connection, and return the last one.
+
+        Round trips form a linked list in which the first entry of ``successors`` is the next one. Putting None there
+        ends the list. If a caller got there first, its round trip is followed instead.
+        """
         trip = self.last_trip
         while True:
             trip.successors.append(None)
@@ -167,7 +185,7 @@ class ConnectionLoan:
 
 
 def _wait_until_recorded(results: list[int] | list[bytes | None]) -> bool:
-    """Wait briefly for a caller to record an action's result, and return whether it did."""
+    """Wait briefly for a calling thread to append the result of its socket write or read, and return whether it did."""
     for _ in range(RECORD_WAIT_MS_MAX):
         if results:
             return True

@@ -15,7 +15,7 @@ from tq.errors import TqError
 
 
 class Runner(ABC):
-    """Runs operations for callers that block."""
+    """A base class that runs client operations (generators that yield I/O requests, called effects) by blocking."""
 
     def run(self, operation: Operation[T]) -> T:
         """Perform an operation's effects and return its result. Calls that it leaves unfinished are given up."""
@@ -86,7 +86,7 @@ class Runner(ABC):
 
 
 class AsyncRunner(ABC):
-    """Runs operations for coroutines."""
+    """A base class that runs client operations (generators that yield I/O requests, called effects) with ``await``."""
 
     async def run(self, operation: Operation[T]) -> T:
         """Perform an operation's effects and return its result. Calls that it leaves unfinished are given up."""

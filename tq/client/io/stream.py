@@ -36,7 +36,10 @@ class SocketStream:
         return sock
 
     def resume_write(self, call: Call, written: int) -> None:
-        """Take over a call whose caller has already written the first ``written`` bytes on the fast path."""
+        """Take over a call whose calling thread has already written the first ``written`` bytes directly to the socket.
+
+        The call is registered as in flight, and the rest of its request is buffered for sending.
+        """
         self._core.write(call)
         frame = self._core.take_output()
         self.unsent = memoryview(frame)[written:] if written < len(frame) else b""

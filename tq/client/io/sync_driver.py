@@ -67,7 +67,8 @@ CLOSE_TIMEOUT_S = 5.0  # Enough for the I/O thread to exit, unless it is waiting
 
 
 class SyncDriver(Runner):
-    """Runs a ``ClientCore`` on a background thread.
+    """The blocking client's network I/O, run on a background I/O thread for the protocol state machine
+    (``ClientCore``).
 
     Attributes:
         is_fast_path_enabled: Whether connections are lent to callers. This applies to all drivers in the process.
@@ -132,12 +133,22 @@ class SyncDriver(Runner):
     # ---- Callers -------------------------------------------------------------------------------------
 
     def run(self, operation: Operation[T]) -> T:
+        """Run a client operation and return its result.
+
+        A call from the I/O thread itself, for example from a ``__del__``, would wait for its own thread. It uses a
+        second driver instead.
+        """
         if threading.get_ident() == self._io_thread_id and not self._is_forked:
             return self._run_reentrant(operation)
         return super().run(operation)
 
     def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Perform one effect. A plain request tries the fast path before it is posted to the I/O thread."""
+        """Perform one I/O request (effect) that a client operation yielded, and return its result.
+
+        A plain request is sent directly from the calling thread if the connection is idle. Otherwise, it is handed to
+        the I/O thread. Calls are added to ``started_calls``, so that they can be abandoned if the caller is
+        interrupted.
+        """
         match effect:
             case SendRequest(make_request, deadline_ms):
                 while started_calls and started_calls[0].done:
@@ -163,16 +174,21 @@ class SyncDriver(Runner):
         return call
 
     def _track_call(self, call: Call, started_calls: list[Call]) -> None:
-        """Start the I/O thread if necessary, and list the call so that it is given up if the caller is interrupted."""
+        """Prepare to send a call: check that the client is usable, and start the I/O thread if necessary.
+
+        The call is added to ``started_calls``. If an exception interrupts the caller, ``run`` abandons the calls in
+        that list.
+        """
         self._check_usable()
         if not self._is_thread_started:
             self._start_thread()
         started_calls.append(call)
 
     def _try_fast_path(self, call: Call, left_ms: int | None) -> bool:
-        """Send a call on the lent connection, and return False if that is unavailable.
+        """Try to send a call and read its reply on the calling thread, which avoids two thread switches.
 
-        If the call does not finish there, the I/O thread is woken to continue it.
+        Return False if the I/O thread has not lent out the connection or another call is using it. Otherwise, return
+        True. If the reply does not arrive promptly, the I/O thread is woken to finish the call.
         """
         loan = self._loan
         trip = None if loan is None or self._commands else loan.begin(call)
@@ -192,7 +208,12 @@ class SyncDriver(Runner):
         )
 
     def _block_for_reply(self, call: Call, left_ms: int | None) -> Any:
-        """Block until a call is done, and return its reply. Raises ``BrokerUnavailable`` after ``left_ms``."""
+        """Block until a call is done, and return its reply or raise its error.
+
+        Raises ``BrokerUnavailable`` after ``left_ms``. The wait is split into short intervals. After each, this checks
+        that the client is still usable and that the coroutine on whose behalf it waits, if any, was not cancelled. It
+        also starts the I/O thread again if no thread has taken ``_thread_token`` yet.
+        """
         while not call.done:
             poll_ms = CALLER_POLL_MS if left_ms is None or left_ms > CALLER_POLL_MS else max(0, left_ms)
             if call.waiter.acquire(timeout=poll_ms / 1000) or call.done:
@@ -214,6 +235,9 @@ class SyncDriver(Runner):
         return call.reply
 
     def _give_up(self, calls: list[Call]) -> None:
+        """Have the I/O thread abandon calls that nobody waits for, including claims whose leased tasks must be
+        released.
+        """
         for call in calls:
             if not call.done or has_grants(call):
                 self._post_command(self._core.abandon, call)
@@ -303,7 +327,10 @@ class SyncDriver(Runner):
         self._is_thread_started = True
 
     def _run_io_thread(self) -> None:
-        """Run posted commands and the core's actions until the client is closed."""
+        """Serve as the I/O thread: run the callers' commands and operate the socket until the client is closed.
+
+        Several threads may have been started. Only the one that pops ``_thread_token`` continues.
+        """
         try:
             self._thread_token.pop()
         except IndexError:
@@ -342,12 +369,14 @@ class SyncDriver(Runner):
             waiter.release()
 
     def _run_commands(self) -> None:
+        """Run the functions that calling threads have queued for the I/O thread."""
         commands = self._commands
         while commands:
             command, argument = commands.popleft()
             command(argument)
 
     def _wake_callers(self) -> None:
+        """Wake the threads whose calls have received a reply or an error."""
         finished = self._core.finished
         if finished:
             for call in finished:
@@ -389,9 +418,9 @@ class SyncDriver(Runner):
     # ---- Lending the connection ----------------------------------------------------------------------
 
     def _lend_connection(self) -> None:
-        """Let callers use the connection directly.
+        """Let calling threads write to and read from the idle socket directly, bypassing the I/O thread.
 
-        They do not read pushed messages, so the loan ends when they stop.
+        Nobody reads unsolicited broker messages meanwhile, so the I/O thread takes the socket back when the calls stop.
         """
         self._unwatch()
         try:
@@ -404,7 +433,11 @@ class SyncDriver(Runner):
         )
 
     def _wait_during_loan(self, loan: ConnectionLoan) -> list[tuple[int, int]]:
-        """Sleep while callers keep using the loan and none needs this thread, then reclaim the connection."""
+        """Sleep while calling threads use the socket directly, then take it back and return the ``poll`` results.
+
+        The sleep ends when a caller wakes this thread or queues a command, or when no call has started for
+        ``LOAN_IDLE_MS``.
+        """
         ready: list[tuple[int, int]] = []
         last_trip = None
         while not ready and not self._commands and last_trip is not loan.last_trip:
@@ -415,7 +448,11 @@ class SyncDriver(Runner):
         return ready
 
     def _reclaim_connection(self, loan: ConnectionLoan) -> None:
-        """End a loan, and continue any round trip that its caller has not finished."""
+        """Take the socket back from the calling threads that were using it directly, and continue any unfinished call.
+
+        If it is unknown how much of that call was written or read, the connection is dropped and the call is resent.
+        The final byte on the wakeup socket releases a caller that is still polling for its reply.
+        """
         self._loan = None
         unfinished = loan.end()
         if unfinished is None:
@@ -436,13 +473,14 @@ class SyncDriver(Runner):
     # ---- The socket ----------------------------------------------------------------------------------
 
     def _connect(self, address: Address, within_ms: int) -> None:
-        """Open a connection and report the outcome to the core.
+        """Open a connection and report the outcome to the protocol core.
 
-        Commands wait meanwhile, but ``close`` interrupts it.
+        This blocks the I/O thread, so the callers' commands wait meanwhile. Calling ``close`` aborts the attempt.
         """
         self._close_socket()
 
         def should_abort() -> bool:
+            """Consume the wakeup that interrupted the connection attempt, and return whether the client is closing."""
             self._wake_read.recv(4096)
             return self._is_closing
 

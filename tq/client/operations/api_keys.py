@@ -298,6 +298,7 @@ class ApiKeyOperations(BaseOperations):
                 return changes[:limit]
 
     def _change_key(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Operation[KeyInfo]:
+        """Send a ``create``, ``revoke`` or ``rotate`` request for an API key, and return the key's updated details."""
         reply = yield from self.request(lambda rid: m.Keys(rid, change, arguments), m.KeysReply, timeout)
         return _decode_key_info(reply.keys[0])
 
@@ -342,6 +343,7 @@ _TIME_FIELDS: Final = {
 
 
 def _decode_key_info(row: dict[str, Any]) -> KeyInfo:
+    """Decode an API key's details from a broker's reply. Times become seconds, and unknown fields go into ``more``."""
     values: dict[str, Any] = {}
     for name, value in row.items():
         is_time = name in _TIME_FIELDS and value is not None
@@ -352,6 +354,7 @@ def _decode_key_info(row: dict[str, Any]) -> KeyInfo:
 
 
 def _decode_change(row: dict[str, Any]) -> Change:
+    """Decode one audit log entry from a broker's reply."""
     return Change(
         row["number"], row["time_ms"] / 1000, row["by"], row["address"], row["what"], row["facts"], row["outcome"]
     )  # fmt: skip

@@ -35,8 +35,8 @@ class BaseOperations:
     def deadline_ms(self, timeout: float | None) -> int:
         """Return the monotonic deadline for a request that starts now.
 
-        ``timeout`` is in seconds, and None means the client's default. A negative remainder of a longer timeout counts
-        as 0.
+        ``timeout`` is in seconds, and None means the client's default. A negative value counts as 0, so that callers
+        can pass the time that remains of an overall timeout.
         """
         wait_ms = self.timeout_ms if timeout is None else max(0, to_ms("timeout", timeout))
         return self.clock.monotonic_ms() + wait_ms
@@ -47,6 +47,7 @@ class BaseOperations:
         return expect_reply(reply, reply_type)
 
     def new_id(self) -> bytes:
+        """Generate a task or operation ID, as 16 bytes."""
         return self.ids.take(1)[0].to_bytes(16, "big")
 
     def read_index(self, min_index: int = 0) -> int:

@@ -229,7 +229,11 @@ class BulkOperations(BaseOperations):
         timeout: float | None,
         filter: Filters,
     ) -> Operation[Job]:
-        """Start a bulk operation, and poll until it finishes or ``timeout`` seconds have passed."""
+        """Start a bulk retry, purge or cancellation, poll until it finishes, and return its final status.
+
+        ``delay_ms`` is the retry delay or the cancellation grace period. If the broker is too old for the ``BeginJob``
+        request, the fallbacks in ``legacy_jobs`` are used. Raises ``WaitTimeout`` after ``timeout`` seconds.
+        """
         if progress is not None and not callable(progress):
             raise InvalidRequest.of("progress", progress, "must be a function that takes a Job")
         wire_filter, max_tasks = encode_filters(self.clock, filter), _validate_limit(limit)

@@ -157,7 +157,11 @@ class DurableTaskOperations(BaseOperations):
     def _resolve_alike(
         self, example: TaskInfo, choice: tuple[str, str, str], resolved: Resolved, timeout: float | None
     ) -> Operation[None]:
-        """Resolve the other tasks that have the example's divergence, and add them to ``resolved``."""
+        """Apply the resolution ``choice`` to all other durable tasks that are paused in the same way as ``example``.
+
+        These tasks have the same type, and the same mismatch between their code and their step history. Successes and
+        rejections are added to ``resolved``.
+        """
         cursor = None
         while True:
             page = yield from self.durable_tasks(
@@ -176,7 +180,11 @@ class DurableTaskOperations(BaseOperations):
     def _resolve_batch(
         self, tasks: list[TaskInfo], choice: tuple[str, str, str], timeout: float | None
     ) -> Operation[dict[str, TqError]]:
-        """Resolve paused tasks with ``(record name, action, call name)``, and return the errors by task ID."""
+        """Tell the broker how to continue durable tasks that are paused because their code and step history differ.
+
+        ``choice`` is the name of the unmatched history record, the action, and the name of the new call to which the
+        action applies. Return the errors by task ID.
+        """
         operation = self.new_id()
         items = [[to_bytes("id", task.id), task.divergence.position] for task in tasks if task.divergence is not None]
         reply = yield from self.request(lambda rid: m.Resolve(rid, operation, items, *choice), m.ResolveReply, timeout)
@@ -184,9 +192,10 @@ class DurableTaskOperations(BaseOperations):
 
 
 def divergence_key(task: TaskInfo) -> tuple[str, ...]:
-    """Return a value that is equal for paused tasks that one resolution can cover.
+    """Return a key for grouping paused durable tasks whose code differs from their step history in the same way.
 
-    The position is left out, because tasks reach the same line of code after different numbers of steps.
+    The key consists of the task type, the name of the unmatched history record, and the names of the new calls. The
+    position in the history is left out, because tasks reach the same line of code after different numbers of steps.
     """
     divergence = task.divergence
     return () if divergence is None else (task.type, divergence.recorded, *sorted(divergence.held))
@@ -199,7 +208,12 @@ def _check_name(field: str, value: str | None) -> str | None:
 
 
 def _select_call(divergence: DivergenceInfo, action: str, call: str | None) -> str:
-    """Return the name of the held call to which an action applies, or an empty string if it applies to none."""
+    """Return the name of the call to which the resolution ``action`` of a paused durable task applies.
+
+    The candidates are the held calls: those that the task's code made but that its step history has no record of.
+    ``call`` is the user's choice, which can be omitted if it is unambiguous. Return an empty string for actions that
+    apply to no call.
+    """
     held = divergence.held
     if action not in ACTIONS_WITH_CALL:
         if call is not None:

@@ -114,7 +114,7 @@ def current_outbox() -> Outbox | None:
 
 
 def can_await() -> bool:
-    """Return whether the submission in progress awaits the result of ``Outbox.write``."""
+    """Return whether the current submission is made by a coroutine, which can await an asynchronous outbox write."""
     return _PENDING_WRITES.get() is not None
 
 
@@ -150,7 +150,7 @@ def all_or_nothing() -> Iterator[None]:
     """Write the block's submissions to the active outbox only if the block succeeds.
 
     A large workflow takes several requests. If a later one is invalid and the caller commits anyway, the earlier ones
-    must not remain in the transaction. A coroutine must use this block inside ``awaiting``.
+    must not remain in the transaction. A coroutine must use this block inside ``call_and_await_writes``.
     """
     outbox = current_outbox()
     if outbox is None:
@@ -179,7 +179,10 @@ def _write(outbox: Outbox, entries: list[OutboxEntry]) -> None:
 
 
 def _capture_requests(operation: Operation[T], requests: list[m.SubmitTask]) -> T:
-    """Run a submit method as if every task were new, and append its requests to ``requests``."""
+    """Run a submit method without a broker, append its requests to ``requests``, and return its result.
+
+    Each request gets a fake reply in which every task and group has the outcome 0, which means "created".
+    """
     try:
         effect = next(operation)
         while True:
@@ -190,7 +193,7 @@ def _capture_requests(operation: Operation[T], requests: list[m.SubmitTask]) -> 
                 reply: Any = m.SubmitReply(0, 0, [0] * len(request.specs), [0] * len(request.groups or []))
             else:
                 assert isinstance(effect, AwaitReply)
-                reply = effect.call  # For Begin, the reply above served as the call.
+                reply = effect.call  # `StartRequest` received the fake reply in place of a call object.
             effect = operation.send(reply)
     except StopIteration as stop:
         result: T = stop.value
@@ -221,7 +224,11 @@ def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> I
 
 
 def is_atomic_batch(data: bytes) -> bool:
-    """Return whether ``data`` is an atomic batch. A batch starts with an array, and a single task with its ID."""
+    """Return whether the CBOR ``data`` of an outbox row holds an atomic batch instead of a single task.
+
+    Both are arrays. The first item of a batch is another array, whereas that of a task is its ID. The top three bits of
+    the second byte give that item's CBOR type, and 0x80 means an array.
+    """
     return data[1] & 0xE0 == 0x80
 
 
@@ -232,9 +239,10 @@ def unpack(data: bytes) -> tuple[list[bytes], list[Any]]:
 
 
 def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float) -> Operation[list[Submitted]]:
-    """Submit stored requests: either as many single tasks as fit into one request, or one atomic batch.
+    """Submit outbox rows in one request, and return the outcomes of the tasks followed by those of the groups.
 
-    Each row is ``Kept.data`` and the milliseconds it has waited. The result lists the tasks and then the groups.
+    ``rows`` holds either several single tasks or exactly one atomic batch. Each row is an ``OutboxEntry.data`` value
+    and the milliseconds that it has waited in the outbox, which are subtracted from its relative times.
     """
     groups: list[Any] = []
     is_batch = is_atomic_batch(rows[0][0])

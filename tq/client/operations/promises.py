@@ -119,6 +119,11 @@ class PromiseOperations(BaseOperations):
     def _send_outcome(
         self, promise: TaskId | TaskSpec, outcome: list[Any], timeout: float | None, *, reports_waiter: bool
     ) -> Operation[Settled]:
+        """Send the encoded result or error of a promise (a task that is completed from outside) to the broker.
+
+        A ``TaskSpec`` is sent whole, so that the broker can keep the outcome of a promise that does not exist yet.
+        ``reports_waiter`` asks the broker to report whether anything was waiting for the promise.
+        """
         if not isinstance(promise, TaskSpec):
             id_or_spec = to_bytes("promise", promise)
         elif promise.id is not None:

@@ -410,10 +410,10 @@ def encode_schedule(spec: CronSpec) -> dict[str, Any]:
 
 
 def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | None:
-    """Return an error if a well-formed schedule would not behave as written.
+    """Return an error if a well-formed schedule would not behave as written, and otherwise None.
 
-    ``set_cron`` raises this error. Schedules in an app's code only cause a warning, because older versions accepted
-    them.
+    ``plan`` is ``spec`` in the wire format. ``set_cron`` raises the error. Schedules in an app's code only cause a
+    warning, because older versions accepted them.
     """
     blocking = find_blocking_option(spec.task)
     if blocking is not None:

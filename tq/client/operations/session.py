@@ -630,7 +630,11 @@ def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
 
 
 def _decode_report_result(item: OutcomeItem, response: Any) -> ReportResult:
-    """Decode the response to a report that was not applied, because it was either a repeat or stale."""
+    """Decode the broker's response to a task outcome that it did not apply.
+
+    The response 1 means that the same outcome was reported before. Any other response means that the worker's fencing
+    token is stale, and contains the task's current state.
+    """
     if response == 1:
         return "already"
     state = state_name(response[1])

@@ -95,6 +95,9 @@ class SignalOperations(BaseOperations):
         return Signalled(to_text(reply.id), reply.is_new or idempotency_key is None, reply.has_started)
 
     def _encode_receiver(self, to: TaskId | Unique | TaskSpec) -> bytes | str:
+        """Convert a signal's recipient to the wire format: a unique key, a 16-byte task ID, or an encoded task to
+        submit.
+        """
         if isinstance(to, Unique):
             return _check_key("to", to.key, limits.KEY_CHARS_MAX)
         if not isinstance(to, TaskSpec):

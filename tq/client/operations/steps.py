@@ -162,14 +162,20 @@ class StepOperations(BaseOperations):
         return Submitted(new_id, state=state_name(reply.state))
 
     def _inherited_row_numbers(self, id: bytes, step: str, timeout: float | None) -> Operation[ListOf[int]]:
-        """Return the numbers of the history rows that the new task inherits."""
+        """Return the numbers of the step history rows that a rerun of task ``id`` reuses: those finished before
+        ``step``.
+
+        ``step`` is the hexadecimal key of the first step to run again. Raises ``InvalidRequest`` if the task has no
+        such step.
+        """
         try:
             key = bytes.fromhex(check_text("step", step))
         except ValueError:
             key = b""
         steps: ListOf[StepRecord] = []
         cursor: bytes | None = b""
-        while key and cursor is not None:  # Resolutions of the inherited rows can be anywhere in the history.
+        # Read every page, because an operator's resolution of a reused row can appear anywhere in the history.
+        while key and cursor is not None:
             reply = yield from self._fetch_rows(id, cursor, 0, timeout)
             steps += [_decode_without_result(row) for _time_ms, row in reply.rows or ()]
             cursor = reply.cursor
@@ -215,7 +221,11 @@ def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
 
 
 def decode_step_info(time_ms: int, row: bytes) -> StepInfo | None:
-    """Decode a history row that was logged at ``time_ms``. Returns None for internal rows and unknown formats."""
+    """Convert a row of a durable task's step history, stored at ``time_ms``, to the entry that users see.
+
+    Return None for rows that only serve internal bookkeeping, and for formats that this version cannot decode. A step's
+    row is stored when the step ends, so its start is computed from its duration, ``step.ms``.
+    """
     try:
         step = decode(row)
     except ValueError:

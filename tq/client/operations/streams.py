@@ -97,6 +97,7 @@ def encode_part(part: Part) -> bytes:
 
 
 def decode_part(message: bytes) -> Part:
+    """Decode a partial result from a message that consists of its content type, a line feed and its data."""
     content_type, _, data = message.partition(b"\n")
     return Part(data, content_type.decode(errors="replace"))
 
@@ -121,9 +122,11 @@ def check_offset(after: int) -> int:
 def next_page(
     operations: Operations, id: TaskId, after: StreamPage | int | None, timeout: float | None
 ) -> Operation[StreamPage]:
-    """Wait for a task's next partial results, and check whether it has finished.
+    """Wait for a task's next partial results, and check whether it has finished. This implements ``Client.streamed``.
 
-    This implements ``Client.streamed``.
+    ``after`` is the previous page, an offset to resume from, or None for only future parts. If the previous page
+    suggested that the task is ending (``ends_within``), this first waits that long for its final state. Brokers before
+    0.4.0 retain no parts, so they are read by publish/subscribe, and resuming from an offset starts with a gap marker.
     """
     raw, final_state, wait = to_bytes("id", id), None, 0.0
     if isinstance(after, StreamPage):
@@ -158,7 +161,13 @@ def next_page(
 def _read_retained(
     operations: Operations, listener: Ear, final_state: str | None, wait: float, timeout: float | None
 ) -> Operation[StreamPage]:
-    """Read the entries after the listener's offset."""
+    """Read the partial results that the leader has retained after the listener's offset, waiting up to ``wait``
+    seconds.
+
+    ``final_state`` is the task's state if it is known to have finished. The page reports it only when no more entries
+    can follow. ``ends_within`` sets how long the next call waits for the task to finish: 0 only checks its state,
+    ``FINISH_WAIT_S`` follows the end marker of a run, and None skips the check while parts are arriving.
+    """
     queue, id = listener.topic[0], to_bytes("id", listener.topic[1])
     reply = expect_reply(
         (
@@ -186,7 +195,12 @@ def _read_retained(
 def _read_published(
     operations: Operations, listener: Ear, final_state: str | None, wait: float, timeout: float | None
 ) -> Operation[StreamPage]:
-    """Read the messages that were published since the listener subscribed, from a broker that retains none."""
+    """Read a task's partial results by publish/subscribe, for brokers before 0.4.0, which do not retain them.
+
+    If the task has finished (``final_state``), the subscription is ended. ``ends_within`` sets how long the next call
+    waits for the task to finish: 0 only checks its state, ``FINISH_WAIT_S`` follows the end marker of a run, and None
+    skips the check while parts are arriving.
+    """
     response = yield from operations.hear(listener.id, [listener.topic], listener.last, wait, timeout=timeout)
     if final_state is not None:
         yield from operations.hear(listener.id, [], response.last, timeout=timeout)

@@ -746,6 +746,7 @@ class TaskPager:
         return (self._is_first or self._cursor is not None) and (self._remaining is None or self._remaining > 0)
 
     def fetch_next(self) -> Operation[list[TaskInfo]]:
+        """Fetch the next page of tasks, and advance the cursor and the remaining limit."""
         count = limits.LIST_TASKS_MAX if self._remaining is None else min(self._remaining, limits.LIST_TASKS_MAX)
         page = yield from self._operations.list(
             limit=count, cursor=self._cursor, oldest_first=self._is_oldest_first, **self._filter
