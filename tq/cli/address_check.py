@@ -17,7 +17,11 @@ TIMEOUT_S: Final = 5.0
 def check_announced_address(
     context: typer.Context, common: CommonOptions, status: ClusterStatus, name: str
 ) -> str | None:
-    """Connect to the announced address of a running member as a client would, and describe what is wrong with it."""
+    """Connect to the client address that the node ``name`` announces, and return a warning if it does not work.
+
+    Return None if the address leads to this cluster. Also return None, without checking, if the node is unreachable or
+    is the only node.
+    """
     nodes = status["nodes"]
     address = next((node.get("address") for node in nodes if node["id"] == name and node["reachable"]), None)
     if not address or len(nodes) == 1:

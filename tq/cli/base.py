@@ -183,6 +183,10 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what the command w
 
 
 def new_client(brokers: str | None, timeout: float, **access: Any) -> Client:
+    """Create a client for a CLI command, which fails within a few seconds if no broker is reachable.
+
+    ``access`` holds the authentication and TLS arguments.
+    """
     from tq.client.sync_client import Client
 
     return Client(
@@ -235,6 +239,7 @@ class CliEnv:
 
 
 def get_env(context: typer.Context) -> CliEnv:
+    """Return the object through which commands access the cluster, the terminal and the clock."""
     env = context.find_root().obj
     assert isinstance(env, CliEnv)
     return env
@@ -320,6 +325,10 @@ def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
 
     @functools.wraps(command)
     def run(**arguments: Any) -> T:
+        """Run the command with normalized arguments, and turn tq errors, Ctrl-C and a closed pipe into exit codes.
+
+        The shared options, such as ``--brokers``, are first collected into the command's ``common`` parameter.
+        """
         arguments = {name: _normalize_text(name, value) for name, value in arguments.items()}
         _extract_access_options(arguments)
         command_arguments = dict(arguments)
@@ -350,7 +359,10 @@ def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
 
 
 def _extract_access_options(arguments: dict[str, Any]) -> None:
-    """Move the authentication and TLS options from ``arguments`` into the environment, where ``connect`` uses them."""
+    """Move the authentication and TLS options from ``arguments`` into the command's ``CliEnv``, for ``connect``.
+
+    Warn if an API key was passed on the command line.
+    """
     access = AccessOptions(**{option.name: arguments.pop(option.name, None) for option in _ACCESS_PARAMETERS})
     if access.api_key is not None:
         print_message(
@@ -371,7 +383,12 @@ BINARY_PARAMETERS = ("payload", "data_dir", "database")
 
 
 def _normalize_text(name: str, value: Any) -> Any:
-    """Strip and decode a parameter's value. A shell can pass any bytes, but names and IDs must be valid UTF-8."""
+    """Clean up the value of the command parameter ``name``, or each item if it is a list.
+
+    White space is stripped from parameters that hold names. Python represents undecodable argument bytes as surrogates.
+    A string that has them is decoded again as UTF-8, and raises ``BadParameter`` if that fails. Binary parameters are
+    exempt.
+    """
     if isinstance(value, list):
         return [_normalize_text(name, item) for item in value]
     if isinstance(value, str) and name in STRIPPED_PARAMETERS:
@@ -405,6 +422,7 @@ _HEX_ID = re.compile(r"\b([0-9a-f]{8})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{4})([0
 
 
 def hyphenate_ids(text: str) -> str:
+    """Reformat the 32-digit hexadecimal IDs in a broker's message as UUIDs, which is how the CLI shows them."""
     return _HEX_ID.sub(r"\1-\2-\3-\4-\5", text)
 
 
@@ -425,7 +443,11 @@ def _find_rejected_parameter(error: errors.TqError, arguments: Mapping[str, Any]
 
 
 def _format_rejection(error: errors.InvalidRequest, arguments: Mapping[str, Any]) -> str:
-    """Describe a rejected request field in terms of the option and value that the user typed."""
+    """Describe a rejected request field in terms of the command-line option and the value that the user typed.
+
+    The error's ``bound`` detail states the requirement. Limits in milliseconds are rewritten as durations. If no option
+    supplied the field, the error's own message is returned.
+    """
     name, requirement = _find_rejected_parameter(error, arguments), str(error.detail.get("bound"))
     if not name:
         return error.message

@@ -42,7 +42,7 @@ codecs.register_error(ERROR_HANDLER_NAME, _replace_unencodable)
 
 
 def prepare_streams() -> None:
-    """Reopen closed standard streams, and set up encoding fallbacks and the masking of secrets on standard error.
+    """Reopen closed standard streams on /dev/null, set up encoding fallbacks, and mask secrets on standard error.
 
     Call this before writing anything, and before a socket can take the descriptor of a closed stream.
     """
@@ -122,7 +122,10 @@ def wrap_text(text: str, width: int, indent: int = 0) -> str:
 
 
 def _wrap_line(line: str, width: int, indent: int) -> str:
-    """Wrap one line. A command in backticks is never split, so that it can be copied."""
+    """Wrap one line. A command in backticks is never split, so that it can be copied.
+
+    Spaces inside backticks are temporarily replaced with NUL characters, at which ``textwrap`` does not break.
+    """
     glued = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\0"), line)
     return textwrap.fill(glued, width, subsequent_indent=" " * indent, **_WRAP_OPTIONS).replace("\0", " ")
 
@@ -135,7 +138,7 @@ _WRITERS: Final = (echo.__code__, echo_bytes.__code__, typer.echo.__code__)
 
 
 def is_output_error(error: OSError) -> bool:
-    """Return whether an error was raised while writing the command's output."""
+    """Return whether an error came from writing the command's output, judging by the last frame of its traceback."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

@@ -44,6 +44,7 @@ def format_argument(param: Any) -> str:
 
 
 def _write_parameters(command: Any, context: Any, formatter: Any) -> None:
+    """Write a command's parameters to its help text, in sections for arguments, options, filters and the connection."""
     sections: dict[str, list[tuple[str, str]]] = {
         title: [] for title in ("Arguments", "Options", "Filter options", "Connection options")
     }

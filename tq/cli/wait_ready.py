@@ -79,5 +79,5 @@ def describe_unready(status: ClusterStatus, required: int | None, new_entries: i
 
 
 def _is_settled(node: NodeStatus) -> bool:
-    """Return whether a node is a voter or a standby, rather than waiting to become a voter."""
+    """Return whether a node is a voter or a non-voting standby (``spare``), rather than waiting to become a voter."""
     return not node.get("joining") or node.get("standing") == "spare"

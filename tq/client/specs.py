@@ -233,7 +233,7 @@ def _encode_dependency(after: TaskId | After) -> list[Any]:
 
 
 def _encode_debounce(debounce: Debounce) -> list[Any]:
-    """Convert a debounce rule to ``[key, wait in ms, maximum total wait in ms]``, where a maximum of 0 means no limit."""
+    """Convert a debounce rule to ``[key, wait in ms, maximum total wait in ms or 0 for no limit]``."""
     wait_ms = to_bounded_milli("debounce.seconds", debounce.seconds, 1, limits.DURATION_MS_MAX)
     at_most = debounce.at_most
     at_most_ms = 0 if at_most is None else to_bounded_milli("debounce.at_most", at_most, 1, limits.DURATION_MS_MAX)

@@ -60,7 +60,10 @@ def check_texts(field: str, value: Any) -> list[str]:
 
 
 def check_list(field: str, value: Any, expected: str) -> list[Any]:
-    """Return an iterable as a list. A string is rejected, because it would split into characters."""
+    """Return an iterable as a list. ``expected`` describes a valid value for the ``InvalidRequest`` message.
+
+    A string is rejected, because it would split into characters.
+    """
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
         raise InvalidRequest.of(field, value, f"must be {expected}")
     return list(value)

@@ -63,12 +63,12 @@ def backup(
     """
     env = get_env(context)
     if verify:
-        head = _verify(file)
+        header = _verify(file)
     elif file != STANDARD_STREAM:
         _check_target(file)
         with connect(context, common) as client:
             _sync_with_leader(client)
-            head = _write_file(client, env.now, file)
+            header = _write_file(client, env.now, file)
     else:
         if env.is_terminal():
             fail("cannot write a backup to a terminal. Give a file name, or pipe the output into a program", EXIT_USAGE)
@@ -79,15 +79,15 @@ def backup(
             )
         with connect(context, common) as client:
             _sync_with_leader(client)
-            head = _write_stdout(client, env.now)
+            header = _write_stdout(client, env.now)
     if common.output is Format.TABLE:
-        created_at = times.format_timestamp(head.time_ms / 1000)
+        created_at = times.format_timestamp(header.time_ms / 1000)
         print_message(
-            f"{'verified' if verify else 'wrote'} a backup of cluster {head.name} from {created_at} (log index "
-            f"{head.index}, {head.size:,} bytes)"
+            f"{'verified' if verify else 'wrote'} a backup of cluster {header.name} from {created_at} (log index "
+            f"{header.index}, {header.size:,} bytes)"
         )
     else:
-        render.print_document(_header_to_json(head), common.output)
+        render.print_document(_header_to_json(header), common.output)
 
 
 def open_backup(file: Path) -> IO[bytes]:
@@ -112,10 +112,10 @@ def _verify(file: Path) -> BackupHeader:
     from tq.broker.offline.backup_file import read_header, read_state
 
     with open_backup(file) as stream:
-        head = read_header(stream)
-        for _ in read_state(stream, head):
+        header = read_header(stream)
+        for _ in read_state(stream, header):
             pass
-    return head
+    return header
 
 
 # ---- output ------------------------------------------------------------------------------------------------
@@ -148,6 +148,10 @@ def _write_file(client: Any, now: Callable[[], float], file: Path) -> BackupHead
 
 
 def _download_with_retries(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
+    """Download a backup into ``target``, starting from scratch if the broker is lost, up to ``ATTEMPTS_MAX`` times.
+
+    ``NotFound`` means that the node that now responds does not have the backup that was being read.
+    """
     attempt = 1
     while True:
         try:
@@ -181,7 +185,8 @@ def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
 def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
     """Write one backup to ``target`` and return its header.
 
-    Raises ``BrokerUnavailable`` or ``NotFound`` if the broker is lost, in which case the output is incomplete.
+    The broker reports no size while it is still preparing the backup, so this polls until it does. Raises
+    ``BrokerUnavailable`` or ``NotFound`` if the broker is lost, in which case the output is incomplete.
     """
     from tq.broker.offline.backup_file import BackupHeader, verify_chunks
     from tq.version import VERSION
@@ -197,14 +202,14 @@ def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> Backu
     while part.size is None:
         part = client.read_backup(part.backup)
     created_ms = int(started_at * 1000)
-    head = BackupHeader(
+    header = BackupHeader(
         part.index, part.size, part.digest, created_ms, cluster["id"], cluster["name"], VERSION, part.members
     )
-    target.write(head.encode())
-    for data in verify_chunks(_iter_chunks(client, part), head):
+    target.write(header.encode())
+    for data in verify_chunks(_iter_chunks(client, part), header):
         target.write(data)
     target.flush()
-    return head
+    return header
 
 
 def _sync_with_leader(client: Any) -> None:
@@ -224,6 +229,7 @@ def _sync_with_leader(client: Any) -> None:
 
 
 def _iter_chunks(client: Any, part: Any) -> Iterator[bytes]:
+    """Yield the data of a backup's first chunk, ``part``, and then fetch and yield the rest until a chunk is empty."""
     offset = 0
     while part.data:
         yield part.data

@@ -98,6 +98,7 @@ class _CancelCommand(BulkCommand):
         self.print_outcome(task_filter, Job("", "cancel", 0, 0, True))
 
     def apply_to_ids(self, ids: list[str]) -> None:
+        """Cancel the tasks and print their states. With ``--wait``, first wait for the running ones to stop."""
         rows = [render.to_json(change) for change in self.client.cancel_many(ids, **self.action_options)]
         for row in rows:
             if self.wait_s is not None and row["state"] == "cancelling":
@@ -105,10 +106,14 @@ class _CancelCommand(BulkCommand):
         print_result_rows(self.env, self.output, rows)
 
     def format_summary(self, job: Any) -> str:
-        """Count running tasks separately, because they were only asked to stop and may still complete."""
+        """Summarize a bulk cancellation, as in ``cancelled 5 tasks, asked 2 tasks to stop``.
+
+        Running tasks (``job.asked``) are counted separately, because they were only asked to stop and may still
+        complete.
+        """
         stopping = f", asked {format_task_count(job.asked)} to stop" if job.asked else ""
         return f"{PAST_TENSE[self.action]} {format_task_count(job.done - job.asked)}{stopping}"
 
     def job_to_json(self, job: Any) -> Any:
-        """Include the field names of tq 0.1.0, which scripts may still read."""
+        """Convert a bulk cancellation's status to JSON, adding the fields of tq 0.1.0 that scripts may still read."""
         return {**render.to_json(job), "cancelled": job.done - job.asked, "told": job.asked, "late": 0}

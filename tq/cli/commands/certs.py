@@ -186,6 +186,7 @@ def _write_key_pair(folder: Path, name: str, pair: KeyPair, replace: bool) -> No
 
 
 def _print_result(folder: Path, name: str, pair: KeyPair, output: Format) -> None:
+    """Print the paths of the new certificate and key files, and when the certificate expires."""
     if output is Format.TABLE:
         print_message(
             f"wrote {folder / name}.pem and {name}.key, valid until {times.format_timestamp(pair.expires_at)}"

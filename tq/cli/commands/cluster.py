@@ -194,7 +194,10 @@ def _report_to_json(report: StatusReport) -> dict[str, Any]:
 
 
 def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], wide: bool) -> None:
-    """Print the headline, the node table, and the problems that the headline does not already cover."""
+    """Print the cluster's one-line health summary, the node table, and the problems that the summary does not cover.
+
+    Nodes that are running but have not been added yet appear in the table with the role ``waiting``.
+    """
     from tq.observability.node_diagnostics import list_newcomers
 
     nodes = status.get("nodes", [])
@@ -231,7 +234,11 @@ HEADLINE_CODES = ("not_formed", "removed", "no_majority", "no_leader")
 
 
 def _build_row(node: NodeStatus) -> dict[str, Any]:
-    """Return a node's table row, with units added to its values."""
+    """Return a node's table row, with units added to its values.
+
+    An unreachable node whose role is unknown is shown as ``busy`` if it is copying the cluster's data, and otherwise as
+    ``down``.
+    """
     from tq.observability.node_diagnostics import describe_copy_progress
 
     row: dict[str, Any] = {**node, "copy": describe_copy_progress(node)}
@@ -270,6 +277,7 @@ def fetch_problems(client: Any, status: ClusterStatus) -> list[Problem]:
 
 
 def format_headline(status: ClusterStatus) -> str:
+    """Return a one-line summary of the cluster's health. The import is deferred so that the CLI starts quickly."""
     from tq.observability import node_diagnostics
 
     return node_diagnostics.format_headline(status)

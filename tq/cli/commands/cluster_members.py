@@ -170,7 +170,7 @@ def remove(
 
 
 class MembershipCommand:
-    """A membership change that concerns ``nodes``."""
+    """One run of ``tq cluster add`` or ``tq cluster remove``, which plans, requests and watches the change."""
 
     def __init__(self, env: CliEnv, client: Any, common: CommonOptions, nodes: list[str]) -> None:
         self.nodes = list(dict.fromkeys(nodes))
@@ -179,15 +179,21 @@ class MembershipCommand:
         self._common = common
 
     def wait_for_new_nodes(self) -> ClusterStatus:
-        """Wait briefly until the cluster can reach the nodes or has found that it cannot. Return the last status."""
+        """Wait briefly until the cluster can reach all nodes that are to be added, and return the last cluster status.
+
+        The wait is longer while the cluster is still making its first connection attempt to one of them. A timeout is
+        not an error here.
+        """
         started_at = self._env.now()
         while True:
             status = self._fetch_status()
             newcomers = cast(list[NodeStatus], list_newcomers(status))  # Their fields are a subset.
             nodes = [node for node in [*status["nodes"], *newcomers] if node["id"] in self.nodes]
-            is_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in nodes)
-            is_late = self._env.now() >= started_at + (NEW_NODE_TIMEOUT_S if is_tried else REACHABILITY_TIMEOUT_S)
-            if is_late or {node["id"] for node in nodes if not is_down(node)} == set(self.nodes):
+            all_were_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in nodes)
+            has_timed_out = self._env.now() >= started_at + (
+                NEW_NODE_TIMEOUT_S if all_were_tried else REACHABILITY_TIMEOUT_S
+            )
+            if has_timed_out or {node["id"] for node in nodes if not is_down(node)} == set(self.nodes):
                 return status
             self._env.sleep(POLL_INTERVAL_S)
 
@@ -200,7 +206,7 @@ class MembershipCommand:
         return plan
 
     def print_plan(self, plan: Plan, dry_run: bool) -> bool:
-        """Print the plan. Return True if this is a dry run, so that the command should stop."""
+        """Print how the change affects the voters and the fault tolerance. Return ``dry_run``: whether to stop there."""
         if self._common.output is not Format.TABLE:
             render.print_document(plan, self._common.output)
         else:
@@ -209,7 +215,10 @@ class MembershipCommand:
         return dry_run
 
     def request(self, change: Callable[[str], object], nodes: Sequence[str]) -> None:
-        """Request the change for each node. If one fails, report which requests have already taken effect."""
+        """Call ``change``, which adds or removes one node, for each of ``nodes``.
+
+        If a call fails, tell the user which nodes' requests were already accepted, and re-raise the error.
+        """
         for index, node in enumerate(nodes):
             try:
                 self._retry(partial(change, node))
@@ -256,7 +265,10 @@ class MembershipCommand:
 
 
 def _check_rejected(status: ClusterStatus, names: Sequence[str]) -> None:
-    """Fail if a member rejects a new node. The leader does not know of it if the node only contacts followers."""
+    """Exit with an error if a cluster member is rejecting connections from one of the nodes to add.
+
+    Each member's status is searched, because the leader does not know of a node that has only contacted followers.
+    """
     present = {node["id"] for node in [*status["nodes"], *list_newcomers(status)]}
     for name in names:
         if name not in present and (reason := find_rejection(status, name)):
@@ -264,7 +276,7 @@ def _check_rejected(status: ClusterStatus, names: Sequence[str]) -> None:
 
 
 def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
-    """Fail if one of these members is down. Adding it again would change nothing."""
+    """Exit with an error if one of the existing ``members`` is down, because adding it again would change nothing."""
     for node in status["nodes"]:
         if node["id"] in members and is_down(node):
             fail(
@@ -276,7 +288,10 @@ def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
 
 
 def _is_usable(plan: Plan, status: ClusterStatus, name: str) -> bool:
-    """Return whether a member is running. A voter must also be up to date before it adds any fault tolerance."""
+    """Return whether the member ``name`` is running and, if it is a voter, has finished copying the cluster's data.
+
+    A voter adds no fault tolerance until it is up to date.
+    """
     node = next((node for node in status["nodes"] if node["id"] == name), None)
     return node is not None and not (is_down(node) or (node["copy"] and name in plan["voters"]))
 
@@ -286,12 +301,16 @@ def _list_leaving(status: ClusterStatus) -> list[str]:
 
 
 def _list_unreachable(status: ClusterStatus) -> list[str]:
-    """Return the unreachable members. A removed node of an older version still responds, but cannot tell."""
+    """Return the IDs of the unreachable members.
+
+    Return none if the status came from a node that has been removed. Such a node still responds if it runs an older
+    version, but it has no current information.
+    """
     return [] if get_removed_responder(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
 
 
 def _list_future_voters(plan: Plan) -> list[str]:
-    """Return the nodes that are not voters yet but become voters in the plan."""
+    """Return the nodes that are not voters yet, but are in one of the voter sets that the change will pass through."""
     return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
 
 
@@ -309,7 +328,7 @@ def _describe_progress(plan: Plan, status: ClusterStatus) -> str:
 
 
 def _describe_added(plan: Plan, status: ClusterStatus, names: Sequence[str]) -> Iterator[str]:
-    """Describe the outcome of ``tq cluster add``."""
+    """Yield the final messages of ``tq cluster add``: which new nodes became voters, and why the others did not."""
     voters = [name for name in names if name in plan["voters"]]
     if voters:
         yield f"{join_names(voters)} {_format_role(voters, 'voter')}{_describe_tolerance(plan, status)}"
@@ -337,20 +356,27 @@ def _describe_tolerance(plan: Plan, status: ClusterStatus) -> str:
 
 
 def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
-    """Show the number of voters at each stage, and how many may fail in addition to those that are down."""
-    stay_down = [node for node in down if node not in plan["replaced"]]
-    *intermediate, last = plan["steps"] or [plan["voters"]]
-    worst = min(intermediate, key=lambda voters: (_count_tolerated_failures(voters, down), len(voters)), default=None)
+    """Yield the lines of a table that shows the voters and the fault tolerance before, during and after a change.
+
+    ``plan["steps"]`` lists the voter sets that the change passes through. The "during" row shows the least tolerant of
+    the intermediate ones. The nodes in ``down`` count as already failed, except that those rejoining with an empty data
+    directory (``plan["replaced"]``) are up afterwards.
+    """
+    down_afterwards = [node for node in down if node not in plan["replaced"]]
+    *intermediate, final_voters = plan["steps"] or [plan["voters"]]
+    weakest_voters = min(
+        intermediate, key=lambda voters: (_count_tolerated_failures(voters, down), len(voters)), default=None
+    )
     yield f"  {'stage':10}{'voters':>6}{'failures tolerated':>20}"
     for stage, voters, unavailable in (
         ("now", plan["voters"], down),
-        ("during", worst, down),
-        ("after", last, stay_down),
+        ("during", weakest_voters, down),
+        ("after", final_voters, down_afterwards),
     ):
         if voters is not None:
             yield f"  {stage:10}{len(voters):>6}{_count_tolerated_failures(voters, unavailable):>20}"
-    if stay_down:
-        yield f"{join_names(stay_down)} cannot be reached"
+    if down_afterwards:
+        yield f"{join_names(down_afterwards)} cannot be reached"
     if dry_run and plan["replaced"]:
         yield f"the old data directory of {join_names(plan['replaced'])} would be permanently discarded"
 

@@ -102,14 +102,15 @@ def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
 
 
 def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, Any]]) -> None:
-    """Move the old files aside, and call ``admit`` to register the new, empty directory with the cluster.
+    """Move a node's old files aside, and register its new, empty data directory with the cluster.
 
-    A repeated call resumes an interrupted one.
+    ``admit`` sends the directory's identifier (the incarnation) to the cluster, and returns the membership data with
+    which to initialize it. A repeated call resumes an interrupted one.
     """
     from tq.broker.offline import rebuild as offline_rebuild
     from tq.system import RealRandom
 
-    with as_owner(disk.root):  # This excludes ``admit``, because only root may be able to read the API key.
+    with as_owner(disk.root):  # ``admit`` runs outside this block, because only root may be able to read the API key.
         incarnation, old_files_dir = offline_rebuild.begin(disk, RealRandom(), node)
     if old_files_dir is not None:
         print_message(

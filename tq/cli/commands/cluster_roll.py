@@ -196,12 +196,19 @@ class RollingRestart:
                 print_message(f"skipping {node['id']}, because it cannot be reached")
 
     def list_remaining(self) -> list[NodeStatus]:
-        """Return the nodes still to restart: unreachable nodes first, because that costs nothing, and the leader
-        last.
+        """Return the nodes that still have to be restarted, in order.
+
+        Unreachable nodes come first, because restarting them does not reduce availability. The leader comes last.
         """
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
         def is_remaining(node: NodeStatus) -> bool:
+            """Return whether the user selected the node or, without a selection, whether it is reachable and needs the
+            upgrade.
+
+            A node that seemed to be upgraded already needs it after all if its build differs from that of the last
+            restarted node.
+            """
             if self.selected_ids:
                 return node["id"] in self.selected_ids
             needs_upgrade = node["id"] not in self.upgraded_ids or (
@@ -251,9 +258,13 @@ class RollingRestart:
         )
 
     def _wait_up_to_date(self, ids: list[str], restarted_id: str = "", started_at: float = 0.0) -> None:
-        """Wait until the nodes ``ids`` are up to date, and ``restarted_id`` has restarted since ``started_at``."""
+        """Wait until the nodes ``ids`` have caught up with the leader. Raises ``RestartFailed`` on timeout.
+
+        If ``restarted_id`` is set, that node must also have restarted since the time ``started_at``.
+        """
 
         def describe_obstacle(status: ClusterStatus, new_entries: int) -> str:
+            """Return why the awaited nodes are not ready yet, or an empty string if they are."""
             nodes = [node for node in status["nodes"] if node["id"] in ids]
             for node in nodes:
                 if node["id"] == restarted_id and (obstacle := self._describe_restart_wait(status, node, started_at)):
@@ -283,7 +294,10 @@ class RollingRestart:
         return bool(node["id"] == self.status["cluster"]["leader"])
 
     def _can_restart(self, node: NodeStatus) -> bool:
-        """Return whether the cluster keeps its quorum without ``node``. A sole voter may always restart."""
+        """Return whether the cluster keeps its quorum without ``node``. A sole voter may always restart.
+
+        ``may_lose`` is the number of further voter failures that the cluster tolerates.
+        """
         is_needed = node["reachable"] and node["id"] in self._voters
         return not is_needed or len(self._voters) == 1 or self.status["may_lose"] > 0
 
@@ -336,7 +350,11 @@ def _describe_non_followers(status: ClusterStatus, _new_entries: int) -> str:
 
 
 def _find_upgraded(nodes: list[NodeStatus]) -> set[str]:
-    """Return the nodes that run a different build from the others and started after all of them."""
+    """Return the nodes that an earlier, interrupted rollout appears to have upgraded.
+
+    These nodes share a build, differ in it from all other reachable nodes, and started after them. Return an empty set
+    if there is no such group.
+    """
     newest_first = sorted((node for node in nodes if node["reachable"]), key=lambda node: int(node["uptime_ms"]))
     with_newest_build = [node for node in newest_first if _format_build(node) == _format_build(newest_first[0])]
     return (

@@ -285,6 +285,7 @@ def _init_machines(
 
 
 def _print_first_node_steps(machine: Machine, old_file: Path | None, new_file: Path) -> None:
+    """Tell the user how to switch an existing single node to its new configuration as the first node of a cluster."""
     assert machine.existing_config is not None
     node = machine.existing_config.config.node
     print_message(

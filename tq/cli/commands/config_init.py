@@ -183,28 +183,33 @@ def write_node_dirs(
 
 
 def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
-    """Return the node's configuration file. Only the nodes of a new cluster (``is_new``) may bootstrap."""
+    """Return the text of a node's configuration file.
+
+    Only the nodes of a new cluster (``is_new``) may bootstrap. A node on a loopback address gets a relative data
+    directory, and explicitly requires TLS and API keys. An existing single node keeps its data directory and its other
+    settings, and still accepts its current clients.
+    """
     peers = "".join(
         f'    {{id = "{entry.id}", peer = "{entry.peer}", client = "{entry.client}"}},\n' for entry in nodes
     )
     client, peer, metrics = machine.ports
-    listen = machine.format_address if machine.is_loopback else "0.0.0.0:{}".format
+    format_listen_address = machine.format_address if machine.is_loopback else "0.0.0.0:{}".format
     extra_sections = (
         "" if machine.port is None else f'\n[http]\nlisten = "127.0.0.1:{machine.port + 3}"  # Serves the web UI.\n'
     )
     data_dir = "data" if machine.is_loopback else DATA_DIR
-    clients = (
+    tls_clients_line = (
         "clients = true  # Requires TLS even though the node listens only on this machine.\n"
         if machine.is_loopback
         else ""
     )
-    required = "required = true\n" if machine.is_loopback else ""
+    auth_required_line = "required = true\n" if machine.is_loopback else ""
     if machine.existing_config is not None:
         data_dir, extra_sections = (
             machine.existing_config.config.node.data_dir,
             first_node.render_kept_sections(machine.existing_config),
         )
-        clients, required = first_node.TRANSITION_SETTINGS
+        tls_clients_line, auth_required_line = first_node.TRANSITION_SETTINGS
     return f"""\
 # Configuration for the broker on {machine.name}.
 # To list all settings with their values and descriptions, run `tq config show --config {CONFIG_FILE} -v`.
@@ -212,9 +217,9 @@ def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is
 [node]
 id = {_quote(machine.id)}
 data_dir = {_quote(data_dir)}
-listen = "{listen(client)}"  # Clients and workers connect here.
-peer_listen = "{listen(peer)}"  # The other nodes connect here.
-metrics_listen = "{listen(metrics)}"  # Serves /metrics, /health/live and /health/ready.
+listen = "{format_listen_address(client)}"  # Clients and workers connect here.
+peer_listen = "{format_listen_address(peer)}"  # The other nodes connect here.
+metrics_listen = "{format_listen_address(metrics)}"  # Serves /metrics, /health/live and /health/ready.
 
 [cluster]
 name = {_quote(name)}
@@ -228,13 +233,14 @@ bootstrap = "{str(is_new).lower()}"
 ca_file = "{CA_CERT_FILE}"
 cert_file = "node.pem"
 key_file = "node.key"
-{clients}
+{tls_clients_line}
 [auth]
 admin_key_file = "{ADMIN_KEY_FILE}"
-{required}{extra_sections}"""
+{auth_required_line}{extra_sections}"""
 
 
 def _quote(text: str) -> str:
+    """Return ``text`` as a TOML string. A JSON string is also valid TOML."""
     return json.dumps(text, ensure_ascii=False)
 
 

@@ -83,6 +83,7 @@ def list_(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> No
 
 
 def _print_schedules(context: typer.Context, common: CommonOptions) -> None:
+    """Fetch and print all schedules. On a terminal, also report mistakes in their cron expressions."""
     env = get_env(context)
     with connect(context, common) as client:
         schedules = client.crons()
@@ -128,6 +129,7 @@ def _describe_pause(schedule: Any) -> str:
 
 
 def _build_pipe_row(schedule: Any) -> dict[str, Any]:
+    """Return a schedule's row for piped output, with its upcoming runs in its own time zone and in UTC."""
     row = _schedule_to_json(schedule)
     row["next"] = [_format_local_time(schedule, epoch) for epoch in schedule.next]
     row["next_utc"] = [times.format_timestamp(epoch) for epoch in schedule.next]
@@ -319,6 +321,7 @@ def run(context: typer.Context, name: Name, common: CommonOptions = DEFAULT_OPTI
 
 
 def _print_change(output: Format, schedule: Any, message: str) -> None:
+    """Print ``message`` for human-readable output, or the changed schedule for JSON and YAML output."""
     if output is Format.TABLE:
         echo_line(message)
     else:

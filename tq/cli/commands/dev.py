@@ -155,13 +155,16 @@ def run(
     for variable in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
         os.environ.pop(variable, None)  # The development brokers use neither API keys nor TLS.
     log_format = os.environ["TQ_LOG__FORMAT"] = log_format.lower()
-    plan = DevOptions(
+    options = DevOptions(
         app_path.resolve_app_path(module), listen, data, concurrency, queues, reload, log_level.lower(), nodes, metrics, http, log_format
     )  # fmt: skip
     log_setup.configure("info", log_format)
     is_coloured = get_env(context).has_colour()
 
     def print_line(source: str, line: str) -> None:
+        """Print a line from a broker, the worker or another source, prefixed with the source's name or as a JSON log
+        record.
+        """
         if log_format == "json":
             log_setup.forward_child_line(source, line)
             return
@@ -169,10 +172,10 @@ def run(
         colour = COLOURS.get(source, BROKER_COLOUR)
         echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {sanitize(line)}", err=True, raw=True)
 
-    helpers = Hooks(
+    hooks = Hooks(
         write_cluster_config, lambda brokers: start_event_reporter(brokers, lambda line: print_line("tasks", line))
     )
-    raise typer.Exit(main(plan, os.environ, print_line, helpers))
+    raise typer.Exit(main(options, os.environ, print_line, hooks))
 
 
 def write_cluster_config(folder: Path, addresses: Sequence[NodeAddresses]) -> None:
@@ -223,6 +226,7 @@ REQUEST_TIMEOUT_S = 2.0
 
 
 def _report_events(client: Client, reporter: EventReporter) -> None:
+    """Pass task events to ``reporter`` until the client is closed, and flush it whenever the events pause."""
     try:
         with client.events(timeout=REQUEST_TIMEOUT_S) as events:
             while not events.closed:

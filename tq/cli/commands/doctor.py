@@ -80,7 +80,7 @@ def doctor(
             nodes = [peer.client for peer in settings.cluster.peers] or [settings.client_address]
             common = attrs.evolve(common, brokers=use_node_credentials(env, settings, nodes))
     check_address = partial(check_announced_address, context, common)
-    # Otherwise the cluster's address is unknown.
+    # Skip the cluster checks if an invalid configuration has left the cluster's address unknown.
     if config is None or common.brokers or env.environ.get("TQ_BROKERS"):
         with connect(context, common) as client:
             findings += _check_cluster(client, node_id, check_address)
@@ -103,7 +103,11 @@ def doctor(
 
 
 def _build_finding(node: str | None, about: str, text: str, *, is_wrong: bool = False, ok_state: str = "ok") -> Row:
-    """Build one finding. Its state is ``wrong``, or else ``ok_state``: ``ok``, or ``note`` for a non-urgent problem."""
+    """Build one row of the report about the subject ``about``, for one node or, with None, for the whole cluster.
+
+    Its state is ``wrong`` if ``is_wrong`` is set. Otherwise it is ``ok_state``, which is ``ok``, or ``note`` for a
+    problem that is not urgent.
+    """
     return {"node": node, "about": about, "state": "wrong" if is_wrong else ok_state, "text": text}
 
 
@@ -132,7 +136,12 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
 def _check_cluster(
     client: Any, node_id: str | None, check_address: Callable[[ClusterStatus, str], str | None]
 ) -> Iterator[Row]:
-    """Check the cluster, and the membership and announced address of ``node_id``, the node on this machine."""
+    """Yield findings about the cluster's health, its nodes, its queues and its schedules.
+
+    ``node_id`` is the node on this machine, if any. It must be a member or be waiting to be added, and
+    ``check_address`` verifies the address that it announces to clients. A cluster that is still forming yields only
+    that finding.
+    """
     from tq.observability.node_diagnostics import find_rejection, lacks_redundancy, list_newcomers
 
     try:

@@ -89,7 +89,11 @@ def events(
 def _print_events(
     env: CliEnv, output: Format, client: Any, events: Any, queue: str | None, type: str | None, remaining: int | None
 ) -> None:
-    """Print events until ``remaining`` have been printed, or indefinitely if it is None. Warn once about a gap."""
+    """Print events until ``remaining`` have been printed, or indefinitely if it is None.
+
+    Warn once if the subscription has missed events. While no events arrive, a cheap ``list`` request checks the
+    connection.
+    """
     with events as stream:
         filters.warn_unknown_names(client, queue, type)
         print_message("waiting for events. Press Ctrl-C to stop")
@@ -169,6 +173,7 @@ def _validate_kinds(kinds: list[str]) -> list[str]:
 
 
 def _parse_position(text: str | None) -> tuple[int, int] | None:
+    """Parse an ``--after`` value such as ``8412.0`` into a log index and the event's number within that log entry."""
     if text is None:
         return None
     index, _dot, ordinal = text.partition(".")

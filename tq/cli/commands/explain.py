@@ -60,7 +60,10 @@ def _format_call(facts: ExplainFacts) -> str:
 
 
 def _fetch_workers(client: Any, facts: ExplainFacts) -> list[Any]:
-    """List the workers if none takes this task, so that the advice can point out a misspelled type or queue."""
+    """Return the connected workers if the task is pending and no worker accepts it, and otherwise an empty list.
+
+    The advice uses them to point out a misspelled task type or queue.
+    """
     if facts.get("state") != "pending" or facts.get("has_worker") is not False or facts.get("paused"):
         return []
     try:
@@ -70,6 +73,7 @@ def _fetch_workers(client: Any, facts: ExplainFacts) -> list[Any]:
 
 
 def _format_time(env: CliEnv, epoch: float) -> str:
+    """Format a Unix time as a UTC timestamp. On a terminal, omit the milliseconds and append the age."""
     if not env.is_terminal():
         return times.format_timestamp(epoch)
     return f"{times.format_timestamp(epoch)[:19].replace('T', ' ')}Z  {times.format_age(epoch, env.now()):>6}"
@@ -92,6 +96,7 @@ def build_timeline(facts: ExplainFacts) -> list[tuple[float, str]]:
 
 
 def _describe_attempt(row: AttemptFacts) -> str:
+    """Describe one past attempt for the task's timeline, as in ``attempt 2 failed on w1 after 3s: Error: message``."""
     if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # A promise has an outcome but no attempt.
         return f"{row['outcome']} by {row['worker']}" + (
             f": {row['error'][ERROR_MESSAGE]}"[:200] if row["error"] else ""
@@ -179,7 +184,11 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
 
 
 def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
-    """Return the ways to continue a paused task."""
+    """Return advice for a durable task that is paused because its code no longer matches its step history.
+
+    ``recorded`` names the history record that the code did not reproduce. ``held`` names the calls that the code made
+    instead, which were not started.
+    """
     recorded, held = divergence["recorded"], divergence["held"]
     advice = [
         f"deploy code that matches the history. The task then continues automatically, or now with "
@@ -199,7 +208,11 @@ def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
 
 
 def _suggest_checks(facts: ExplainFacts, *, has_fixes: bool) -> list[str]:
-    """Return the commands that show more about why a task is still pending."""
+    """Return advice on commands that show why a task is still pending.
+
+    ``facts["ahead"]`` reports the tasks queued before it, and ``facts["limit"]`` a limit that blocks it. ``has_fixes``
+    is true if specific advice was already given, in which case the generic hint is omitted.
+    """
     if facts.get("paused"):
         return []
     if facts.get("has_worker") is False:

@@ -95,6 +95,10 @@ def keys(
 
 
 def _key_to_json(key: Any) -> dict[str, Any]:
+    """Convert an API key's details to JSON, adding its role and whether it has expired or was revoked (``ended``).
+
+    The secret ``key`` field is present only for a key that was just created or rotated.
+    """
     row = render.to_json(key)
     if row["key"] is None:
         del row["key"]
@@ -203,9 +207,10 @@ def rotate(
 
 
 def _stage_new_secret(client: Any, key: str, file: Path) -> str:
-    """Generate a new secret and append it to the key file before the cluster learns of it.
+    """Generate a new secret for an API key, save it as the second entry of the key file, and return it.
 
-    Clients use the first key in the file, so an interruption at any point loses nothing.
+    This happens before the secret is sent to the cluster. Clients use the first key in the file, so an interruption at
+    any point loses nothing.
     """
     from tq.auth import api_keys
     from tq.client.operations.api_keys import find_valid_key
@@ -266,6 +271,7 @@ def _print_new_key(key: Any, key_file: Path | None, output: Format) -> None:
 
 
 def _parse_rate(rate: str | None) -> int | None:
+    """Parse a ``--rate`` value such as ``500`` or ``500/s`` into requests per second."""
     if rate is None:
         return None
     number, _slash, unit = rate.strip().partition("/")
@@ -365,6 +371,7 @@ def audit(
 
 
 def _format_details(facts: dict[str, Any]) -> str:
+    """Format the details of an audit log entry as ``name=value`` pairs. Lists are comma-separated."""
     return " ".join(
         f"{name}={','.join(map(str, value)) if isinstance(value, list) else value}" for name, value in facts.items()
     )

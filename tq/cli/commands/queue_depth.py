@@ -57,6 +57,7 @@ def depth(
 
 
 def _print_depths(env: CliEnv, queues: list[Any], lines_max: int | None) -> None:
+    """Print each queue's pending tasks by priority range, as a bar chart on a terminal or as rows in a pipe."""
     rows = [queue_to_json(queue) for queue in queues]
     for row, queue in zip(rows, queues, strict=True):
         row.update({priority_range: queue.pending.get(priority_range, 0) for priority_range in PRIORITY_RANGES})
@@ -98,9 +99,9 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
     if layout.hidden:  # Drop the bars rather than a column of numbers.
         _print_table(env, lay_out(columns, cells, width), len(rows) - len(visible_rows))
         return
-    used = sum(cell_len(piece.text) for piece in layout.lines[0])
+    table_width = sum(cell_len(piece.text) for piece in layout.lines[0])
     largest = max(row["pending_total"] for row in visible_rows)
-    bar_cells = max(1, width - used - 2 - len(PRIORITY_RANGES))
+    bar_cells = max(1, width - table_width - 2 - len(PRIORITY_RANGES))
     legend = " ".join(
         f"{render.colourize(env, RANGE_CHARS[priority_range], RANGE_COLOURS[priority_range])} {priority_range}"
         for priority_range in PRIORITY_RANGES
@@ -122,6 +123,7 @@ def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None)
 
 
 def _print_table(env: CliEnv, layout: TableLayout, hidden_rows: int) -> None:
+    """Print a table without bars, and report the rows and columns that did not fit on the terminal."""
     for line in layout.lines:
         text = "".join(render.colourize(env, piece.text, None, bold=piece.style == "bold") for piece in line)
         render.print_styled(env, text.rstrip())

@@ -233,13 +233,17 @@ def _parse_setting(field: Field, text: str) -> Any:
 
 
 def _warn_unknown_queue(warning: str, outcome: str) -> None:
-    """Print the warning about an unknown queue, if any, with the command's outcome. The name may be a typo."""
+    """Print the warning about an unknown queue name, if there is one, because the name may be a typo.
+
+    ``outcome`` states what the command did anyway. It is inserted before the warning's "Did you mean" hint.
+    """
     if warning:
         head, separator, hint = warning.partition(". Did you mean")
         print_message(f"{head} ({outcome}){separator}{hint}")
 
 
 def _print_change(env: CliEnv, output: Format, settings: Any, message: str) -> None:
+    """Print ``message`` for human-readable output, or the queue's new settings for JSON and YAML output."""
     if output is Format.TABLE:
         echo_line(message)
     else:

@@ -101,6 +101,7 @@ def replay(
 
 
 def _list_ids(client: Any, queue: str | None, type: str | None) -> Iterator[str]:
+    """Yield the IDs of all unfinished durable tasks, optionally only those of one queue or type."""
     cursor = None
     while True:
         page = client.durable_tasks(queue=queue, type=type, limit=500, cursor=cursor)
@@ -113,7 +114,10 @@ def _list_ids(client: Any, queue: str | None, type: str | None) -> Iterator[str]
 def _fetch_histories(
     client: Any, ids: Iterator[str], directory: Path | None, *, may_be_purged: bool
 ) -> Iterator[dict[str, Any]]:
-    """Yield each task's exported history, and save it if there is a directory."""
+    """Yield each task's exported step history, and also save it in ``directory`` if that is set.
+
+    With ``may_be_purged``, a task that no longer exists is skipped instead of raising ``NotFound``.
+    """
     for id in ids:
         try:
             document = client.export_history(id)
@@ -137,7 +141,11 @@ def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
 
 
 def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], patience_s: float) -> list[Any]:
-    """Load the app and replay the histories. Only ``CONCURRENCY`` of them are in memory at a time."""
+    """Load the app ``target``, replay each step history against its code, and return one report for each task.
+
+    Nothing is written to the cluster. ``patience_s`` is how long to wait for the code to make the next recorded call.
+    Only ``CONCURRENCY`` histories are in memory at a time.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from tq.model.exported_history import ExportedHistory

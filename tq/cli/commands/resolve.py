@@ -83,7 +83,10 @@ def resolve(
 
 
 def _print_divergences(env: CliEnv, client: Any, output: Format) -> None:
-    """Print one row for each distinct divergence, with the number of tasks and the ID of the oldest."""
+    """List the durable tasks that are paused because their code no longer matches their step history.
+
+    Tasks with the same mismatch share one row, which has their number and the ID of the oldest.
+    """
     from tq.client.operations.durable_tasks import divergence_key
 
     rows: dict[tuple[str, ...], dict[str, Any]] = {}

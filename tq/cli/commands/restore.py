@@ -133,6 +133,7 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
 
 
 def _print_summary(restored: RestoreResult, settings: Config) -> None:
+    """Report what was restored, warn about lost data and restored API keys, and print the next steps."""
     node, peers = settings.node.id, settings.cluster.peers
     counts = ", ".join(f"{count} {state}" for state, count in restored.tasks.items() if count)
     restored_to = times.format_timestamp(restored.header.time_ms / 1000)
@@ -150,13 +151,17 @@ def _print_summary(restored: RestoreResult, settings: Config) -> None:
 
 
 def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
-    """Tell the operator which brokers to start, but only if the configuration is known to list the right nodes."""
+    """Tell the operator how to start the restored cluster.
+
+    ``peers`` are the configured nodes, and ``old_peers`` those of the cluster that was backed up. If they differ, the
+    old list is printed for copying. The other nodes are named only if the configuration appears to be right.
+    """
     from tq.cli.provisioning import node_files
     from tq.config import CLUSTER_SIZES
 
     others = [peer.id for peer in peers if peer.id != node]
-    differs = bool(old_peers) and set(old_peers) != set(peers) and (len(old_peers) > 1 or bool(peers))
-    if differs:
+    peers_differ = bool(old_peers) and set(old_peers) != set(peers) and (len(old_peers) > 1 or bool(peers))
+    if peers_differ:
         print_message(
             f"The configuration lists {join_names([node, *others])}, but the old cluster had other nodes or addresses. To "
             "use "
@@ -172,7 +177,7 @@ def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence
     if not others:
         print_message(f"Start the broker of {node}")
         return
-    are_peers_final = not differs and len(peers) in CLUSTER_SIZES
+    are_peers_final = not peers_differ and len(peers) in CLUSTER_SIZES
     print_message(
         f"Start the broker of {node}, and start {join_names(others) if are_peers_final else 'the other nodes'} with empty "
         "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
@@ -181,9 +186,10 @@ def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence
 
 
 def _list_old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> list[PeerEntry]:
-    """Return the old cluster's nodes, with the configured address where the backup has none.
+    """Return the old cluster's ``members`` as configuration entries. Missing addresses are taken from ``peers``.
 
-    One node of an even number is left out, because an even number cannot create a cluster.
+    A cluster cannot be created with an even number of nodes. In that case, the member with the highest ID other than
+    ``node`` is left out.
     """
     from tq.config import PeerEntry
 

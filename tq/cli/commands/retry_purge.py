@@ -127,7 +127,10 @@ def purge(
 
 
 class BulkCommand:
-    """Applies an action to tasks selected by ID or by filter, with a preview, confirmation and summary."""
+    """One run of ``tq retry``, ``tq purge`` or ``tq cancel``, on tasks selected by ID or by filter.
+
+    It handles the preview, the confirmation and the summary.
+    """
 
     task_adjective = "finished"
     """Describes the tasks that the action applies to, for the confirmation prompt."""
@@ -165,6 +168,7 @@ class BulkCommand:
             )
 
     def _run_for_ids(self, ids: list[str], dry_run: bool, yes: bool) -> None:
+        """Preview or apply the action for the given task IDs. Only a purge asks for confirmation."""
         if dry_run:
             self.preview_ids(ids)
             return
@@ -173,7 +177,7 @@ class BulkCommand:
         self.apply_to_ids(ids)
 
     def _describe(self, ids: list[str]) -> str:
-        """Describe the tasks that these ids stand for. The id of a group stands for all tasks in it."""
+        """Describe the selection for a confirmation prompt, as in ``2 tasks and 1 group with 40 member tasks``."""
         groups = []
         for id in ids:
             try:
@@ -183,8 +187,8 @@ class BulkCommand:
                 continue  # The change itself reports unknown ids.
             except PermissionDenied:  # The API key may change tasks, but not read them.
                 return f"{format_task_count(len(ids))} or groups, including all members of each group"
-        others = [format_task_count(len(ids) - len(groups))] if len(ids) > len(groups) else []
-        return " and ".join([*others, *([_describe_groups(self.client, groups)] if groups else [])])
+        plain_tasks = [format_task_count(len(ids) - len(groups))] if len(ids) > len(groups) else []
+        return " and ".join([*plain_tasks, *([_describe_groups(self.client, groups)] if groups else [])])
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Apply the action to each ID and print the resulting states."""
@@ -194,18 +198,22 @@ class BulkCommand:
     def run_for_filter(
         self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
     ) -> None:
-        """Preview the action, or confirm it, start the bulk operation and wait for it."""
-        fields = task_filter.to_client_arguments(self.env)
+        """Preview the action for a filter, or confirm it, start the bulk operation on the broker and wait for it.
+
+        Tasks that are newer than ``as_of`` are left out. It defaults to the time at which the tasks were counted for
+        the confirmation.
+        """
+        filter_arguments = task_filter.to_client_arguments(self.env)
         if dry_run:
-            self._preview_filter(task_filter, fields, limit)
+            self._preview_filter(task_filter, filter_arguments, limit)
             return
-        counted_at = self._confirm(task_filter, fields, limit, yes)
+        counted_at = self._confirm(task_filter, filter_arguments, limit, yes)
         as_of = counted_at if as_of is None else as_of
         if as_of is not None:
-            fields["as_of"] = as_of
+            filter_arguments["as_of"] = as_of
         method = getattr(self.client, f"{self.action}_where")
         with _JobProgress(PAST_TENSE[self.action], self.env) as progress:
-            job = method(limit=limit, progress=progress, **self.action_options, **fields)
+            job = method(limit=limit, progress=progress, **self.action_options, **filter_arguments)
         self.print_outcome(task_filter, job)
 
     def preview_ids(self, ids: list[str]) -> None:
@@ -275,6 +283,10 @@ class BulkCommand:
         return as_of
 
     def print_outcome(self, task_filter: FilterOptions, job: Any) -> None:
+        """Print how many tasks a finished bulk operation changed, with hints if it skipped some or changed none.
+
+        Exit with an error if somebody stopped the operation.
+        """
         if self.output is Format.TABLE:
             echo(self.format_summary(job))
         else:
@@ -291,6 +303,7 @@ class BulkCommand:
             fail(f"the bulk operation was stopped by {job.stopped_by}. The remaining tasks are unchanged")
 
     def _suggest_run_again(self) -> None:
+        """For ``tq retry``, explain a likely reason why a task could not be retried, and name the alternative."""
         if self.action == "retry":
             print_message(
                 "a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task"
@@ -326,6 +339,7 @@ def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator
 
 
 def _describe_compensations(preview: Any) -> str:
+    """Return a clause about the compensation (saga) tasks that a cancellation would submit, or an empty string."""
     return f", and submit {format_task_count(preview.undos)} to compensate their steps" if preview.undos else ""
 
 
@@ -346,6 +360,7 @@ class _JobProgress:
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
+        """Report a bulk operation's latest status: its ID the first time, and its count whenever that has changed."""
         previous, self._job = self._job, job
         if job.finished:
             return
@@ -371,6 +386,10 @@ class _JobProgress:
             raise typer.Exit(EXIT_INTERRUPTED)
 
     def _describe_interruption(self) -> str:
+        """Return the message for Ctrl-C, which states whether the bulk operation continues.
+
+        With an old broker, the client itself performs a bulk cancellation, so that stops with the command.
+        """
         job = self._job
         if job is None:
             return (

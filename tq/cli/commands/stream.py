@@ -59,6 +59,7 @@ def stream(
 
 
 def _describe_marker(marker: Part) -> str:
+    """Describe a stream entry that has no data: either a gap in the partial results, or a restart of their sender."""
     if marker.kind == "gap":
         return "some partial results may have been lost"
     subject = "the task function" if marker.step_id is None else f"step {marker.step_id}"

@@ -132,6 +132,7 @@ def _watch(env: CliEnv, client: Any, id: str, output: Format) -> None:
 
 
 def _print_state_change(env: CliEnv, output: Format, info: Any) -> None:
+    """Print one line of ``tq status --watch``: the time, the state, the attempt or member counts, and any error."""
     row = render.to_json(info)
     if output is not Format.TABLE:
         render.print_json_line(row)
@@ -181,6 +182,7 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
 
 
 def _select_fields(info: Any) -> tuple[str, ...]:
+    """Return the names of the fields that ``tq status`` shows. For a Celery task, Celery's fields replace the payload."""
     if info.celery is None:
         return STATUS_FIELDS
     index = STATUS_FIELDS.index("payload")
@@ -204,7 +206,10 @@ def _build_celery_fields(info: Any) -> dict[str, Any]:
 
 
 def _print_errors(info: Any, verbose: bool) -> None:
-    """Print each attempt's error for a pipe. No line of it has a tab or can be mistaken for a field."""
+    """Print each attempt's error for piped output, with its traceback if ``verbose`` is set.
+
+    The lines are indented and contain no tabs, so that scripts cannot mistake them for tab-separated fields.
+    """
     for attempt in info.history:
         if attempt.error:
             echo_line(f"  {_format_error(attempt)}")
@@ -242,6 +247,7 @@ def _format_duration(attempt: Any) -> str:
 
 
 def _format_error(attempt: Any) -> str:
+    """Format an attempt's ``(type, message, traceback)`` error as ``type: message``, or return an empty string."""
     return ": ".join(part for part in (attempt.error or ())[:2] if part)
 
 
@@ -350,6 +356,7 @@ def _add_errors(client: Any, rows: list[dict[str, Any]]) -> None:
 
 
 def _print_list(env: CliEnv, task_filter: filters.FilterOptions, task_list: _TaskList, lines_max: int | None) -> None:
+    """Print the task table. If it is empty, print a note instead, and still print the header row in a pipe."""
     if not task_list.rows:
         if not env.is_terminal():
             render.print_rows(env, Format.TABLE, [], LIST_PIPE_COLUMNS)
@@ -362,6 +369,7 @@ def _print_list(env: CliEnv, task_filter: filters.FilterOptions, task_list: _Tas
 
 
 def _decode_cursor(text: str | None) -> bytes | None:
+    """Decode a ``--cursor`` value, which is URL-safe base64 without padding. Raises ``BadParameter``."""
     if text is None:
         return None
     try:

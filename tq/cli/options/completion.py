@@ -127,7 +127,10 @@ def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool
 
 
 def _find_recent_queue(client: Any, type: str, served_queues: list[str]) -> str:
-    """Return the queue of the newest task of this type if it is served, and otherwise the first served queue."""
+    """Choose one of ``served_queues``, the queues from which workers take this task type.
+
+    Prefer the queue of the newest task of that type, and otherwise return the first.
+    """
     try:
         newest = [info.queue for info in client.list(type=type, limit=1, timeout=LOOKUP_TIMEOUT_S).tasks]
     except TqError:

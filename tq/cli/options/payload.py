@@ -30,7 +30,12 @@ class Payload:
 
 
 def read_payload(text: str, type: str, content_type: str | None) -> Payload:
-    """Read a payload given as ``TEXT``, ``@FILE`` or ``-``. Bytes that are not valid text are sent unchanged."""
+    """Read a payload given as ``TEXT``, ``@FILE`` or ``-``, and attach a warning if the task is likely to reject it.
+
+    Python tasks, whose ``type`` contains a dot, expect a JSON object of arguments. For other tasks, only data that is
+    declared as JSON or starts like JSON has to be valid JSON. There is also a warning for an empty file, and for a file
+    name without ``@``. Bytes that are not valid text are sent unchanged.
+    """
     data = _read_bytes(text)
     if text.startswith("@") and not data:
         return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
@@ -64,10 +69,12 @@ def read_json(text: str) -> bytes:
 
 
 def _is_python_task(type: str) -> bool:
+    """Return whether a task type looks like that of an ``@app.task`` function, which is named ``module.function``."""
     return "." in type
 
 
 def _read_bytes(text: str) -> bytes:
+    """Return the bytes of standard input for ``-``, of a file for ``@FILE``, and otherwise of ``text`` itself."""
     if text == "@":
         fail("a file name must follow @, as in --payload @month.json", EXIT_USAGE)
     if text != "-" and not text.startswith("@"):

@@ -17,6 +17,7 @@ SUMMARY_COUNTS = frozenset({"total", "failed"})
 
 
 def print_group(env: CliEnv, info: Any, row: dict[str, Any]) -> None:
+    """Print a task group's fields and its member counts by state. ``row`` is ``info`` converted to JSON."""
     record = {**row, **row["more"], "name": info.type, "members": format_members(info.members)}
     render.print_record(env, Format.TABLE, record, FIELDS)
 

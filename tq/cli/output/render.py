@@ -222,7 +222,11 @@ def _print_table(
     width: int,
     unshortened: Collection[str],
 ) -> None:
-    """Print a table that fits ``width`` and ``lines_max``, and report any hidden rows and columns."""
+    """Print a table that fits ``width`` and ``lines_max``, and report any hidden rows and columns.
+
+    If columns have to be hidden, the IDs in the first column are abbreviated to make room. If the note about hidden
+    columns takes several lines, fewer rows are shown.
+    """
     from tq.cli.output.table import Cell, Column, lay_out
 
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 1)]
@@ -269,8 +273,10 @@ def _apply_style(env: CliEnv, text: str, style: str | None) -> str:
 
 
 def _describe_column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> tuple[str, bool, bool, bool]:
-    """Return the arguments for a ``Column``: its title, and whether it is shortenable, right-aligned and keeps its
-    end.
+    """Return the arguments for a table ``Column``, derived from its field name and its values.
+
+    They are the title, whether the text may be shortened, whether it is right-aligned (numbers), and whether it is
+    shortened at the front (paths).
     """
     is_number = all(
         isinstance(value, (int, float)) and not isinstance(value, bool) for value in values if value is not None

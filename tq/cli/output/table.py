@@ -82,6 +82,7 @@ def _fit_widths(
 def _build_line(
     columns: Sequence[Column], visible: Sequence[int], widths: dict[int, int], cells: Sequence[Cell]
 ) -> list[Cell]:
+    """Return one table line with each cell shortened and padded to its width. ``visible`` holds the column indexes."""
     line: list[Cell] = []
     for index, cell in zip(visible, cells, strict=True):
         text = shorten(cell.text, widths[index], at_front=columns[index].keeps_end)

@@ -22,6 +22,11 @@ def use_node_credentials(env: CliEnv, settings: Config, addresses: list[str]) ->
 
 
 def _build_access_options(settings: Config, addresses: list[str], env: CliEnv) -> dict[str, Any]:
+    """Return the TLS and API key arguments with which a client can connect, taken from a node's configuration.
+
+    Values that are set in the environment are left out. The admin key is included only if the connection uses TLS or
+    stays on this machine.
+    """
     from tq.config import is_strictly_local
 
     options: dict[str, Any] = {}
@@ -31,9 +36,9 @@ def _build_access_options(settings: Config, addresses: list[str], env: CliEnv) -
         else:
             options["ca_file"] = settings.tls.ca_file
     has_key_in_environ = env.environ.get("TQ_API_KEY") or env.environ.get("TQ_API_KEY_FILE")
-    is_private = settings.accepts_client_tls or all(
+    can_send_key = settings.accepts_client_tls or all(
         map(is_strictly_local, addresses)
     )  # Otherwise the key would cross the network unencrypted.
-    if settings.auth.admin_key_file and is_private and not has_key_in_environ:
+    if settings.auth.admin_key_file and can_send_key and not has_key_in_environ:
         options["api_key"] = Path(settings.auth.admin_key_file)
     return options

@@ -30,7 +30,7 @@ class AsyncioHost:
             raise
 
     async def _run(self, function: Callable[..., Any], started: asyncio.Event) -> None:
-        """Run ``function`` to its end. Set ``started`` once it reports that it has started, or if it fails before that."""
+        """Run ``function`` to its end. Set ``started`` once it reports that it has started, or if it fails first."""
         try:
             async with anyio.create_task_group() as group:
                 await group.start(function)
