@@ -34,6 +34,7 @@ def create_reloading_context(cert_file: str, key_file: str) -> ssl.SSLContext:
     first = current = load_context(cert_file, key_file)
 
     def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
+        """Select the certificate for a TLS handshake, reloading it first if its files have changed."""
         nonlocal loaded_versions, current
         if (versions := _stat_files(cert_file, key_file)) != loaded_versions:
             loaded_versions = versions
@@ -55,5 +56,5 @@ def _stat_files(*files: str) -> list[tuple[int, int, int] | None]:
             stat = os.stat(file)
             versions.append((stat.st_ino, stat.st_ctime_ns, stat.st_size))
         except OSError:
-            versions.append(None)  # ``load`` reports the error.
+            versions.append(None)  # ``load_context`` reports the error.
     return versions

@@ -67,6 +67,8 @@ class PooledClient:
 
 
 class ClientPool:
+    """The web server's broker clients, which are reused across requests with the same API key and address."""
+
     def __init__(self, create_client: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
         self._create_client = create_client
         self._clock = clock
@@ -129,6 +131,7 @@ class ClientPool:
             )
 
     def _evict(self, pool_key: PoolKey, entry: PooledClient) -> None:
+        """Remove a client from the pool, unless it was already replaced, and have its background task close it."""
         if self._entries.get(pool_key) is entry:
             del self._entries[pool_key]
             entry.closing.set()

@@ -41,6 +41,7 @@ class LimitedHttpProtocol(H11Protocol):
         self._idle_connections = idle_connections
 
     def connection_made(self, transport: Any) -> None:
+        """Start the request timeout. If too many connections have not sent a request yet, abort the oldest of them."""
         super().connection_made(transport)
         if len(self._new_connections) >= limits.HANDSHAKES_MAX:
             oldest = next(iter(self._new_connections))
@@ -56,12 +57,14 @@ class LimitedHttpProtocol(H11Protocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        """Stop counting the connection as idle, and as new once Uvicorn has parsed a request (``cycle``) from it."""
         self._idle_connections.pop(self, None)
         super().data_received(data)
         if self.cycle is not None:
             self._new_connections.pop(self, None)
 
     def on_response_complete(self) -> None:
+        """Count the connection as idle until its next request. If too many are idle, close the oldest of them."""
         super().on_response_complete()
         if self.timeout_keep_alive_task is None or self.conn.trailing_data[0]:
             return  # The next request has already started.
@@ -77,6 +80,11 @@ class LimitedHttpProtocol(H11Protocol):
         return (self.cycle is None or self.cycle.response_complete) and self not in self._idle_connections
 
     def _schedule_timeout_check(self) -> None:
+        """Schedule the next check for a request timeout, passing it Uvicorn's current request state (``cycle``).
+
+        If no request is expected now, ``self`` is passed instead. It matches no cycle, so that check cannot abort the
+        connection.
+        """
         self._timeout_check = self.loop.call_later(
             REQUEST_TIMEOUT_S, self._check_timeout, self.cycle if self._is_request_due else self
         )

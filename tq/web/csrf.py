@@ -26,6 +26,8 @@ SAME_ORIGIN_FETCH_SITES: Final = ("same-origin", "none")
 
 
 class CsrfGuard:
+    """Checks the ``Host`` and ``Origin`` headers of requests against the allowed names."""
+
     def __init__(self, hosts: Collection[str], origins: Collection[str] = (), port: int | None = None) -> None:
         """Configure the allowed hosts and origins.
 
@@ -63,7 +65,12 @@ class CsrfGuard:
         return headers.get("origin") in self._origins
 
     def is_same_origin(self, headers: Mapping[str, str]) -> bool:
-        """Return whether the request comes from one of this server's pages, or not from a browser."""
+        """Return whether the request comes from one of this server's pages, or not from a browser.
+
+        The browser's ``Sec-Fetch-Site`` header decides if it is present. Otherwise ``Origin`` is compared with ``Host``
+        and ``X-Forwarded-Host``. A proxy may have rewritten those, so an origin whose host name the operator has listed
+        also counts.
+        """
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
         if site is not None:
             return site in SAME_ORIGIN_FETCH_SITES
@@ -81,6 +88,10 @@ class CsrfGuard:
         return origin_name in self._hosts
 
     def _is_allowed_host(self, host: str) -> bool:
+        """Return whether a ``Host`` header is safe from DNS rebinding: an IP address, localhost or a listed name.
+
+        If the operator has listed any names, a name without a dot is accepted too.
+        """
         name, _port = _split_host_port(f"//{host.strip()}")
         try:
             ipaddress.ip_address(name.partition("%")[0])

@@ -90,6 +90,10 @@ class Settings:
 
 
 def create_client_factory(settings: Settings) -> ClientFactory:
+    """Return a function that creates a broker client for a caller's API key and address.
+
+    The address is appended to the client's name, from which the brokers take it for the audit log.
+    """
     pins: Pins = {}  # Shared, so that all callers stay with one cluster.
 
     def create_client(key: str | None, address: str) -> AsyncClient:
@@ -202,6 +206,10 @@ class PathPrefixMiddleware:
         await app(scope, receive, send)
 
     def _is_prefix_stripped(self, scope: Scope, path: str) -> bool:
+        """Return whether the proxy has already removed the path prefix, although ``path`` starts with the same text.
+
+        This is the case if the proxy reports it, or if the path matches a route only as it is.
+        """
         if Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/") == self._prefix:
             return True
         routes, rest = scope["app"].routes, path.removeprefix(self._prefix)
@@ -312,6 +320,7 @@ def _create_grpc_server(
 
 
 async def _exit_when_idle(server: uvicorn.Server, app: IdleTracker, idle_s: float) -> None:
+    """Stop the server once it has had no request for ``idle_s`` seconds and has no open connection."""
     # A load balancer may be about to reuse an open connection.
     while app.idle_s < idle_s or server.server_state.connections:
         await anyio.sleep(min(IDLE_POLL_S, idle_s))

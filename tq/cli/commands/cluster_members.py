@@ -206,7 +206,10 @@ class MembershipCommand:
         return plan
 
     def print_plan(self, plan: Plan, dry_run: bool) -> bool:
-        """Print how the change affects the voters and the fault tolerance. Return ``dry_run``: whether to stop there."""
+        """Print how the change affects the voters and the fault tolerance.
+
+        Return True if this is a dry run, so that the command should stop.
+        """
         if self._common.output is not Format.TABLE:
             render.print_document(plan, self._common.output)
         else:

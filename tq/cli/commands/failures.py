@@ -61,7 +61,7 @@ def failures(
 
 
 def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
-    """Print a table with one row for each group of tasks that failed with the same error, or a note if there are none."""
+    """Print a table row for each group of tasks that failed with the same error, or a note if there are none."""
     if env.is_terminal():  # The module is omitted to save space. --error also matches a bare class name.
         groups = [{**group, "error": group["error"].rpartition(".")[2]} for group in groups]
     if groups or not env.is_terminal():

@@ -108,7 +108,7 @@ def draw_sparkline(values: Sequence[float | None], cells: int = CHART_CELLS_MAX,
 
 
 def _print_run_times(env: CliEnv, activity: History, cells: int) -> None:
-    """Print each task type's median and p95 (``slow``) run time, with a trend chart that is ``cells`` characters wide."""
+    """Print each task type's median and p95 (``slow``) run time, with a trend chart of ``cells`` characters."""
     rows = [
         {
             "type": run_time.type, "queue": run_time.queue, "median": times.format_duration(run_time.median),

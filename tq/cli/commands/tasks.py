@@ -182,7 +182,7 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
 
 
 def _select_fields(info: Any) -> tuple[str, ...]:
-    """Return the names of the fields that ``tq status`` shows. For a Celery task, Celery's fields replace the payload."""
+    """Return the names of the fields that ``tq status`` shows. A Celery task has its own in place of the payload."""
     if info.celery is None:
         return STATUS_FIELDS
     index = STATUS_FIELDS.index("payload")

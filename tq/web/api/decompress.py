@@ -46,7 +46,11 @@ async def read_body(request: Request) -> bytes:
 
 
 async def _read_chunks(request: Request, uploads: ReceiveBudget, abort: Callable[[], object]) -> bytes:
-    """Read the body within the memory budget that all uploads share. The budget calls ``abort`` if it stalls."""
+    """Read and decompress a request body within the memory budget that all uploads share.
+
+    A large upload pauses until the budget has room for it. The budget calls ``abort`` if this upload stalls while
+    others are waiting.
+    """
     encoding = request.headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("identity", *ZLIB_WBITS):
         raise WrongMediaType(
@@ -83,7 +87,10 @@ class _Decompressor:
         self._has_started = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Decompress received data, and yield chunks of at most ``CHUNK_BYTES_MAX``."""
+        """Decompress received data, and yield chunks of at most ``CHUNK_BYTES_MAX``.
+
+        After a full chunk, zlib may hold more output even though it has consumed all input, so it is called again.
+        """
         chunk = b""
         while data or (len(chunk) == CHUNK_BYTES_MAX and not self._zlib.eof):
             if self._zlib.eof:  # A gzip file may consist of several members.

@@ -30,7 +30,7 @@ FeedKey = tuple[str | None, EventSubscription]
 
 
 class Feed:
-    """One subscription at the broker, with a buffer of recent events for its readers."""
+    """One event subscription at the broker, with a buffer of recent events for the HTTP clients that read it."""
 
     def __init__(self) -> None:
         self.buffer: deque[TaskEvent] = deque(maxlen=BUFFERED_EVENTS_MAX)
@@ -67,6 +67,7 @@ class Feed:
         self._notify_readers()
 
     def _notify_readers(self) -> None:
+        """Wake all waiting readers. An anyio event cannot be reset, so it is replaced for the next wait."""
         self.changed.set()
         self.changed = anyio.Event()
 
@@ -76,7 +77,7 @@ class Feed:
 
 
 class FeedRegistry:
-    """The feeds that readers currently share."""
+    """The broker event subscriptions (feeds) that HTTP clients with the same API key and filters share."""
 
     def __init__(self, clients: ClientPool, tasks: anyio.abc.TaskGroup) -> None:
         self._clients = clients
@@ -86,7 +87,8 @@ class FeedRegistry:
     async def open(self, feed_key: FeedKey, after: Position | None) -> AsyncIterator[bytes]:
         """Subscribe, and return the encoded events that follow the position ``after``, or new events if it is None.
 
-        The subscription is active when this returns. Raises TqError if the broker rejects it.
+        An existing feed is reused if its buffer covers ``after``. A new feed is shared only if it starts at the
+        present. The subscription is active when this returns. Raises TqError if the broker rejects it.
         """
         feed = self._shared.get(feed_key)
         if feed is None or feed.error is not None or (after is not None and not feed.can_resume_after(after)):
@@ -107,12 +109,17 @@ class FeedRegistry:
     async def _run(
         self, feed: Feed, feed_key: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
+        """Run a feed until it ends, and then stop offering it to new readers."""
         await feed.run(self._clients, feed_key, after, task_status=task_status)
         if self._shared.get(feed_key) is feed:
             del self._shared[feed_key]
 
     async def _read(self, feed: Feed, next_index: int) -> AsyncIterator[bytes]:
-        """Yield a feed's events from ``next_index`` on, with keepalives. The last reader to leave cancels the feed."""
+        """Yield a feed's events as server-sent events, with keepalives. The last reader to leave cancels the feed.
+
+        ``next_index`` counts all events that the feed has ever received, but only the latest are buffered. A reader
+        that falls behind the buffer gets a ``gap`` event and continues with the oldest buffered event.
+        """
         try:
             yield KEEPALIVE  # Send something immediately, so that the caller knows that it is connected.
             if feed.has_gap:

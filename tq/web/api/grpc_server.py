@@ -168,27 +168,30 @@ def find_operation(method: str) -> Operation:
 
 
 def _build_handlers(methods: Sequence[MethodDescriptor], contexts: ContextFactory) -> dict[str, grpc.RpcMethodHandler]:
+    """Return a grpcio handler for each method of the service, by name. Each runs the matching API operation."""
     handlers = {}
     for method in methods:
         operation = find_operation(method.name)
         reply_class = GetMessageClass(method.output_type)
         if method.server_streaming:
-            make_handler, behaviour = (
+            make_handler, handle_call = (
                 grpc.unary_stream_rpc_method_handler,
                 _build_stream_handler(operation, reply_class, contexts),
             )
         else:
-            make_handler, behaviour = (
+            make_handler, handle_call = (
                 grpc.unary_unary_rpc_method_handler,
                 _build_unary_handler(operation, reply_class, contexts),
             )
         handlers[method.name] = make_handler(
-            behaviour, GetMessageClass(method.input_type).FromString, reply_class.SerializeToString
+            handle_call, GetMessageClass(method.input_type).FromString, reply_class.SerializeToString
         )
     return handlers
 
 
 def _build_unary_handler(operation: Operation, reply_class: type[Message], contexts: ContextFactory) -> Handler:
+    """Return a gRPC handler that runs an API operation and converts its result to a single reply message."""
+
     async def handle(request: Message, servicer_context: ServicerContext) -> Message:
         async with contexts(operation, servicer_context) as context:
             result = await operation.handler(context, **read_arguments(operation, request))
@@ -207,6 +210,8 @@ class _Items:
 
 
 def _build_stream_handler(operation: Operation, reply_class: type[Message], contexts: ContextFactory) -> Handler:
+    """Return a gRPC handler for an API operation that streams either task events or a task's partial results."""
+
     async def handle(request: Message, servicer_context: ServicerContext) -> None:
         async with contexts(operation, servicer_context) as context:
             subscription: EventSubscription | PartStream = await operation.handler(
@@ -238,10 +243,12 @@ async def _write_events(
 async def _write_parts(
     subscription: PartStream, client: AsyncClient, reply_class: type[Message], servicer_context: ServicerContext
 ) -> None:
+    """Stream a task's partial results to the gRPC caller until the task finishes."""
     await servicer_context.send_initial_metadata(())
     async with aclosing(subscription.read_pages(client)) as pages:
         async for page in pages:
-            # A caller that passes no offset may predate markers, and would take them for empty parts.
+            # Gap and restart markers go only to callers that passed an offset. Other callers may be too old to
+            # recognize markers, and would take them for empty parts.
             for part in page.entries if subscription.is_resumed else page.parts:
                 message = reply_class()
                 protobuf.fill_message(message, part)
@@ -252,7 +259,11 @@ async def _write_parts(
 async def _open_context(
     clients: ClientPool, proxies: TrustedProxies, operation: Operation, servicer_context: ServicerContext
 ) -> AsyncIterator[RequestContext]:
-    """Borrow a client for the caller during the block. A TqError aborts the call with a matching status."""
+    """Yield the context in which an API operation serves a gRPC call, with a broker client for the caller's API key.
+
+    gRPC reports the peer as ``ipv4:HOST:PORT`` or ``ipv6:[HOST]:PORT``, from which the host is extracted. After a
+    write, the cached broker responses are cleared. A TqError aborts the call with a matching status.
+    """
     try:
         async with AsyncExitStack() as stack:
             key = _get_api_key(servicer_context)
@@ -274,7 +285,12 @@ async def _open_context(
 
 
 def read_arguments(operation: Operation, request: Message) -> dict[str, Any]:
-    """Convert a request message to the operation's keyword arguments. Raises InvalidRequest."""
+    """Convert a gRPC request message to the API operation's keyword arguments. Raises InvalidRequest.
+
+    The message is first reshaped like the equivalent HTTP request, so that the same validators apply. Nested messages
+    that group parameters are flattened. Protobuf has no null, so the fields named in ``reset``, and required nullable
+    fields that are absent, become None.
+    """
     fields = protobuf.to_dict(request)
     if BODY in operation.validators:
         fields = {BODY: fields.get("tasks", fields)}

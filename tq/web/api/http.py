@@ -68,6 +68,7 @@ class HttpApi:
         self._openapi_document = dumps(build_document(path_prefix))
 
     def build_routes(self) -> list[Route]:
+        """Return one Starlette route for each API path, and one for the OpenAPI document."""
         by_path: dict[str, dict[str, Operation]] = {}
         for operation in OPERATIONS:
             by_path.setdefault(API_PREFIX + operation.path, {})[operation.method] = operation
@@ -95,7 +96,12 @@ class HttpApi:
         return Response(self._openapi_document, media_type=JSON_TYPE)
 
     async def _handle(self, operation: Operation, request: Request) -> Response:
-        """Run an operation for a request, and return its result or error as a response."""
+        """Run an API operation for a request, and return its result or error as a response.
+
+        This checks for cross-site requests, validates the arguments and applies the ``Idempotency-Key`` header. A
+        subscription to events or partial results becomes a stream of server-sent events, which resumes from
+        ``Last-Event-ID``.
+        """
         try:
             self._csrf_guard.check(request.method, request.headers)
             credential = self.get_credential(request)
@@ -169,6 +175,7 @@ class HttpApi:
 
 
 def build_stream_response(events: AsyncIterator[bytes]) -> Response:
+    """Return a server-sent events response. The ``X-Accel-Buffering`` header keeps nginx from buffering it."""
     return StreamingResponse(events, media_type=STREAM_TYPE, headers={"X-Accel-Buffering": "no"})
 
 
@@ -214,6 +221,7 @@ def unquote_header(text: str) -> str:
 
 
 def build_error_response(error: TqError) -> Response:
+    """Convert an error to an RFC 9457 problem response, with ``Retry-After`` or ``WWW-Authenticate`` if needed."""
     status, problem = build_problem(error)
     headers = {"Cache-Control": "no-store"}  # The response to a crash does not pass through the middleware.
     retry_after_s = get_retry_after_s(error)

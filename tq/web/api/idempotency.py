@@ -32,10 +32,12 @@ CREATED: Final = 201
 async def apply_idempotency_key(
     context: RequestContext, caller: str | None, operation: Operation, arguments: Mapping[str, Any]
 ) -> tuple[RequestContext, bool]:
-    """Return the context for an idempotent request, and whether the request was seen before.
+    """Apply a request's ``Idempotency-Key`` header. Return the context to use, and whether the key was seen before.
 
-    ``caller`` is the API key that came with the request. Raises OtherContent if the caller has used the same
-    ``Idempotency-Key`` for a different request.
+    The returned context has a client for which the brokers repeat their first response. To detect reuse, the hash of
+    each request is added to a counter of distinct values, stored under the idempotency key in the cluster's key-value
+    store. A second distinct request raises IdempotencyKeyReused. ``caller`` is the request's API key. Submissions and
+    worker requests have their own deduplication, and are left unchanged.
     """
     if context.idempotency_key is None or operation.method != "POST" or operation.permissions is Permission.WORK:
         return context, False
@@ -49,10 +51,10 @@ async def apply_idempotency_key(
         if CREATED in operation.statuses:
             _index, (previous,) = await context.client.notes([name])
             is_repeat = previous is not None
-        (position,) = await context.client.change_notes([("count", name, request_hash, KEY_TTL_S)])
+        (request_number,) = await context.client.change_notes([("count", name, request_hash, KEY_TTL_S)])
     except (PermissionDenied, Unsupported):  # The API key is read-only, or the brokers are too old.
-        position = 1
-    if position > 1:
+        request_number = 1
+    if request_number > 1:
         raise IdempotencyKeyReused(
             "this Idempotency-Key was already used for a different request. Use a new key for each request"
         )

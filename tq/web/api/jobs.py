@@ -93,11 +93,17 @@ async def stop_job(context: RequestContext, id: Id) -> Job:
 
 
 async def _start_job(start: Callable[..., Any], **options: Any) -> Job:
-    """Start a bulk operation. Return its progress when it finishes, or ``INITIAL_WAIT_S`` after it was accepted."""
+    """Start a bulk operation with the client method ``start``, and return its latest status.
+
+    This waits until the operation finishes, but at most ``INITIAL_WAIT_S`` after the broker has accepted it.
+    """
     updates: list[Job] = []
     with anyio.CancelScope() as scope:
 
         def on_progress(job: Job) -> None:
+            """Record a status. The first one confirms that the operation has started, and sets the deadline for
+            waiting.
+            """
             if not updates:
                 scope.deadline = anyio.current_time() + INITIAL_WAIT_S
             updates.append(job)

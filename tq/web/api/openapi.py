@@ -45,6 +45,7 @@ def build_document(path_prefix: str = "") -> dict[str, Any]:
 
 
 def _describe_operation(operation: Operation, schemas: SchemaRegistry) -> dict[str, Any]:
+    """Return the OpenAPI description of an endpoint, with its text taken from the handler's docstring."""
     summary, _, details = (operation.handler.__doc__ or "").strip().partition("\n\n")
     paragraphs = [" ".join(details.split()), f"Required permission: {_format_permissions(operation.permissions)}."]
     if operation.command:
@@ -77,6 +78,10 @@ def _format_permissions(permissions: Permission) -> str:
 
 
 def _describe_parameters(operation: Operation) -> list[dict[str, Any]]:
+    """Return the OpenAPI descriptions of an endpoint's path, query and header parameters.
+
+    A ``name`` in the path must not be ``NAME_PLACEHOLDER``, which means that the name is sent in the query instead.
+    """
     parameters = []
     for name in operation.path_parameters:
         schema = operation.validators[name].schema
@@ -107,7 +112,10 @@ def _describe_query_parameter(
 
 
 def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]:
-    """Describe the variant that takes the name in the query, because proxies split names that contain a slash."""
+    """Return a copy of an endpoint's OpenAPI description in which ``name`` moves from the path to the query.
+
+    This variant exists because proxies split a path at a slash inside a name. ``name`` is the first parameter.
+    """
     first, *others = described["parameters"]
     schema = {name: value for name, value in first["schema"].items() if name != "not"}
     return {
@@ -118,6 +126,7 @@ def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]
 
 
 def _describe_responses(operation: Operation, schemas: SchemaRegistry) -> dict[str, Any]:
+    """Return the OpenAPI descriptions of an endpoint's responses, derived from its handler's return type."""
     return_type = get_type_hints(operation.handler)["return"]
     if return_type is type(None):
         return {"204": {"description": "Success."}, "default": ERROR_RESPONSE}

@@ -86,6 +86,7 @@ class Operation:
         )
 
     def get_query_parameters(self) -> dict[str, Validator]:
+        """Return the validators of the parameters in the query string. An endpoint with a JSON body has none."""
         excluded = [*self.path_parameters, self.raw_body_parameter]
         return (
             {}
@@ -94,6 +95,7 @@ class Operation:
         )
 
     def get_body_parameters(self) -> dict[str, Validator]:
+        """Return the validators of the parameters in the JSON body, which are all that are not in the path."""
         return (
             {n: validator for n, validator in self.validators.items() if n not in self.path_parameters}
             if self.has_json_body
@@ -108,9 +110,11 @@ class Operation:
     def parse_request(
         self, path: Mapping[str, str], query: Mapping[str, Sequence[str]], document: Any
     ) -> dict[str, Any]:
-        """Validate a request and return the handler's keyword arguments. Raises InvalidRequest.
+        """Validate a request's path, query and body, and return the handler's keyword arguments. Raises InvalidRequest.
 
-        ``document`` is the decoded JSON body, or None if the request has no body.
+        ``document`` is the decoded JSON body, or None if the request has no body. A name that contains a slash is sent
+        in the query, with ``NAME_PLACEHOLDER`` in the path. A handler parameter called ``body`` receives the whole
+        document.
         """
         query = dict(query)
         if path.get("name") == NAME_PLACEHOLDER:
@@ -146,8 +150,9 @@ class Operation:
         return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in form.items()})
 
     def group_arguments(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Replace the members of each ``ParameterGroup`` with one dictionary. Raises InvalidRequest if a required group
-        is empty.
+        """Collect the arguments that the handler receives together, such as a list's filters, into one dictionary each.
+
+        Raises InvalidRequest if a required group is empty.
         """
         for group, validators in self.groups.items():
             members = arguments[group] = {name: arguments.pop(name) for name in validators if name in arguments}

@@ -33,7 +33,11 @@ def load_service(pool: DescriptorPool) -> ServiceDescriptor:
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    """Convert a message to the equivalent JSON object. Bytes fields get the suffix ``_base64`` but are not encoded."""
+    """Convert a protobuf message to the equivalent JSON object of the HTTP API.
+
+    Bytes fields get the suffix ``_base64`` but are not encoded. Unsigned 64-bit integers become strings, as fencing
+    tokens are in JSON.
+    """
     fields: dict[str, Any] = {}
     for field, value in message.ListFields():
         if isinstance(value, bytes):
@@ -47,7 +51,8 @@ def to_dict(message: Message) -> dict[str, Any]:
         elif isinstance(value, (str, int, float)):
             fields[field.name] = value
         elif len(value) > limits.BATCH_TASKS_MAX:
-            # No list may be this long. ``Many`` rejects it by its length, so the items are not converted.
+            # No list may be this long. The ``Array`` validator rejects it by its length, so the items are not
+            # converted.
             fields[field.name] = [None] * len(value)
         else:
             fields[field.name] = [to_dict(item) if isinstance(item, Message) else item for item in value]
@@ -55,7 +60,11 @@ def to_dict(message: Message) -> dict[str, Any]:
 
 
 def fill_message(message: Message, value: Any) -> None:
-    """Copy a record's attributes, or a tuple's items in field order, into a message. None leaves a field unset."""
+    """Copy a record's attributes, or a tuple's items in field order, into a protobuf message.
+
+    None leaves a field unset. Nested messages are filled recursively. A repeated field is recognized by its methods:
+    one that holds messages has ``add``, and one that holds scalars has only ``extend``.
+    """
     names = [field.name for field in message.DESCRIPTOR.fields]
     values_by_name = dict(zip(names, value, strict=False)) if isinstance(value, tuple) else None
     for name in names:

@@ -32,7 +32,11 @@ NEEDS_RETRY_AFTER: Final = (429, 503)
 
 
 def to_json_value(value: Any) -> Any:
-    """Convert an operation's return value to data that ``json.dumps`` accepts."""
+    """Convert an API operation's return value to data that ``json.dumps`` accepts.
+
+    Payloads and results are embedded as JSON values if they are JSON, and as Base64 otherwise. Lists inside a record
+    are converted item by item, so that this also applies to their items. A schedule's task is omitted.
+    """
     if isinstance(value, RECORDS_WITH_USER_DATA):
         document = _encode_fields(value)
         for name, type_name in CONTENT_TYPE_FIELDS.items():
@@ -91,6 +95,7 @@ def loads(text: str | bytes) -> Any:
 
 
 def dumps(value: Any) -> bytes:
+    """Encode a value as compact UTF-8 JSON."""
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
     except UnicodeEncodeError:  # User data contains a lone surrogate, which only an escape can encode.
@@ -161,7 +166,10 @@ class SchemaRegistry:
         self.components: dict[str, Schema] = {}
 
     def build_schema(self, annotation: Any, name: str = "") -> Schema:
-        """Return the schema of a type annotation. ``name`` is the name of the field that has this type."""
+        """Return the JSON Schema of a type annotation. ``name`` is the name of the field that has this type.
+
+        Fencing tokens are sent as strings, because they can exceed JavaScript's safe integer range.
+        """
         if name == "fence" and annotation is int:
             return {"type": "string", "pattern": "^[0-9]+$"}
         if annotation in _SCALAR_SCHEMAS:
@@ -188,7 +196,11 @@ class SchemaRegistry:
         return self._register_record(annotation)
 
     def _register_record(self, record_class: type) -> Schema:
-        """Add the schema of an attrs class to ``components`` if it is new, and return a reference to it."""
+        """Add the JSON Schema of an attrs class to ``components`` if it is new, and return a reference to it.
+
+        The schema follows the record's JSON form. It omits embedded task specs and ``more``, which holds unrecognized
+        fields. ``raw_id`` becomes ``id``, and a payload or result is either a JSON value or Base64.
+        """
         reference = {"$ref": f"#/components/schemas/{record_class.__name__}"}
         if record_class.__name__ in self.components:
             return reference
@@ -214,6 +226,7 @@ class SchemaRegistry:
         return reference
 
     def _register_error(self) -> Schema:
+        """Add the schema of an error for one item of a batch to ``components``, and return a reference to it."""
         self.components["Refusal"] = {
             "type": "object",
             "description": "The reason why an item in a batch was rejected.",

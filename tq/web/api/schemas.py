@@ -200,7 +200,10 @@ class Array:
         return self._check_unique(field, [self.item.parse(field, [text]) for text in texts])
 
     def _check_count(self, field: str, count: int) -> None:
-        """Call this before reading the items, which would block other requests for as long as the list is."""
+        """Raise InvalidRequest if the list has too few or too many items.
+
+        Call this before validating the items, because validating a huge list would block other requests.
+        """
         if not self.min_items <= count <= self.max_items:
             raise InvalidRequest(
                 f"{field} has {count:,} items, but must have {self.min_items} to {self.max_items:,}",
@@ -364,6 +367,7 @@ class Record:
 
     @property
     def schema(self) -> Schema:
+        """The object's JSON Schema. It forbids exclusive pairs, and fields that lack the field that they require."""
         schema = build_object_schema(self.validators, self.required)
         forbidden: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
         forbidden += [{"required": [name], "properties": {other: False}} for name, other in self.requires.items()]

@@ -131,10 +131,11 @@ async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -
 
 
 def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningStep], now: float) -> list[StepInfo]:
-    """Append the steps that a heartbeat reported as running, unless the history already has them.
+    """Return a durable task's recorded steps, followed by the other steps that its worker reports as running.
 
-    A step is in both if its start was recorded, or if it has finished since the heartbeat. Heartbeats have no step
-    keys, so such steps are matched by name and time.
+    ``running`` comes from the worker's latest heartbeat. Such a step is already in ``recorded`` if its start was
+    stored, or if it has finished since that heartbeat. Heartbeats have no step keys, so steps are matched by name and
+    time.
     """
     candidates = [
         step for step in recorded if step.kind == "step" and (step.ended_at or now) > now - HEARTBEAT_AGE_MAX_S
@@ -150,6 +151,10 @@ def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningSte
 
 
 def _is_same_run(step: StepInfo, reported: RunningStep) -> bool:
+    """Return whether a step in the history is the same execution that a worker's heartbeat reported as running.
+
+    The names must match. If the step has finished, the reported start must also lie within its run time.
+    """
     return step.name == reported.name and (
         step.ended_at is None or step.started_at - START_TOLERANCE_S <= reported.started_at < step.ended_at
     )
@@ -179,6 +184,11 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
 
 
 def _build_timeline_row(row: StepRow, is_task_running: bool) -> Row:
+    """Convert a row of the step table to a timeline bar with a caption, such as ``ran for 3 s``.
+
+    An unfinished step of a task that is no longer running has an unknown outcome. Rows that are not completed are
+    pinned, so that they are drawn even if there are too many.
+    """
     step, state = row.step, row.state
     duration = format_rough_duration(row.duration_s)
     is_unfinished_step = step.kind == "step" and step.outcome is None
@@ -211,7 +221,11 @@ def _get_end_time(step: StepInfo, tasks: Mapping[str, TaskInfo], now: float) -> 
 
 
 def _get_display_state(step: StepInfo, task: TaskInfo | None, now: float) -> str:
-    """Return the task state that represents a step. A wait that timed out before its task finished is ``expired``."""
+    """Return the task state whose label and colour represent an entry in a step history.
+
+    ``task`` is the task that the entry waits for, if there is exactly one. A wait that timed out before that task
+    finished is ``expired``.
+    """
     if step.has_timed_out(now) and not (task and task.ended_at and task.ended_at <= (step.ended_at or 0)):
         return "expired"
     if task is not None:

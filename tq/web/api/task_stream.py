@@ -24,9 +24,9 @@ LAST_EVENT_ID: Final = String(1, 16, "[0-9]+", "the ID of an event of this strea
 
 @attrs.frozen
 class PartStream:
-    """A result that stands for a stream of partial results. Reading ``first_page`` has subscribed to it.
+    """An open subscription to a task's partial results, returned by an API operation for the server to stream.
 
-    ``is_resumed`` is whether the caller passed an offset.
+    Reading ``first_page`` has started the subscription. ``is_resumed`` is whether the caller passed an offset.
     """
 
     id: str
@@ -70,6 +70,7 @@ async def stream_events(stream: PartStream, clients: ClientPool, key: str | None
 
 
 def _encode_page(page: StreamPage) -> Iterator[bytes]:
+    """Yield a page of partial results and markers as server-sent events, and an ``end`` event if the task finished."""
     for entry in page.entries:
         document: dict[str, object] = {} if entry.step_id is None else {"step_id": entry.step_id}
         if entry.kind == "part":

@@ -112,7 +112,8 @@ class Chart:
 def trim_history(history: History) -> History:
     """Remove the leading intervals that have no data, as after a start, and the last interval, which is incomplete.
 
-    At least ``STEPS_MIN`` intervals are considered, so that a new cluster's chart still has a useful width.
+    Empty intervals are kept if fewer than ``STEPS_MIN`` would remain, so that a new cluster's chart still has a useful
+    width.
     """
     first = next((index for index, value in enumerate(history.submitted) if value is not None), 0)
     first = max(0, min(first, len(history.submitted) - STEPS_MIN))

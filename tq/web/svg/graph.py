@@ -104,16 +104,20 @@ class _Component:
 
 
 def build_graph(members: Sequence[TaskInfo]) -> Graph:
-    """Lay out the members and their dependencies. Dependencies on tasks outside the group are omitted."""
+    """Lay out a group's members and their dependencies. Dependencies on tasks outside the group are omitted.
+
+    Connected components are placed from left to right on a grid, and wrap like text. A layer of tasks that spans
+    several columns has a frame. Edges connect to that frame instead of the tasks, and duplicate edges are merged.
+    """
     by_id = {task.id: task for task in members}
     parents = {task.id: [id for id, _on in task.depends_on if id in by_id] for task in members}
     graph = Graph()
     boxes: dict[str, Box] = {}
-    left = top = shelf_rows = 0
+    left = top = line_height = 0
     for ids in _find_components(parents):
         component = _lay_out_component(ids, parents)
         if left and left + component.columns > COLUMNS_MAX:
-            left, top, shelf_rows = 0, top + shelf_rows, 0
+            left, top, line_height = 0, top + line_height, 0
         frames = [
             _build_box(left + a, top + b, left + c, top + d).expand(FRAME_PADDING) for a, b, c, d in component.frames
         ]
@@ -123,7 +127,7 @@ def build_graph(members: Sequence[TaskInfo]) -> Graph:
             graph.nodes.append(Node(by_id[id], box))
             boxes[id] = frames[component.frame_indexes[id]] if id in component.frame_indexes else box
         left += component.columns
-        shelf_rows = max(shelf_rows, component.rows)
+        line_height = max(line_height, component.rows)
     connections = {
         (on, boxes[id], boxes[task.id]): None for task in members for id, on in task.depends_on if id in boxes
     }
@@ -152,7 +156,11 @@ def _find_components(parents: Mapping[str, Sequence[str]]) -> list[list[str]]:
 
 
 def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]]) -> _Component:
-    """Arrange one component in layers. Each layer is sorted by the average row of the tasks' parents."""
+    """Assign grid positions to the tasks of one connected component.
+
+    A task's layer is the length of its longest chain of dependencies. Each layer is sorted by the average row of its
+    tasks' parents, and centred vertically. A layer that is too tall is split into several columns inside a frame.
+    """
     level: dict[str, int] = {}
     for id in TopologicalSorter({id: parents[id] for id in ids}).static_order():
         level[id] = 1 + max((level[parent] for parent in parents[id]), default=-1)

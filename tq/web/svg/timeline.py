@@ -115,18 +115,18 @@ def build_timeline(rows: Sequence[Row]) -> Timeline | None:
     """
     drawable = [row for row in rows if row.spans]
     by_priority = sorted(range(len(drawable)), key=lambda n: (not drawable[n].is_pinned, -drawable[n].duration_s))
-    longest = [drawable[n] for n in sorted(by_priority[:ROWS_MAX])]
-    if not longest:
+    shown_rows = [drawable[n] for n in sorted(by_priority[:ROWS_MAX])]
+    if not shown_rows:
         return None
-    since = min(row.spans[0].start for row in longest)
-    duration_s = max(max(row.spans[-1].end for row in longest) - since, 0.001)
+    since = min(row.spans[0].start for row in shown_rows)
+    duration_s = max(max(row.spans[-1].end for row in shown_rows) - since, 0.001)
 
     def place_bar(span: Span) -> Bar:
         width = max(BAR_WIDTH_MIN, WIDTH * (span.end - span.start) / duration_s)
         return Bar(span, min(WIDTH * (span.start - since) / duration_s, WIDTH - width), width)
 
-    longest.sort(key=lambda row: (row.spans[-1].start, row.spans[-1].end))
-    return Timeline([(row, [place_bar(span) for span in row.spans]) for row in longest], duration_s, len(rows))
+    shown_rows.sort(key=lambda row: (row.spans[-1].start, row.spans[-1].end))
+    return Timeline([(row, [place_bar(span) for span in row.spans]) for row in shown_rows], duration_s, len(rows))
 
 
 def build_group_timeline(members: Sequence[TaskInfo], now: float) -> Timeline | None:
@@ -136,7 +136,11 @@ def build_group_timeline(members: Sequence[TaskInfo], now: float) -> Timeline | 
 
 
 def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row:
-    """Divide a task's lifetime into waiting for dependencies, queued and running. Clock skew never reverses a span."""
+    """Divide a task's lifetime into timeline spans: waiting for dependencies (``after``), queued (``waited``) and run.
+
+    A nested group is never queued, so it counts as running once it is ready. The times are clamped, so that clock skew
+    cannot make a span end before it starts.
+    """
     created = task.created_at or now
     end = max(created, task.ended_at or now)
     parents = [by_id[id] for id, _on in task.depends_on if id in by_id]

@@ -71,9 +71,10 @@ async def load_page(
 
 
 async def count_alike(client: AsyncClient, task: TaskInfo) -> tuple[int, bool]:
-    """Count the paused tasks that have this task's divergence, including itself.
+    """Count the durable tasks that are paused by the same mismatch between code and step history as this task.
 
-    Returns the count, and whether it is only a lower bound.
+    Return the count, which includes this task, and whether it is only a lower bound. The count is 0 if the task is not
+    paused.
     """
     if task.divergence is None:
         return 0, False
@@ -83,7 +84,7 @@ async def count_alike(client: AsyncClient, task: TaskInfo) -> tuple[int, bool]:
 
 
 def group_by_divergence(tasks: Sequence[TaskInfo]) -> list[list[TaskInfo]]:
-    """Group paused tasks that one resolution can cover, largest group first."""
+    """Group paused durable tasks whose code differs from their step history in the same way, largest group first."""
     groups: dict[tuple[str, ...], list[TaskInfo]] = {}
     for task in tasks:
         groups.setdefault(divergence_key(task), []).append(task)
@@ -91,6 +92,7 @@ def group_by_divergence(tasks: Sequence[TaskInfo]) -> list[list[TaskInfo]]:
 
 
 async def _load_divergences(client: AsyncClient, queue: str | None, type: str | None) -> Divergences:
+    """Fetch up to ``PAUSED_EXAMINED_MAX`` paused durable tasks, grouped by how their code and step history differ."""
     page = await client.durable_tasks(DurableStatus.PAUSED, queue=queue, type=type, limit=PAUSED_EXAMINED_MAX)
     return Divergences(group_by_divergence(page.tasks), page.cursor is not None)
 

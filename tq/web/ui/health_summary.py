@@ -51,7 +51,11 @@ class HealthSummary:
 
 
 def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
-    """Summarize the cluster's health. An outage comes first, then nodes that are down, then other problems."""
+    """Summarize the cluster's health. An outage comes first, then nodes that are down, then other problems.
+
+    A problem with the urgency ``now`` is urgent. For the other problems, the first clause of the text becomes the
+    headline, and the rest becomes the details.
+    """
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
     if not urgent:
@@ -87,7 +91,11 @@ def describe_fault_tolerance(failures: int) -> str:
 
 
 def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem]:
-    """Return up to ``limit`` problems in their original order, so that many with one code do not hide the others."""
+    """Select up to ``limit`` problems, keeping their order.
+
+    The first ``PROBLEMS_PER_CODE_MAX`` problems of each kind (``code``) take precedence, so that many of one kind do
+    not hide the others.
+    """
     counts_by_code: Counter[str] = Counter()
     ranked = []
     for index, problem in enumerate(problems):
@@ -97,6 +105,7 @@ def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem
 
 
 def _format_problem(problem: Problem) -> str:
+    """Format a problem as a sentence. It is not capitalized if it starts with the name of a node or queue."""
     text = capitalize_first(str(problem)) if problem.about == "" else str(problem)
     return text if text.endswith(".") else f"{text}."
 
@@ -181,6 +190,7 @@ def _sum_recent(values: Sequence[int | None], intervals: int) -> int:
 
 
 def _compute_failed_percent(history: History) -> float | None:
+    """Return the percentage of attempts that failed in the last five minutes, or None if no attempt finished."""
     failed, completed = _sum_recent(history.failed, TREND_INTERVALS), _sum_recent(history.completed, TREND_INTERVALS)
     return 100 * failed / (failed + completed) if failed + completed else None
 

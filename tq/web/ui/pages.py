@@ -228,6 +228,7 @@ class Pages:
         permissions = ALL if page is None else from_names(page.visitor.permissions)
 
         def can(operation: str) -> bool:
+            """Return whether the visitor may run the API operation with this name."""
             return bool(OPERATIONS_BY_NAME[operation].permissions & permissions)
 
         flash = unquote(request.cookies.get(FLASH_COOKIE, ""))
@@ -279,6 +280,7 @@ class Pages:
     # ---- pages ---------------------------------------------------------------------------------------
 
     async def _show_overview(self, page: PageRequest) -> Response:
+        """Render the home page, with the cluster's health, key metrics, activity chart, queues and recent changes."""
         overview = await fetch_overview(page.context)
         metrics = compute_metrics(overview)
         health = summarize_health(overview, metrics)
@@ -315,6 +317,7 @@ class Pages:
         return changes or ()
 
     async def _show_queues(self, page: PageRequest) -> Response:
+        """Render one page of the queues whose names contain the ``name`` parameter, longest wait first."""
         client = page.context.client
         all_queues, workers, history = await gather(
             client.queues,
@@ -338,6 +341,11 @@ class Pages:
         )
 
     async def _show_queue(self, page: PageRequest) -> Response:
+        """Render one queue's page. A queue that does not exist yet is shown as empty.
+
+        The path has ``~`` if the name is in the query instead, as for names with a slash. Problems are listed against a
+        healthy dummy cluster status, so that only those of this queue appear.
+        """
         request, client = page.request, page.context.client
         name = request.path_params["name"]
         if name == "~":
@@ -396,6 +404,11 @@ class Pages:
         )
 
     async def _show_task(self, page: PageRequest) -> Response:
+        """Render a task's page, with its state, suggested actions and step history. A group's ID redirects to its page.
+
+        Workers are listed only if none accepts the task, so that the advice can point out a misspelled type or queue.
+        ``alike`` counts the tasks that are paused for the same reason.
+        """
         id = tasks.UUID.validate("id", page.request.path_params["id"])
         client = page.context.client
         task, explanation = await gather(lambda: tasks.get_task(page.context, id), lambda: client.explain(id))
@@ -462,6 +475,7 @@ class Pages:
         )
 
     async def _show_failures(self, page: PageRequest) -> Response:
+        """Render the failures grouped by error, each with the query string that lists its tasks."""
         groups = await page.context.client.failures()
         shown, pagination = _paginate(page.request, groups)
         filters = [urlencode(build_group_filter(group)) for group in shown]
@@ -479,18 +493,21 @@ class Pages:
         )
 
     async def _show_workers(self, page: PageRequest) -> Response:
+        """Render the connected workers, each with its longest-running task. The list is None if the leader is
+        unavailable.
+        """
         all_workers = await fetch_or_none(page.context.client.workers(timeout=LEADER_TIMEOUT_S))
         workers, pagination = _paginate(page.request, sorted(all_workers or (), key=lambda worker: worker.name))
         running = await page.context.client.list(state="running", oldest_first=True, limit=RUNNING_SCANNED_MAX)
-        longest: dict[str, TaskInfo] = {}
+        longest_task_by_worker: dict[str, TaskInfo] = {}
         for task in sorted(running.tasks, key=lambda task: task.started_at or 0.0):
-            longest.setdefault(task.worker or "", task)
+            longest_task_by_worker.setdefault(task.worker or "", task)
         return self._render(
             page.request,
             page,
             "workers.html",
             workers=None if all_workers is None else workers,
-            longest=longest,
+            longest=longest_task_by_worker,
             pagination=pagination,
         )
 
@@ -570,7 +587,9 @@ class Pages:
     async def _run_action(self, page: PageRequest) -> Response:
         """Run the API operation that a form names, and redirect back with its outcome as a flash message.
 
-        A bulk operation that is still running redirects to its progress page instead.
+        A bulk operation that is still running redirects to its progress page instead. The form's ``back`` field is the
+        page to return to, and ``of`` is the number of tasks that a bulk operation's preview counted. A flash message
+        that starts with ``!`` is shown as an error.
         """
         form = await read_form(page.request)
         operation = OPERATIONS_BY_NAME.get(page.request.path_params["operation"])
@@ -597,7 +616,12 @@ class Pages:
         return self._redirect_with_flash(back, flash)
 
     async def _resubmit_task(self, page: PageRequest) -> Response:
-        """Submit a copy of a task with the edited payload. An unedited payload is submitted byte for byte."""
+        """Submit a copy of a task with the payload that the user edited, and redirect to the new task.
+
+        An unedited payload is submitted byte for byte, and an edited one keeps its original line endings. For a Celery
+        task, the form contains only the arguments, from which the message is rebuilt. A flash message that starts with
+        ``!`` is shown as an error.
+        """
         form = await read_form(page.request)
         original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
         payload = original.payload or b""
@@ -678,6 +702,10 @@ class Pages:
     # ---- keys ----------------------------------------------------------------------------------------
 
     async def _show_keys(self, page: PageRequest, new_key: Any = None) -> Response:
+        """Render the API keys page. ``new_key`` is a key that was just created, whose secret is shown once.
+
+        The form already contains the secret of the next key, so that a double click creates only one key.
+        """
         keys = await page.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
         roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]
         return self._render(
@@ -702,6 +730,9 @@ class Pages:
         return await self._show_keys(page, new_key)
 
     async def _sign_in(self, request: Request) -> Response:
+        """Show the sign-in form, or exchange the submitted API key for a login cookie and redirect to the ``next``
+        page.
+        """
         next_ = _sanitize_redirect(request.query_params.get("next", "/"))
         login_error = ""
         try:
@@ -758,6 +789,7 @@ CLI_OPTION_NAMES: Final = {
 
 
 def quote_argument(value: str) -> str:
+    """Quote a value for a shell, in the same way as in the CLI commands that the web UI displays."""
     return build_cli_command("get_task", {"id": value}).removeprefix("tq status ")
 
 
@@ -887,7 +919,7 @@ def _sanitize_redirect(path: str) -> str:
 
 
 def _expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:
-    """Return each parameter as a list, with all of its values if the query repeats it."""
+    """Convert ``parameters`` to lists of values, restoring the values of any parameter that the query repeats."""
     return {
         name: [text for text in request.query_params.getlist(name) if text] or [value]
         for name, value in parameters.items()
@@ -914,6 +946,7 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
 
 
 def _describe_resolution(action: str, resolved: Resolved) -> str:
+    """Return the flash message after paused durable tasks were resolved. A leading ``!`` marks it as an error."""
     count = pluralize(len(resolved.ids), "task")
     summary = f"Trying {count} again now." if action == "retry" else f"Resolved {count}."
     if not resolved.rejected:

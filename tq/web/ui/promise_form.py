@@ -145,7 +145,11 @@ _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {
 
 
 def parse_form(fields: Sequence[Field], form: Mapping[str, Sequence[str]]) -> Any:
-    """Convert a submitted form to the promise's result. Raises InvalidRequest if a value is missing or invalid."""
+    """Convert a submitted form to the promise's result. Raises InvalidRequest if a value is missing or invalid.
+
+    The result is an object with one property for each field's label. A form for any other type has a single field with
+    an empty label, whose value is the result.
+    """
     values: dict[str, Any] = {}
     for field in fields:
         text = form.get(field.name, [""])[0].replace("\r\n", "\n")

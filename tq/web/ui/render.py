@@ -152,6 +152,7 @@ class Renderer:
         )
 
     def queue_url(self, name: str) -> str:
+        """Return the URL of a queue's page. A name that is not safe in the path goes in the query, after ``~``."""
         # Under the prefix /queues, the URL of a queue called "tasks" would be mistaken for the task list.
         if "/" in name or self.root == "/queues":
             return f"{self.root}/queues/~?{urlencode({'name': name})}"
@@ -324,7 +325,11 @@ def describe_audit_action(change: Change) -> str:
 
 
 def describe_audit_details(change: Change) -> str:
-    """Return an audit log entry's details as a list, such as ``mail, provider is down``."""
+    """Format an audit log entry's details as a comma-separated list, such as ``mail, provider is down``.
+
+    Empty values and those that the action's description already implies are omitted. A value is labelled with its name
+    unless its meaning follows from the action.
+    """
     details = []
     for name, value in change.facts.items():
         if value in (None, "", []) or name == "paused" or (name == "key" and "name" in change.facts):

@@ -43,7 +43,7 @@ def to_display_text(data: bytes, content_type: str | None) -> str | None:
     try:
         text = data[:ITEM_BYTES_MAX].decode()
     except UnicodeDecodeError as error:
-        # The error is not caused by truncating a multi-byte character.
+        # The data is binary, unless the error comes from cutting a multi-byte character at the size limit.
         if len(data) <= ITEM_BYTES_MAX or error.start < ITEM_BYTES_MAX - 4:
             return None
         text = data[: error.start].decode()
@@ -57,7 +57,8 @@ def to_display_text(data: bytes, content_type: str | None) -> str | None:
 def to_editable_text(data: bytes, content_type: str | None) -> str | None:
     """Return the complete data as text for a form, such that an edit changes nothing but the edited part.
 
-    Returns None if the data is binary or too long, or if it mixes line endings, which a browser would normalize.
+    JSON is indented only if that preserves its numbers and duplicate keys exactly. Returns None if the data is binary
+    or too long, or if it mixes line endings, which a browser would normalize.
     """
     text = to_display_text(data, content_type) if len(data) <= ITEM_BYTES_MAX else None
     if text is not None and content_type == JSON and _parse_verbatim(text) != _parse_verbatim(data):
