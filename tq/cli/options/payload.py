@@ -64,7 +64,7 @@ def read_json(text: str) -> bytes:
     data = _strip_bom(_read_bytes(text))
     problem = _describe_json_error(data) if data else "is empty"
     if problem:
-        fail(f"the promise's value {problem}. Pass JSON, with strings in double quotes, such as '\"yes\"'", EXIT_USAGE)
+        fail(f"the value {problem}. Pass JSON, with strings in double quotes, such as '\"yes\"'", EXIT_USAGE)
     return json.dumps(json.loads(data), ensure_ascii=False, separators=(",", ":")).encode()
 
 

@@ -783,7 +783,9 @@ CLI_OPTION_NAMES: Final = {
     "id_prefix": "id",
     "created_since": "since",
     "created_until": "until",
+    "ended_since": "ended-since",
     "ended_until": "older-than",
+    "older_than": "older-than",
 }
 """The filters whose CLI option has a different name."""
 
@@ -937,10 +939,10 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
         return _describe_resolution(form["action"][0], result)
     if operation == "run_task_again":
         return RESUBMITTED
-    if isinstance(result, tasks.State):
-        return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
     if operation == "run_cron":
         return "Submitted the schedule's task."
+    if isinstance(result, tasks.State):
+        return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
     subject = form.get("name") or form.get("key") or form.get("to") or [""]
     return ACTION_CONFIRMATIONS.get(operation, "Done.").format(subject[0])
 
