@@ -10,7 +10,7 @@ import structlog
 
 @pytest.fixture
 def quiet() -> Iterator[None]:
-    """Thousands of simulated faults are no news: only what is critical is logged."""
+    """Log only critical events, because simulated faults would flood the output."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     yield

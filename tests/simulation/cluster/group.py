@@ -36,16 +36,17 @@ from tq.sim.synced_entries import SyncedEntries
 
 ELECTION_MS = (200, 400)
 HEARTBEAT_MS = 50
-TURNS_AT_ONCE = 50  # a node that always has something to do would stop the time
+TURNS_AT_ONCE = 50  # Stops a node that is always busy from freezing simulated time
 TAKE_BYTES = 4096
-PART_BYTES = 2048  # of a snapshot
+PART_BYTES = 2048  # Snapshot chunk size
 
 
-_STAMP_BYTES = 2 * limits.ID_BYTES + 8  # on a message: the sender's disk, what admitted it, the receiver's disk
+# Message prefix: the sender's incarnation and admission index, and the receiver's incarnation
+_STAMP_BYTES = 2 * limits.ID_BYTES + 8
 
 
 class StateSource:
-    """The state of a member as a snapshot: what it has applied."""
+    """A snapshot source that contains a member's applied entries."""
 
     def __init__(self, applied: list[Entry]) -> None:
         self._data = cbor.dumps([[entry.index, entry.term, entry.data] for entry in applied])
@@ -89,13 +90,13 @@ class Member:
         self.disk = SimDisk()
         self.clock = VirtualClock()
         self.rate_permille = 1000
-        self._passed = 0  # of its clock, in millionths of a second
+        self._passed = 0  # Time elapsed on this member's clock, in microseconds
         self.node: Node | None = None
         self.lives = 0
         self.applied: list[Entry] = []
         self.checkpointed = 0
         self.paused = self.is_lost = False
-        self.mailbox: list[tuple[str, bytes | None]] = []  # None: the process of the sender ended
+        self.mailbox: list[tuple[str, bytes | None]] = []  # None means that the sender's process exited
         self.sync_ms: tuple[int, int] | None = None
         self.late: DelayedSync | None = None
         self.sync_due_ms: int | None = None
@@ -108,7 +109,7 @@ class Member:
         self.clock.advance_ms(self._passed // 1000 - before_ms)
 
     def take_state(self, state: list[Entry]) -> None:
-        """The store holds this and nothing else, durably."""
+        """Durably replace the store's contents with ``state``."""
         self.applied, self.checkpointed = state, len(state)
 
     @property
@@ -137,7 +138,7 @@ class SimGroup(EventLoop):
         super().__init__()
         self.seed = seed
         self.random = SeededRandom(seed)
-        self._ends: list[tuple[int, str, str]] = []  # when, who is told, whose process ended
+        self._ends: list[tuple[int, str, str]] = []  # Process exit notices: (due time, recipient, exited peer)
         self.network = MessageNetwork(self.random.fork())
         self.members = {f"n{number}": Member(f"n{number}", self.random.fork()) for number in range(1, size + 1)}
         self.leaders = ElectionChecker()
@@ -145,7 +146,7 @@ class SimGroup(EventLoop):
         self.committed = CommitChecker()
         self.lists = MembershipChecker(self.logs, self.committed)
         self.promises = RaftPromises()
-        self.trusted = True  # disks are honest: what is synced is there
+        self.trusted = True  # Whether synced data is guaranteed to survive
         self.keep_bytes = 0
         self.old: list[Member] = []
         self._founders = list(self.members)
@@ -165,7 +166,7 @@ class SimGroup(EventLoop):
     # ---- processes ----------------------------------------------------------------------------------
 
     def start(self, name: str) -> bool:
-        """Whether it started: the power may go meanwhile."""
+        """Start a member. Return False if it loses power during startup."""
         return self._start_member(self.members[name])
 
     def _start_member(self, member: Member) -> bool:
@@ -202,19 +203,19 @@ class SimGroup(EventLoop):
         member.wake_ms = self.now_ms
 
     def join(self, name: str) -> None:
-        """A machine with an empty disk is started; it votes when the group has added it."""
+        """Start a node with an empty disk. It votes once the group has added it."""
         member = self.members[name] = Member(name, self.random.fork())
         member.told = {other.name: other.incarnation for other in self.members.values()}
         self.start(name)
 
     def arrive(self, name: str) -> None:
-        """A machine with an empty disk is there; it starts when the group has admitted it."""
+        """Create a node with an empty disk. It starts once the group has admitted it."""
         generation = sum(old.name == name for old in self.old)
         member = self.members[name] = Member(name, self.random.fork(), generation)
         member.admitted_index = None
 
     def remove(self, name: str) -> bool:
-        """Ask whoever leads to let ``name`` go, again if need be. Whether it is no member any more."""
+        """Ask the leader to remove ``name``, and return whether it has left. Safe to repeat."""
         leader = self.leader()
         if leader is None or self.members[leader].paused:
             return False
@@ -224,12 +225,13 @@ class SimGroup(EventLoop):
             return not node.has_pending_membership and node.membership.list_index <= node.commit_queue.commit_index
         left = [voter for voter in node.membership.voters if voter != name]
         here = [voter for voter in left if voter in self.members and self.members[voter].node is not None]
-        if seat.state is not MemberState.LEAVING and len(here) > len(left) // 2:  # else the broker refuses
+        # A broker would reject the removal otherwise
+        if seat.state is not MemberState.LEAVING and len(here) > len(left) // 2:
             self._ask(leader, lambda node: node.remove_member(name))
         return False
 
     def keep(self, name: str) -> bool:
-        """Ask whoever leads to let ``name`` stay, if it is to go. Whether it is too late: it is no member any more."""
+        """Ask the leader to cancel the removal of ``name``. Return True if it has already been removed."""
         leader, since = self.leader(), self.members[name].admitted_index
         if leader is None or self.members[leader].paused:
             return False
@@ -241,18 +243,18 @@ class SimGroup(EventLoop):
         return seat is None and is_decided and since is not None and node.commit_queue.commit_index >= since
 
     def move(self, name: str, address: str) -> None:
-        """Ask whoever leads to write down where ``name`` listens."""
+        """Ask the leader to record a new address for ``name``."""
         leader = self.leader()
         if leader is not None and name in self.node(leader).membership.records:
             self._ask(leader, lambda node: node.update_addresses({name: (address,)}))
 
     def seats(self) -> Mapping[str, MemberRecord]:
-        """Who belongs to the group, as whoever leads has it."""
+        """Return the leader's member records, or none if there is no leader."""
         leader = self.leader()
         return {} if leader is None else self.node(leader).membership.records
 
     def scrap(self, name: str) -> None:
-        """Whoever was let go is stopped. Its disk may be started again all the same."""
+        """Stop a removed member. Its disk can still be started again later."""
         if self.members[name].node is not None:
             self.kill(name)
         member = self.members.pop(name)
@@ -267,16 +269,16 @@ class SimGroup(EventLoop):
         self.promises.proposed(term, index, b"")
         self.members[leader].wake_ms = self.now_ms
 
-    # ---- disks that are lost, and replaced ------------------------------------------------------------
+    # ---- disk loss and replacement --------------------------------------------------------------------
 
     def lose_machine(self, name: str) -> None:
-        """It never starts again."""
+        """Stop a member permanently."""
         if self.members[name].node is not None:
             self.kill(name)
         self.members[name].is_lost = True
 
     def lose_disk(self, name: str) -> None:
-        """The machine gets an empty disk. It starts again when the group has admitted that."""
+        """Give a member an empty disk. It restarts once the group has admitted the new disk."""
         lost = self.members[name]
         if lost.node is not None:
             self.kill(name)
@@ -288,12 +290,14 @@ class SimGroup(EventLoop):
 
     @property
     def unadmitted(self) -> list[str]:
-        """Whose disk is new and not admitted yet, as far as they were told."""
+        """The members with a new disk that have not been notified of its admission."""
         return [name for name, member in self.members.items() if member.admitted_index is None]
 
     def admit(self, name: str) -> bool:
-        """Ask whoever leads to admit the disk of ``name``, new or in place of another one, again if need be.
-        Whether that is done, and ``name`` started."""
+        """Ask the leader to admit the new or replacement disk of ``name``. Safe to repeat.
+
+        Return whether the disk is admitted and the member has started.
+        """
         member, leader = self.members[name], self.leader()
         if leader is None or leader == name or self.members[leader].paused:
             return False
@@ -313,7 +317,7 @@ class SimGroup(EventLoop):
         return True
 
     def start_old(self, member: Member) -> None:
-        """The lost disk comes back, on another machine perhaps, beside the one that took its place."""
+        """Start a node from a lost disk, alongside the node that replaced it."""
         self._start_member(member)
 
     def stop_old(self, member: Member) -> None:
@@ -323,7 +327,7 @@ class SimGroup(EventLoop):
         return [*self.members.values(), *self.old]
 
     def _send(self, sender: Member, to: str, message: bytes) -> None:
-        """To a process of that name that the sender takes for it; each knows by the handshake whom it speaks to."""
+        """Send to a process named ``to`` that the sender accepts. The handshake identifies each side to the other."""
         node = sender.node
         assert node is not None
         targets = [member for member in self._everybody() if member.name == to and self._hears(sender, member)]
@@ -346,7 +350,7 @@ class SimGroup(EventLoop):
             member.mailbox.append((by_incarnation[message[: limits.ID_BYTES]].name, message))
 
     def kill(self, name: str) -> None:
-        """The process dies; the machine and what was written live on. The machine tells whom it reaches."""
+        """Kill the process, keeping everything that it wrote. Reachable peers are notified of the exit."""
         member = self.members[name]
         self._kill_member(member)
         for other in self.live():
@@ -356,7 +360,7 @@ class SimGroup(EventLoop):
                 self.tell_gone(other.name, name, self.network.delay_ms[1] + 1 + self.random.below(3))
 
     def tell_gone(self, to: str, peer: str, in_ms: int = 0) -> None:
-        """Have ``to`` believe that the process of ``peer`` ended, be it true or not."""
+        """Notify ``to`` that the process of ``peer`` exited, whether or not it did."""
         self._ends.append((self.now_ms + in_ms, to, peer))
 
     def _kill_member(self, member: Member) -> None:
@@ -364,7 +368,7 @@ class SimGroup(EventLoop):
         member.disk.crash()
 
     def power_loss(self, name: str) -> None:
-        """The machine dies: what was not synced may be gone."""
+        """Cut a member's power. Unsynced writes may be lost."""
         self._lose_power(self.members[name])
 
     def _lose_power(self, member: Member) -> None:
@@ -386,26 +390,26 @@ class SimGroup(EventLoop):
         assert node is not None, f"{name} is down"
         return node
 
-    # ---- what clients do ----------------------------------------------------------------------------
+    # ---- client operations --------------------------------------------------------------------------
 
     def leader(self) -> str | None:
-        """Who leads in the highest term, of those that run."""
+        """Return the running leader with the highest term, if any."""
         leading = [member for member in self.live() if member.node is not None and member.node.is_leader]
         return max(leading, key=lambda member: member.node.term if member.node else 0).name if leading else None
 
     def propose(self, name: str, data: bytes) -> tuple[int, int]:
-        """Raises NotLeader, Backpressure."""
+        """Propose ``data`` at ``name``, and return its term and index. May raise NotLeader or Backpressure."""
         term, index = self.node(name).propose(data)
         self.promises.proposed(term, index, data)
         self.members[name].wake_ms = self.now_ms
         return term, index
 
     def change_voters(self, name: str, voters: list[str]) -> tuple[int, int]:
-        """Raises NotLeader, Backpressure, InvalidRequest."""
+        """Propose new voters, and return the term and index. May raise NotLeader, Backpressure or InvalidRequest."""
         added = [voter for voter in voters if voter not in self.node(name).membership.voters]
         incarnation = self.members[added[0]].incarnation if added and added[0] in self.members else None
         term, index = self.node(name).change_voters(voters, incarnation)
-        self.promises.proposed(term, index, b"")  # lists are handed out as empty entries
+        self.promises.proposed(term, index, b"")  # Membership entries are delivered as empty entries
         self.members[name].wake_ms = self.now_ms
         return term, index
 
@@ -425,7 +429,7 @@ class SimGroup(EventLoop):
         return leader
 
     def commit(self, data: bytes, within_ms: int = 5_000) -> int:
-        """Have whoever leads commit ``data``; tries again when it is lost. Returns its index."""
+        """Commit ``data`` through the leader, retrying if the entry is lost. Return its index."""
         end_ms = self.now_ms + within_ms
         while True:
             leader = self.elect(within_ms)
@@ -469,7 +473,7 @@ class SimGroup(EventLoop):
             member.pass_time(for_ms)
 
     def step(self) -> None:
-        """Do all that is due now."""
+        """Process every event that is due."""
         for to, sender, message in self.network.take_due(self.now_ms):
             self._deliver(to, sender, message)
         if self._ends:
@@ -524,7 +528,7 @@ class SimGroup(EventLoop):
         member.wake_ms = self.now_ms + max(1, node.wait_ms())
 
     def _receive(self, node: Node, sender: str, message: bytes) -> None:
-        """Unless the handshake, or what came into force after it, ends the connection."""
+        """Deliver a message, unless the sender's incarnation would be rejected by the receiver."""
         incarnation, admitted_index = message[: limits.ID_BYTES], int.from_bytes(message[limits.ID_BYTES :][:8])
         if node.check_incarnation(sender, incarnation, admitted_index) is None:
             node.receive(sender, message[_STAMP_BYTES:], incarnation)
@@ -574,12 +578,15 @@ class SimGroup(EventLoop):
         node.commit_queue.on_snapshot_installed()
 
     def _check_majority(self, node: Node, entry: Entry) -> None:
-        """Of the voters now, or of those before, in case that the last change came after the entry was committed."""
+        """Check that a quorum stores ``entry``.
+
+        The previous voters also count, because the last membership change may have followed the commit.
+        """
         listed = node.journal.membership.current
         before = listed
         while (
             before is not None and listed is not None and before.voters == listed.voters
-        ):  # two entries may have one list
+        ):  # Two membership entries can have the same voters
             before = node.journal.membership.at(before.index - 1)
         lists = [voters or self._formed for voters in (listed, before)]
         holders, size = max(
@@ -601,7 +608,7 @@ class SimGroup(EventLoop):
         return [name for name, member in self.members.items() if member.platter.has(entry)]
 
     def checkpoint(self, name: str, *, compact: bool = False) -> None:
-        """The state machine of ``name`` is durable up to what it has applied; its log may then be compacted."""
+        """Mark the applied entries of ``name`` as durable, and optionally compact its log."""
         member = self.members[name]
         member.checkpointed = len(member.applied)
         if compact and member.node is not None and member.node.commit_queue.pending_snapshot is None:
@@ -613,7 +620,7 @@ class SimGroup(EventLoop):
     # ---- the end --------------------------------------------------------------------------------------
 
     def heal(self) -> None:
-        """All that ails the world is over: every member runs, and reaches every other."""
+        """Clear all faults, so that every member is running and can reach every other."""
         self.network.heal()
         self.network.loss_permille = self.network.duplicate_permille = 0
         self.network.delay_ms = (1, 3)
@@ -627,11 +634,12 @@ class SimGroup(EventLoop):
                 self.start(member.name)
 
     def finish(self, within_ms: int = 20_000) -> None:
-        """Heal, see that the group goes on and that all come to hold the same, and judge what was told."""
+        """Clear all faults, check that the group makes progress and converges, and validate its responses."""
         self.heal()
         for name in self.unadmitted:
             for member in self.old:
-                self._kill_member(member)  # one that is not replaced yet may even lead; an operator stops it first
+                # An old disk that is not yet replaced may be the leader, so an operator stops it first
+                self._kill_member(member)
             self.run_until(lambda name=name: self.admit(name), within_ms, f"{name} admitted")  # type: ignore[misc]
         index = self.commit(b"the last one", within_ms)
         leader = self.leader()

@@ -28,7 +28,7 @@ class MessageNetwork:
         self.lost = 0
         self._random = random
         self._cuts: set[tuple[str, str]] = set()
-        self._under_way: list[tuple[int, int, str, str, bytes]] = []  # due, order, to, sender, message
+        self._under_way: list[tuple[int, int, str, str, bytes]] = []  # (due time, order, recipient, sender, message)
         self._order = 0
 
     def send(self, now_ms: int, sender: str, to: str, message: bytes) -> None:
@@ -47,7 +47,7 @@ class MessageNetwork:
         return int(permille > 0 and self._random.below(1000) < permille)
 
     def take_due(self, now_ms: int) -> list[tuple[str, str, bytes]]:
-        """(to, sender, message) that arrive by ``now_ms``, in order."""
+        """Remove and return the (recipient, sender, message) tuples that arrive by ``now_ms``, in order."""
         arrived = []
         while self._under_way and self._under_way[0][0] <= now_ms:
             _, _, to, sender, message = heappop(self._under_way)
@@ -60,10 +60,10 @@ class MessageNetwork:
     def next_due_ms(self) -> int | None:
         return self._under_way[0][0] if self._under_way else None
 
-    # ---- what happens to it --------------------------------------------------------------------------
+    # ---- faults --------------------------------------------------------------------------------------
 
     def cut(self, sender: str, to: str) -> None:
-        """Nothing passes from ``sender`` to ``to``; the other way still does."""
+        """Block messages from ``sender`` to ``to``. The opposite direction still works."""
         self._cuts.add((sender, to))
 
     def is_cut(self, sender: str, to: str) -> bool:
@@ -84,6 +84,6 @@ class MessageNetwork:
         self._cuts.clear()
 
     def drop_all(self) -> None:
-        """What is under way is lost."""
+        """Drop all messages in flight."""
         self.lost += len(self._under_way)
         self._under_way.clear()

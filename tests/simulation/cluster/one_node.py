@@ -46,7 +46,10 @@ ENDS = ("completed", "cancelled", "expired", "dead")
 
 
 class World:
-    """On the simulated disk, with the store in memory. ``late``: syncs run in another thread, when they get to."""
+    """A simulated disk and an in-memory store that outlive each broker process.
+
+    With ``late``, syncs finish after a delay, as they do in a background thread.
+    """
 
     disk: Any
     store: Any
@@ -58,7 +61,7 @@ class World:
         self.clock = VirtualClock()
         self.disk = SimDisk()
         self.store = MemoryStore(self.disk.step, self.clock)
-        self.entries: dict[int, tuple[int, bytes]] = {}  # handed out as committed: index -> term, data
+        self.entries: dict[int, tuple[int, bytes]] = {}  # Committed entries: index -> (term, data)
         self.led: list[int] = []  # terms
         self.specs: list[bytes] = []
         self.lines: list[str] = []  # the history
@@ -66,17 +69,17 @@ class World:
         self.session: bytes | None = None
         self.sessions = 0
         self.claim_seq = 0
-        self.held: dict[bytes, int] = {}  # id -> fence
+        self.held: dict[bytes, int] = {}  # Task ID -> fencing token
         self.old: list[tuple[bytes, int]] = []
         self.replays = 0
         self._op = 0
         self._ticks = 0
 
     def begun(self, node: Node) -> None:
-        """A life has this one."""
+        """Hook that is called with the node of each new process."""
 
     def stop_dead(self) -> None:
-        """The process is gone, with what only its memory had."""
+        """Simulate a crash that loses everything held only in memory."""
         self.disk.crash()
         self.store.power_loss()
 
@@ -91,7 +94,7 @@ class World:
         self.disk.check_power()
 
     def replayed(self) -> bytes:
-        """The digest of a machine that lived through all of it."""
+        """Return the digest of a state machine that applied every entry without a restart."""
         store = MemoryStore()
         machine = StateMachine(store.txn, Settings(lease_ms=CONFIG.leases.lease_ms))
         for index, (_, data) in sorted(self.entries.items()):
@@ -124,7 +127,7 @@ class World:
                 })  # fmt: skip
 
     def resume(self, record: dict[str, Any]) -> None:
-        """Go on behind a record of an earlier process."""
+        """Append a history record from an earlier process, and continue after it."""
         self.lines.append(json.dumps(record))
         self._op = max(self._op, record["op"])
         self._ticks += 1
@@ -134,7 +137,7 @@ class World:
         return [parse(spec).id for spec in self.specs]
 
     def task(self, id: bytes) -> dict[str, Any] | None:
-        """As a user sees it; None if it is not there."""
+        """Return a task as a user sees it, or None if it does not exist."""
         try:
             return queries.get_task(self.store.txn, id, queries.PART_RESULT | queries.PART_HISTORY)
         except NotFound:
@@ -152,13 +155,13 @@ class World:
         self.lines.append(json.dumps(record))
 
     def _tick(self) -> int:
-        """Time in ns; no two are alike."""
+        """Return a unique timestamp in nanoseconds."""
         self._ticks += 1
         return self.clock.monotonic_ms() * 1_000_000 + self._ticks
 
 
 def judge(world: World) -> None:
-    """At the end of a run, with all work done. Raises AssertionError."""
+    """Check the store and the history after all tasks have finished. Raise AssertionError on a violation."""
     assert state_digest(world.store.txn) == world.replayed(), "the store differs from one that never stopped"
     world.write_finals()
     breaches = check(parse_history([world.lines]), drained=True)
@@ -166,7 +169,7 @@ def judge(world: World) -> None:
 
 
 class _Socket:
-    """Takes all at once. What it has taken was told."""
+    """A socket that accepts all data immediately. Accepted data counts as delivered to the client."""
 
     def __init__(self, world: World, take: Callable[[bytes], None]) -> None:
         self._world = world
@@ -182,7 +185,7 @@ class _Socket:
 
 
 class Peer:
-    """One connection: asks, and calls back with the reply."""
+    """A client connection that sends requests and passes each reply to a callback."""
 
     def __init__(self, world: World, broker: Broker) -> None:
         self._broker = broker
@@ -220,7 +223,7 @@ class Peer:
 
 
 class Life:
-    """One process on a world: starts, leads, does what chance asks of it."""
+    """One broker process, which starts, becomes the leader and handles random requests."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -243,7 +246,7 @@ class Life:
         self.peer = Peer(world, self.broker)
 
     def settle(self, *, patiently: bool = True) -> None:
-        """Until there is nothing more to do. A sync in another thread is waited for only if patient."""
+        """Run until the broker is idle. Wait for a background sync only if ``patiently`` is true."""
         for _ in range(PASSES_MAX):
             if self._passes.run_once():
                 continue
@@ -253,11 +256,11 @@ class Life:
         raise AssertionError("the node is never idle")
 
     def step(self) -> None:
-        """One thing that happens, drawn by chance. It may end this life: the caller begins the next."""
-        verbs = (self._submit, self._claim, self._report, self._cancel, self._read, self._heartbeat, self._wait)
+        """Perform one random action. If it ends this process, the caller starts the next one."""
+        actions = (self._submit, self._claim, self._report, self._cancel, self._read, self._heartbeat, self._wait)
         weights = (6, 5, 6, 1, 2, 1, 4)
         pick = self.random.below(sum(weights))
-        for verb, weight in zip(verbs, weights, strict=True):
+        for verb, weight in zip(actions, weights, strict=True):
             pick -= weight
             if pick < 0:
                 verb()
@@ -267,14 +270,14 @@ class Life:
         self.settle(patiently=self.random.below(2) == 0)
 
     def stop(self) -> None:
-        """As on SIGTERM."""
+        """Shut down gracefully, as on SIGTERM."""
         self.broker.stop()
         self.settle()
         self.broker.replica.checkpoint()
         self.node.close()
 
     def drain(self) -> None:
-        """Until every task has ended."""
+        """Run until every task has finished."""
         world = self.world
         self.settle()
         for _ in range(DRAIN_ROUNDS_MAX):
@@ -291,12 +294,12 @@ class Life:
             self.settle()
         raise AssertionError(f"{len(live)} tasks never end: {world.task(live[0])}")
 
-    # ---- what may happen -------------------------------------------------------------------------------
+    # ---- random actions --------------------------------------------------------------------------------
 
     def _submit(self) -> None:
         world, random = self.world, self.random
         if world.specs and random.below(4) == 0:
-            specs = [world.specs[random.below(len(world.specs))]]  # as a client does that heard no answer
+            specs = [world.specs[random.below(len(world.specs))]]  # Resend, like a client that received no response
         else:
             specs = [encode(self._spec()) for _ in range(1 + random.below(3))]
             world.specs += specs
@@ -347,7 +350,7 @@ class Life:
             if not isinstance(reply, m.ClaimReply):
                 self._refused(key, reply)
                 return
-            world.claim_seq = max(world.claim_seq, seq + 1)  # until it is answered, the same number is asked again
+            world.claim_seq = max(world.claim_seq, seq + 1)  # A claim reuses its number until it receives a response
             rows = []
             for raw, attempt, crashes, fence, *_ in reply.grants:
                 id = parse(raw).id
@@ -422,7 +425,7 @@ class Life:
                 self._refused(key, reply)
                 return
             state, error = reply.items[0]
-            if error is not None:  # the submission was lost with the power
+            if error is not None:  # The power loss discarded the submission
                 world.answered(key, index=reply.index, error=error[0])
             else:
                 world.answered(key, index=reply.index, states=[State(state).name.lower()])
@@ -430,7 +433,7 @@ class Life:
         self.peer.ask(lambda rid: m.CancelTask(rid, [id], 300), on_reply)
 
     def _read(self) -> None:
-        """What was told once is seen ever after: the reader asks for the highest index it knows."""
+        """Read a task at the highest known index, so that every acknowledged write must be visible."""
         world = self.world
         if not world.specs:
             return
@@ -466,7 +469,7 @@ class Life:
         self.peer.ask(lambda rid: m.Heartbeat(rid, session, leases), on_reply)
 
     def _wait(self) -> None:
-        """Time passes: leases, timers and checkpoints come due."""
+        """Advance the clock, so that leases, timers and checkpoints become due."""
         self.world.pass_time(30 + self.random.below(700))
         self.broker.tick()
 
@@ -479,7 +482,7 @@ class Life:
         if reply.error[0] == SessionLost.code:
             self.world.session = None
 
-    # ---- what the shell calls --------------------------------------------------------------------------
+    # ---- node callbacks --------------------------------------------------------------------------------
 
     def _on_committed(self, entries: list[Entry]) -> None:
         for entry in entries:

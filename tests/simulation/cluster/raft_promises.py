@@ -8,13 +8,14 @@ from tq.sim.checkers.violation import InvariantViolation
 
 
 class RaftPromises:
-    """
+    """A checker for the Raft layer's guarantees about proposals and reads.
+
     Attributes:
-        reads_answered: how many reads were answered.
+        reads_answered: The number of reads that received a response.
     """
 
     def __init__(self) -> None:
-        self._proposed: dict[tuple[int, int], bytes] = {}  # by term and index
+        self._proposed: dict[tuple[int, int], bytes] = {}  # Keyed by (term, index)
         self._reads: dict[tuple[str, int], int] = {}
         self.reads_answered = 0
 
@@ -24,7 +25,7 @@ class RaftPromises:
         self._proposed[term, index] = data
 
     def read_began(self, life: str, ticket: int, committed_index: int) -> None:
-        """``committed_index``: the highest that anybody handed out so far."""
+        """Record the start of a read. ``committed_index`` is the highest index that any node has delivered."""
         self._reads[(life, ticket)] = committed_index
 
     def read_ended(self, life: str, end: ReadResult) -> None:
@@ -38,11 +39,11 @@ class RaftPromises:
             )
 
     def died(self, life: str) -> None:
-        """What it had not answered nobody will."""
+        """Discard the pending reads of a process that died."""
         self._reads = {key: index for key, index in self._reads.items() if key[0] != life}
 
     def check(self, committed: dict[int, Entry], waiting: set[str]) -> None:
-        """At the end. ``waiting``: lives that still lead, whose reads may be open."""
+        """Run the final checks. ``waiting`` lists the processes that are still leaders and may have pending reads."""
         for (term, index), data in self._proposed.items():
             entry = committed.get(index)
             if entry is not None and entry.term == term and entry.data != data:

@@ -37,7 +37,7 @@ def seats(cluster: SimCluster, name: str) -> dict[str, MemberRecord]:
 
 
 def addresses(cluster: SimCluster, name: str) -> dict[str, tuple[str, ...]]:
-    """By the log of ``name``."""
+    """Return each member's addresses according to the log of ``name``."""
     return {id: seat.addresses for id, seat in seats(cluster, name).items()}
 
 
@@ -59,7 +59,7 @@ def test_address_change_keeps_role(who: str) -> None:
     assert new.client in client.pushes[-1].addresses
     for name, seat in seats(cluster, stays).items():
         assert (seat.incarnation, seat.state) == (before[name].incarnation, before[name].state)
-    for name in cluster.hosts:  # their files have the old address
+    for name in cluster.hosts:  # Their configuration files still have the old address
         cluster.kill(name)
         cluster.start(name)
     cluster.run(3_000)
@@ -84,7 +84,7 @@ def test_static_cluster_finds_nodes_that_move_one_at_a_time() -> None:
 
 
 def test_all_nodes_move_with_updated_configuration() -> None:
-    """The log has the old addresses alone."""
+    """The log contains only the old addresses."""
     cluster = started()
     add(cluster, "n4")
     for name in cluster.hosts:
@@ -101,7 +101,7 @@ def test_lost_node_returns_on_another_machine() -> None:
     cluster = started()
     leader, lost, _ = leader_and_followers(cluster)
     lose_disk(cluster, lost)
-    cluster.run(3_000)  # until it is known to be gone
+    cluster.run(3_000)  # Wait until the node is detected as unavailable
     cluster.hosts[lost].configure(new_entry(lost))
     rebuilt(cluster, Talk(cluster, leader), lost)
     new = new_entry(lost)

@@ -26,7 +26,7 @@ READY_MS = limits.FOLLOWER_READY_MS
 
 
 def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
-    """Asked for again as a client does it, until there is an answer."""
+    """Request a membership change, retrying like a client until there is a response."""
     for _ in range(50):
         try:
             return Talk(cluster, cluster.elect_among()).call(m.ChangeCluster, kind, {"node": name, **arguments}).answer
@@ -36,7 +36,7 @@ def change(cluster: SimCluster, kind: str, name: str, **arguments: Any) -> Any:
 
 
 def newcomers(cluster: SimCluster) -> list[str]:
-    """That the leader can reach."""
+    """Return the nodes that are waiting to join and that the leader can reach."""
     leader = cluster.leader()
     if leader is None:
         return []
@@ -45,7 +45,7 @@ def newcomers(cluster: SimCluster) -> list[str]:
 
 
 def add(cluster: SimCluster, *names: str) -> None:
-    """What operators do: they start the brokers, and type ``tq cluster add``."""
+    """Start new brokers and add them, as an operator does with ``tq cluster add``."""
     for name in names:
         cluster.add_host(name)
         cluster.start(name)
@@ -117,7 +117,7 @@ def test_restarted_node_follows_leader_added_during_downtime() -> None:
 
 
 def test_uncommitted_removal_does_not_isolate_node() -> None:
-    """Where the log has no addresses: nobody was ever added."""
+    """No node was ever added, so the log contains no addresses."""
     cluster = SimCluster(1, size=5)
     cluster.start_all()
     old = cluster.elect()
@@ -169,7 +169,7 @@ def test_metrics_report_cluster_while_node_waits_to_join() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     leader = cluster.elect()
-    cluster.run(6_000)  # the others have said how they are
+    cluster.run(6_000)  # Wait for the peers' status reports
     assert cluster.broker(leader).status.cached_cluster_status() is not None
     cluster.add_host("n4")
     cluster.start("n4")
@@ -178,7 +178,7 @@ def test_metrics_report_cluster_while_node_waits_to_join() -> None:
 
 
 def test_removed_node_learns_of_removal_without_leader() -> None:
-    """Whoever led may have died before it could. Then it is heard no more."""
+    """The leader may die before it notifies the removed node, whose messages are then ignored."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -204,7 +204,7 @@ def test_invalid_changes_are_rejected_with_reason() -> None:
 
 
 def test_opposite_change_is_ordered_after_pending_change() -> None:
-    """Else it finds nothing to take back, says that this is done, and the first change follows."""
+    """Otherwise the second change would find nothing to revert and report success before the first took effect."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -225,7 +225,7 @@ def test_opposite_change_is_ordered_after_pending_change() -> None:
 
 
 def test_voter_stays_when_only_standby_is_down() -> None:
-    """Three would become two."""
+    """Removing the voter would leave two voters instead of three."""
     cluster = SimCluster(1)
     cluster.start_all()
     add(cluster, "n4")
@@ -245,7 +245,7 @@ def test_voter_stays_when_only_standby_is_down() -> None:
 
 
 def test_added_node_detects_rolled_back_peers() -> None:
-    """They told it their marks while it waited."""
+    """The peers sent their marks while the node was waiting to join."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -262,7 +262,7 @@ def test_added_node_detects_rolled_back_peers() -> None:
 
 
 def test_at_most_seven_of_eight_joining_nodes_vote() -> None:
-    """Their files name the first three alone, and any may lead."""
+    """Their configuration lists only the first three nodes, and any node may be the leader."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -280,7 +280,7 @@ def test_at_most_seven_of_eight_joining_nodes_vote() -> None:
 
 
 def test_node_with_unreachable_address_is_not_added() -> None:
-    """A slip of the pen harms nobody, also where one node votes alone."""
+    """A mistyped address is harmless, even when there is only one voter."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -294,7 +294,7 @@ def test_node_with_unreachable_address_is_not_added() -> None:
 
 
 def test_vm_snapshot_from_before_growth_is_rejected() -> None:
-    """It would lead alone, beside the others. It may be a few seconds old."""
+    """The restored node would become a second leader, even if the snapshot is only seconds old."""
     cluster = SimCluster(1, size=1)
     alone = cluster.hosts["n1"]
     cluster.start("n1")
@@ -318,7 +318,7 @@ def test_vm_snapshot_from_before_growth_is_rejected() -> None:
 
 
 def test_single_voter_survives_mistyped_address() -> None:
-    """With a majority of two it would never lead again."""
+    """If the quorum grew to two, the node could never become the leader again."""
     cluster = SimCluster(1, size=1)
     alone = cluster.hosts["n1"]
     cluster.start("n1")
@@ -357,7 +357,7 @@ def test_node_unreachable_from_a_member_is_not_added() -> None:
 
 
 def test_newly_added_node_does_not_block_additions() -> None:
-    """It has neither dialed the next one yet, nor said what it can read."""
+    """The new member has neither connected to the next one nor reported its supported formats."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader = cluster.elect()
@@ -371,7 +371,7 @@ def test_newly_added_node_does_not_block_additions() -> None:
     formats.allowed_format, formats._applied_format = (
         LEGACY_FORMAT,
         lambda: LEGACY_FORMAT,
-    )  # nothing new was used before
+    )  # No newer format has been used yet
     formats.on_peer_changed("n4", True)
     formats.on_peer_changed("n4", False)
     change(cluster, "add", "n5")
@@ -379,7 +379,7 @@ def test_newly_added_node_does_not_block_additions() -> None:
 
 
 def test_dead_member_does_not_block_its_replacement() -> None:
-    """It may be of a version that cannot read the new list: then it stops there, if it ever comes back."""
+    """The dead member may be too old to read the new membership entry. If it returns, it stops at that entry."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader, dead, _ = leader_and_followers(cluster)
@@ -388,8 +388,8 @@ def test_dead_member_does_not_block_its_replacement() -> None:
     formats.allowed_format, formats._applied_format = (
         LEGACY_FORMAT,
         lambda: LEGACY_FORMAT,
-    )  # nothing new was used before
-    formats._newest_formats.pop(dead)  # this leader never saw it
+    )  # No newer format has been used yet
+    formats._newest_formats.pop(dead)  # This leader never saw the dead member
     cluster.add_host("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
@@ -402,7 +402,7 @@ def test_dead_member_does_not_block_its_replacement() -> None:
 
 
 def test_older_version_member_does_not_block_additions() -> None:
-    """It passes over what it is asked."""
+    """The older member ignores the request."""
     cluster = SimCluster(1)
     cluster.start_all()
     _, older, _ = leader_and_followers(cluster)
@@ -411,7 +411,7 @@ def test_older_version_member_does_not_block_additions() -> None:
 
 
 def test_power_loss_at_each_step_of_joining() -> None:
-    for step in range(1, 16):  # then it has its log
+    for step in range(1, 16):  # After these steps, the node has its log
         cluster = SimCluster(step)
         cluster.start_all()
         cluster.elect()
@@ -428,7 +428,7 @@ def test_power_loss_at_each_step_of_joining() -> None:
 
 
 def test_wrong_clock_has_no_effect_when_node_is_added() -> None:
-    """The first such list has the addresses of all."""
+    """The first membership entry with addresses includes every member's address."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -471,7 +471,7 @@ def test_node_with_duplicate_address_is_not_added() -> None:
 
 @pytest.mark.parametrize("is_founder", [False, True])
 def test_removed_node_moves_its_files_and_can_be_added_again(is_founder: bool) -> None:
-    """With its old directory; by itself it never comes back."""
+    """The node reuses its old directory, but never rejoins automatically."""
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
@@ -505,7 +505,7 @@ def test_removed_node_moves_its_files_and_can_be_added_again(is_founder: bool) -
 
 
 def test_member_with_empty_disk_is_added_under_old_name() -> None:
-    """By a person: perhaps the disk is only not mounted."""
+    """An operator must add the node, because its disk may merely be unmounted."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader, lost, _ = leader_and_followers(cluster)
@@ -526,7 +526,7 @@ def test_member_with_empty_disk_is_added_under_old_name() -> None:
 
 @pytest.mark.parametrize("old", ["cluster.peers", "raft/members"])
 def test_old_membership_list_restores_no_member(old: str) -> None:
-    """The log is newer: who was removed stays outside, and who got a vote keeps it."""
+    """The log takes precedence: a removed node stays removed, and a promoted node remains a voter."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader, gone, _ = leader_and_followers(cluster)
@@ -538,8 +538,8 @@ def test_old_membership_list_restores_no_member(old: str) -> None:
     cluster.run_until(
         lambda: "n4" in voters(cluster) and gone not in voters(cluster), 3 * READY_MS, "n4 took its place"
     )
-    cluster.run(1_000)  # that is committed
-    wanted = dict(cluster.broker(leader).node.membership.records)
+    cluster.run(1_000)  # Wait for the change to commit
+    expected_records = dict(cluster.broker(leader).node.membership.records)
     for name in cluster.hosts:
         cluster.kill(name)
     if old == "raft/members":
@@ -547,9 +547,9 @@ def test_old_membership_list_restores_no_member(old: str) -> None:
         file.truncate(0)
         file.append(before)
         file.sync()
-    for name in cluster.hosts:  # all of their files name the one that is gone
+    for name in cluster.hosts:  # All their files list the removed node
         cluster.start(name)
     cluster.run(3_000)
-    assert voters(cluster) == tuple(sorted(wanted))
-    assert cluster.broker("n4").node.membership.records == wanted
+    assert voters(cluster) == tuple(sorted(expected_records))
+    assert cluster.broker("n4").node.membership.records == expected_records
     assert gone not in cluster.hosts["n4"].reachable

@@ -56,7 +56,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 
 class OneBroker:
-    """Where the broker of a world is."""
+    """A locator for the rig's single broker."""
 
     def __init__(self, world: BrokerRig) -> None:
         self._world = world
@@ -70,7 +70,7 @@ class OneBroker:
 
 
 class Run:
-    """One seed, from the first connection to the verdict."""
+    """A simulation of one seed, from the first connection to the final checks."""
 
     def __init__(self, seed: int, steps: int = STEPS) -> None:
         self.seed = seed
@@ -167,13 +167,13 @@ class Run:
         self._start()
 
     def _deliver(self) -> None:
-        """What had left the broker arrives, or does not."""
+        """Randomly deliver or withhold the data that the broker has already sent."""
         for peer in self.world.peers:
             if self.random.below(2):
                 peer.take()
 
     def _start(self) -> None:
-        """The power may go again while it starts."""
+        """Start the broker. It may lose power again during startup."""
         world, random = self.world, self.random
         world.disk.fill_after(FREE_BYTES)
         if random.below(4) == 0:
@@ -188,7 +188,7 @@ class Run:
         world.clock.advance_ms(random.below(2_000))
 
     def _stop(self) -> None:
-        """SIGTERM: what is in flight is answered; then the process ends with a checkpoint."""
+        """Simulate SIGTERM: respond to in-flight requests, then write a checkpoint and exit."""
         world = self.world
         asked = {actor.by: set(actor._waiting) for actor in self.actors if actor.peer and actor.peer.reads}
         world.settle()
@@ -207,12 +207,12 @@ class Run:
         world.crash()
         self._start()
 
-    # ---- what must hold at rest --------------------------------------------------------------------
+    # ---- invariants of an idle broker --------------------------------------------------------------
 
     def _check_rest(self) -> None:
         broker = self.world.broker
         if not broker.leadership.proposer.is_idle:
-            return  # a late sync is awaited
+            return  # A delayed sync is still pending
         txn = broker.txn
         held = {fence for _session, _id, fence, _grace in queries.iter_leases(txn)}
         assert set(broker.leadership.leases._leases) == held, "leases in memory and in the store differ"
@@ -232,7 +232,7 @@ class Run:
     # ---- the end -----------------------------------------------------------------------------------
 
     def _drain(self) -> None:
-        """No more faults: everything ends."""
+        """Stop injecting faults, and run until every task has finished."""
         world, stage = self.world, self.stage
         world.disk.stop_at(None)
         self._power_lost()
@@ -272,7 +272,7 @@ class Run:
 
 
 def run_seed(seed: int, steps: int = STEPS) -> Run:
-    """Play and judge. What is wrong is raised with the seed."""
+    """Run and check one seed. A failure reports the seed."""
     run = Run(seed, steps)
     try:
         run.play()
@@ -300,11 +300,11 @@ def test_same_seed_gives_same_run():
     assert first.stage.recorder.lines == second.stage.recorder.lines
 
 
-# ---- bugs planted on purpose: a run that finds nothing proves nothing ---------------------------------
+# ---- mutations that prove that the simulation detects bugs --------------------------------------------
 
 
 def _sync_lies(patch: pytest.MonkeyPatch) -> None:
-    """Acknowledged before it is on the disk."""
+    """Acknowledge writes before they are durable."""
     patch.setattr(SimDisk, "should_skip_sync", lambda self: True)
 
 
@@ -314,7 +314,7 @@ def _answers_get_lost(patch: pytest.MonkeyPatch) -> None:
 
 
 def _granted_twice(patch: pytest.MonkeyPatch) -> None:
-    """Who is to get nothing gets what another got."""
+    """Send another worker's grants to a worker that should receive none."""
     send_grants = Connection.send_grants
     last: list[list[Any]] = []
 
@@ -327,7 +327,7 @@ def _granted_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def _effects_come_again(patch: pytest.MonkeyPatch) -> None:
-    """A replay after a full map is not muted."""
+    """Emit effects again during the replay that follows a full LMDB map."""
     replay = Applier._grow_and_replay
 
     def loud(self: Applier) -> None:
@@ -474,7 +474,7 @@ def _is_found(seeds: int) -> bool:
     for seed in range(seeds):
         try:
             run_seed(seed, 300)
-        except Exception:  # noqa: BLE001 - whatever it is that the run says, it has found it
+        except Exception:  # noqa: BLE001  # Any exception means that the mutation was detected
             return True
     return False
 

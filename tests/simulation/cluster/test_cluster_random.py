@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 
 
 def play(seed: int) -> Scenario:
-    """Play and judge. What is wrong is raised with the seed."""
+    """Run and check one seed. A failure reports the seed."""
     try:
         return play_story(seed)
     except BaseException as error:
@@ -28,7 +28,7 @@ def play(seed: int) -> Scenario:
         raise
 
 
-@pytest.mark.timeout(1_800)  # of a machine that does other things
+@pytest.mark.timeout(1_800)  # Allow for a busy machine
 def test_short():
     scenarios = [play(seed) for seed in SHORT_SEEDS]
     faults: Counter[str] = Counter()

@@ -37,11 +37,11 @@ def _quiet() -> Iterator[None]:
 
 
 class Talk:
-    """A client of one node, that lets the cluster run until it is answered."""
+    """A client of one node. Each call runs the cluster until the response arrives."""
 
     def __init__(self, cluster: SimCluster, node: str) -> None:
         self.cluster = cluster
-        self.last_index = 0  # the highest that an answer named: it sees what it wrote, as every client does
+        self.last_index = 0  # The highest index in any response, for read-your-writes consistency
         self.client = cluster.hosts[node].connect()
         self.call(m.Hello, 1, 1, "script")
 
@@ -105,7 +105,7 @@ def leader_and_followers(cluster: SimCluster) -> tuple[str, str, str]:
 
 
 def equal_at_the_end(cluster: SimCluster) -> None:
-    """All nodes come to hold the same, whatever happened."""
+    """Clear all faults, and check that all nodes converge to the same state."""
     cluster.heal()
     cluster.settle()
     digests = {state_digest(cluster.broker(name).txn) for name in cluster.hosts}
@@ -130,7 +130,7 @@ def test_any_node_serves_all_requests(size):
 
 
 def lose_power_at_every_step(cluster: SimCluster, steps: int) -> None:
-    """Of each start of a node, one after the other."""
+    """Restart the nodes repeatedly, cutting the power one disk operation later each time."""
     for step in range(steps):
         for host in cluster.hosts.values():
             host.disk.stop_at(host.disk.steps + 1 + step)
@@ -140,7 +140,7 @@ def lose_power_at_every_step(cluster: SimCluster, steps: int) -> None:
 
 
 def test_cluster_forms_despite_power_loss_at_each_step():
-    """Each start of a node loses power at its next write, until all have promised and formed."""
+    """Each restart loses power at the next write, until the cluster has formed."""
     cluster = SimCluster(3)
     lose_power_at_every_step(cluster, 12)
     cluster.heal()
@@ -189,7 +189,7 @@ def test_exited_leader_is_replaced_before_election_timeout(seed, election_ms, he
         host.election_ms, host.heartbeat_ms = election_ms, heartbeat_ms
     cluster.start_all()
     cluster.elect()
-    cluster.run(1_500)  # a connection that served for so long is made anew at once
+    cluster.run(1_500)  # A connection that has lasted this long reconnects immediately
     leader, near, _other = leader_and_followers(cluster)
     term = cluster.broker(leader).node.term
     assert fail(cluster, leader, "kill") < election_ms[0] / 3
@@ -199,7 +199,7 @@ def test_exited_leader_is_replaced_before_election_timeout(seed, election_ms, he
 
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_request_without_leader_is_held_then_processed(seed):
-    """No client is sent away to wait: the request is answered when the new leader serves."""
+    """The client does not have to retry, because the request is held until the new leader is ready."""
     cluster = started(seed)
     cluster.run(1_500)
     leader, near, other = leader_and_followers(cluster)
@@ -231,7 +231,7 @@ def test_held_request_is_rejected_if_no_leader_is_elected():
 
 
 def test_repeated_connection_resets_do_not_change_leader():
-    """All at once, as a router does that forgets them; each is made anew."""
+    """All connections are reset together, as by a router that loses its state, and each reconnects."""
     cluster = started()
     leader, _near, _other = leader_and_followers(cluster)
     term = cluster.broker(leader).node.term
@@ -245,7 +245,7 @@ def test_repeated_connection_resets_do_not_change_leader():
 
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_stopping_follower_relays_pending_responses(seed):
-    """Else they would be told that nobody knows whether it was done."""
+    """Otherwise its clients would receive an unknown outcome."""
     cluster = started(seed)
     _leader, near, _other = leader_and_followers(cluster)
     talk, worker = Talk(cluster, near), Talk(cluster, near)
@@ -264,20 +264,20 @@ def test_stopping_follower_relays_pending_responses(seed):
 @pytest.mark.parametrize("how", ["kill", "power"])
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_restarted_node_accepts_requests_immediately(seed, how):
-    """The others have not reached it for so long that they try once a second: its own call ends that pause."""
+    """The peers have backed off to one attempt a second. A connection from the node ends that backoff."""
     cluster = started(seed)
     leader, near, _other = leader_and_followers(cluster)
     (cluster.kill if how == "kill" else cluster.lose_power)(near)
     cluster.run(7_000 + 100 * seed)
     assert near not in cluster.hosts[leader].reachable
     assert cluster.start(near)
-    cluster.run(3 * HEARTBEAT_MS)  # it has dialed, was dialed, and has heard who leads
+    cluster.run(3 * HEARTBEAT_MS)  # Wait until it is connected in both directions and has found the leader
     Talk(cluster, near).submit(1)
     equal_at_the_end(cluster)
 
 
 def fail(cluster: SimCluster, leader: str, how: str) -> int:
-    """Let the leader fail, and another one lead. Returns how long that took."""
+    """Make the leader fail, and return the milliseconds until another node is the leader."""
     if how == "kill":
         cluster.kill(leader)
     elif how == "power":
@@ -318,7 +318,7 @@ def test_waiting_claim_at_follower_continues_with_new_leader(how):
 
 @pytest.mark.parametrize("wait_ms", [0, 50])
 def test_partitioned_leader_does_not_return_empty_claim(wait_ms):
-    """It cannot know: the others may have got tasks since."""
+    """The other nodes may have accepted tasks since the partition began."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     worker = Talk(cluster, leader)
@@ -350,12 +350,12 @@ def test_waiting_claim_at_old_leader_is_redirected():
     cluster.streams.heal()
     cluster.run_until(lambda: cluster.broker(leader).node.leader_id not in (None, leader), 5_000, "it follows")
     cluster.elect()
-    assert worker.claim(session, 1) == []  # relayed to the new leader
+    assert worker.claim(session, 1) == []  # The claim is relayed to the new leader
     equal_at_the_end(cluster)
 
 
 def test_in_flight_submission_is_unknown_and_safe_to_resend():
-    """The leader is cut off with it: the log of the others decides."""
+    """The leader is partitioned with the entry, so the other nodes' logs decide the outcome."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     at_leader, at_follower = Talk(cluster, leader), Talk(cluster, near)
@@ -374,7 +374,7 @@ def test_in_flight_submission_is_unknown_and_safe_to_resend():
 
 
 def test_overwritten_submission_has_unknown_outcome():
-    """The old leader stands still with it in flight, and wakes up to a log that has something else there."""
+    """The old leader pauses with the entry in flight, and resumes to find another entry at that index."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     old = Talk(cluster, leader)
@@ -396,7 +396,7 @@ def test_overwritten_submission_has_unknown_outcome():
 
 
 def test_resent_committed_submission_is_duplicate():
-    """The leader dies when the others have the entry, before it can tell."""
+    """The leader dies after replicating the entry but before responding."""
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -404,7 +404,7 @@ def test_resent_committed_submission_is_duplicate():
     rid = talk.ask(m.SubmitTask, [task(1)])
     followers = [cluster.broker(name).node for name in (near, other)]
     cluster.run_until(lambda: any(node.journal.durable_index > last for node in followers), 1_000, "one of them has it")
-    cluster.hosts[leader].is_paused = True  # the other's copy is on its way, and no acknowledgement is heard
+    cluster.hosts[leader].is_paused = True  # The second copy is in flight, and the leader receives no acknowledgement
     cluster.run_until(lambda: all(node.journal.durable_index > last for node in followers), 1_000, "both have it")
     assert cluster.committed.last_index == last
     cluster.kill(leader)
@@ -416,7 +416,7 @@ def test_resent_committed_submission_is_duplicate():
 
 
 def test_follower_leaves_decisions_to_leader():
-    """No leader, no majority: NOT_LEADER, soon, and nothing was done."""
+    """Without a leader or quorum, a request fails promptly with NOT_LEADER and has no effect."""
     cluster = started()
     leader, near, other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -462,7 +462,7 @@ def test_pause_through_follower_survives_leader_change():
 
 
 def test_partitioned_leader_serves_no_linearizable_read():
-    """It believes to lead, and its answer would be old: it may say nothing before it knows better."""
+    """The node still considers itself the leader, but its response would be stale."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     old, new = Talk(cluster, leader), Talk(cluster, near)
@@ -526,7 +526,7 @@ def test_wait_at_follower_returns_when_task_finishes():
 
 
 def test_subscription_resumes_on_lagging_node():
-    """Nothing twice, nothing missed: the listener comes from a node that had applied more."""
+    """The subscriber moves from a node that had applied more, and sees no duplicate or missing event."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     first, second = Talk(cluster, leader), Talk(cluster, near)
@@ -544,7 +544,7 @@ def test_subscription_resumes_on_lagging_node():
 
 
 def test_snapshot_installation_notifies_waiters_and_subscribers():
-    """What lies in between was never applied there: waits are over, and a listener knows that there is a gap."""
+    """The skipped entries are never applied on this node, so waits end and subscribers are notified of a gap."""
     cluster = SimCluster(1)
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = 2_000, 0
@@ -563,7 +563,7 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
         index = writer.call(m.SubmitTask, [task(number, payload=bytes(500))]).index
         cluster.run(20)
     read = reader.ask(m.GetTask, task_id(39), 0, index)
-    cluster.run(6_000)  # the connections are given up, with what was under way
+    cluster.run(6_000)  # The connections time out, and their in-flight data is lost
     assert not reader.has(read)
     cluster.streams.heal()
     assert reader.answer(read).index >= index
@@ -575,7 +575,7 @@ def test_snapshot_installation_notifies_waiters_and_subscribers():
 
 
 def test_subscriber_on_catching_up_node_receives_new_events():
-    """What happened while the node was away is no news, though the node itself sees it only now."""
+    """Events from the node's downtime are not delivered, although the node only applies them now."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
@@ -599,7 +599,7 @@ def test_subscriber_on_catching_up_node_receives_new_events():
 
 
 def test_node_is_ready_after_catching_up():
-    """It knows its leader long before: who restarts one node after the other must not believe that to be enough."""
+    """The node finds the leader much earlier, but a rolling restart must wait until it has caught up."""
     cluster = SimCluster(1)
     for host in cluster.hosts.values():
         host.segment_bytes, host.keep_bytes = 2_000, 0
@@ -608,11 +608,11 @@ def test_node_is_ready_after_catching_up():
     cluster.run_until(lambda: all(cluster.broker(name).is_ready for name in cluster.hosts), 2_000, "all are ready")
     writer = Talk(cluster, leader)
     cluster.streams.isolate(near, cluster.hosts)
-    for number in range(1, 20):  # few entries, and each may hold a thousand tasks
+    for number in range(1, 20):  # Few entries, but each could hold a thousand tasks
         writer.submit(number, payload=bytes(500))
     cluster.run(6_000)
     assert not cluster.broker(near).is_ready
-    cluster.hosts[near].disk.fill_after(10_000)  # no room for the snapshot: it lags on
+    cluster.hosts[near].disk.fill_after(10_000)  # The snapshot does not fit, so the node keeps lagging
     cluster.streams.heal()
     cluster.run_until(lambda: cluster.broker(near).node.leader_id == leader, 5_000, "it knows its leader")
     for _ in range(20):
@@ -625,7 +625,7 @@ def test_node_is_ready_after_catching_up():
 
 
 def test_starting_node_is_not_ready_until_it_has_accepted_tasks():
-    """Neither when it comes back to a leader, nor with a new one, who does not know at first what is committed."""
+    """This holds with the same leader, and with a new leader that has yet to learn the commit index."""
     cluster = SimCluster(1)
     cluster.start_all()
     leader, near, _other = leader_and_followers(cluster)
@@ -677,7 +677,7 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
     assert "are free" in shown()["snapshot_refused"]
     assert shown()["snapshot"].startswith("receives: 0 of")
     assert Talk(cluster, near).state(1) == "pending"
-    Talk(cluster, near).submit(50)  # by way of the leader
+    Talk(cluster, near).submit(50)  # The submission is relayed to the leader
     assert cluster.installations == 0
     cluster.hosts[near].disk.clear_faults()
     equal_at_the_end(cluster)
@@ -685,7 +685,7 @@ def test_node_without_space_for_snapshot_reports_it_and_serves_reads():
     assert shown()["snapshot_refused"] is None
 
 
-# ---- leases and cancels ---------------------------------------------------------------------------------
+# ---- leases and cancellation ----------------------------------------------------------------------------
 
 
 def test_a_new_leader_gives_each_lease_one_full_term():
@@ -695,7 +695,7 @@ def test_a_new_leader_gives_each_lease_one_full_term():
     session = worker.register()
     worker.submit(1)
     assert len(worker.claim(session)) == 1
-    cluster.run(LEASES.lease_ms - 600)  # nothing is heard of the worker
+    cluster.run(LEASES.lease_ms - 600)  # The worker sends no heartbeats
     fail(cluster, leader, "kill")
     began_ms = cluster.now_ms
     cluster.run(LEASES.lease_ms - 200)
@@ -744,7 +744,7 @@ def test_checkpoint_survives_leader_change(how):
     cluster.elect()
     late = {"min_index": worker.last_index}
     assert worker.call(m.GetTask, task_id(1), **late).task["checkpoint_bytes"] == 3
-    # What was sent again over another way, and overtaken; then the worker is gone.
+    # An older checkpoint arrives late over another route. Then the worker disappears.
     assert worker.call(m.Checkpoint, session, [[task_id(1), fence, 1, b"one"]]).items == [1]
     cluster.run_until(lambda: worker.state(1) == "pending", 2 * LEASES.lease_ms + 5_000, "the lease has run out")
     session = worker.register(2)
@@ -834,13 +834,13 @@ def test_a_cancel_is_pushed_through_the_relay():
 
 
 def test_lost_relayed_reply_gives_unknown_outcome():
-    """The way back is reset with the reply in it; the way there holds."""
+    """The return connection is reset with the reply in flight, while the forward connection survives."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
     rid = talk.ask(m.SubmitTask, [task(1)])
     last = cluster.committed.last_index
-    cluster.streams.cut(leader, near)  # the reply waits in it
+    cluster.streams.cut(leader, near)  # The reply stays buffered in this connection
     cluster.run_until(lambda: cluster.committed.last_index > last, 1_000, "it is committed")
     cluster.run(20)
     for wire in cluster.streams.wires():
@@ -876,7 +876,7 @@ def test_unsendable_relayed_reply_is_resolved_after_reconnect():
 
 @pytest.mark.parametrize("way", ["there", "back"])
 def test_long_dead_relay_route_is_abandoned(way):
-    """No end and no reset is heard: silence alone tells."""
+    """No close or reset arrives, so only a timeout can detect the failure."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -911,7 +911,7 @@ def test_undeliverable_grant_is_released_without_counting():
     session = worker.register()
     worker.ask_claim(session, 1, wait_ms=30_000)
     cluster.run(100)
-    worker.client.vanish()  # the leader does not know yet when the task comes
+    worker.client.vanish()  # The task arrives before the leader notices
     direct = Talk(cluster, leader)
     direct.submit(1)
     cluster.run(200)
@@ -928,7 +928,7 @@ def test_undeliverable_grant_is_released_without_counting():
 @pytest.mark.parametrize("who", ["leader", "follower", "next leader"])
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, who, seed):
-    """Neither delays nor leases, expiries or deadlines go by one clock, whoever leads."""
+    """Delays, leases, expiry and deadlines never depend on a single clock, whichever node is the leader."""
     cluster = started(seed)
     leader, near, other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
@@ -942,7 +942,7 @@ def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, who, seed):
     if who == "next leader":
         cluster.kill(leader)
     for _ in range(6):
-        Talk(cluster, wrong)  # HELLO tells the time
+        Talk(cluster, wrong)  # HELLO reports the time
         cluster.run(LEASES.heartbeat_ms // 2)
         with suppress(NotLeader, BrokerUnavailable):
             assert talk.beat(session, grant).lost == []
@@ -951,7 +951,7 @@ def test_a_clock_that_is_an_hour_wrong_fires_nothing_early(wrong_ms, who, seed):
 
 
 def test_leader_corrects_clock_that_was_wrong_at_startup():
-    """It told its time to whoever asked, while it knew of no other clock; that must not stay with it."""
+    """The node reported its own time before it had seen other clocks, and must not keep that time."""
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, leader)
@@ -1026,7 +1026,7 @@ def test_leadership_transfer_loses_no_request():
     asked += [talk.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
     took_ms = cluster.run_until(lambda: cluster.leader() not in (None, leader), 2_000, "another one leads")
     assert took_ms < 50
-    for rid in asked:  # each is answered, soon
+    for rid in asked:  # Every request receives a prompt response
         with suppress(NotLeader, BrokerUnavailable):
             talk.answer(rid, 100)
     cluster.elect()
@@ -1052,7 +1052,7 @@ def test_shutdown_transfers_leadership_first():
     equal_at_the_end(cluster)
 
 
-# ---- the watch itself ------------------------------------------------------------------------------------
+# ---- tests of the checker --------------------------------------------------------------------------------
 
 
 def test_unanswered_request_is_detected(monkeypatch):

@@ -18,7 +18,7 @@ SECONDS = 3
 
 
 def times(cluster: SimCluster) -> list[int]:
-    """For which times there are tasks, in the order in which they were submitted."""
+    """Return the scheduled times of the submitted tasks, in submission order."""
     leader = cluster.leader()
     assert leader is not None
     txn = cluster.broker(leader).txn
@@ -33,14 +33,14 @@ def test_schedule_runs_once_per_time_across_leader_changes(seed: int) -> None:
     cluster = SimCluster(seed)
     cluster.start_all()
     cluster.elect()
-    cluster.run(200)  # until the nodes have told each other what they know
+    cluster.run(200)  # Wait for the nodes to exchange their status
     talk = Talk(cluster, cluster.elect())
     plan = {"expression": "@every 1s", "task": cron_task(), "overlap": "allow"}
     talk.call(m.SetCron, b"operation-------", "beat", "set", {"plan": plan})
     for turn in range(10):
         cluster.run(SECONDS * PERIOD_MS + 137 * turn)
         leader = cluster.elect()
-        for host in cluster.hosts.values():  # all clocks are set back, and stay so
+        for host in cluster.hosts.values():  # Set all clocks back permanently
             if turn % 3 == 0:
                 host.clock.jump_wall_ms(-700)
         if turn % 2:

@@ -45,13 +45,13 @@ def test_group_waiter_is_notified_once_across_leader_changes(told_ms: int) -> No
     try:
         talk.answer(rid)
     except BrokerUnavailable:
-        pass  # whether it was done is unknown
+        pass  # The outcome is unknown
     talk.report(session, *[complete(grant) for grant in grants])
     assert (members(talk)["completed"], members(talk)["total"]) == (40, 40)
     (grant,) = talk.claim(session, 2, 9)
     assert talk.report(session, complete(grant)) == [0]
     assert talk.state(TOTAL) == "completed"
-    talk.call(m.SubmitTask, *fan_out)  # sent again, it is the same
+    talk.call(m.SubmitTask, *fan_out)  # Resending the submission is idempotent
     assert talk.claim(session, 3, 9) == []
     cluster.start(leader)
     counted(cluster)

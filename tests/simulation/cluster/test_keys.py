@@ -22,7 +22,7 @@ ADMIN = api_keys.new(SeededRandom(99))
 
 
 class Guest(Talk):
-    """A client that shows a key."""
+    """A client that authenticates with an API key."""
 
     def __init__(self, cluster: SimCluster, node: str, key: ApiKey | str | None) -> None:
         self.cluster = cluster
@@ -44,7 +44,7 @@ def guarded(seed: int = 1, required: Literal["true", "false"] = "true") -> SimCl
         host.admin_keys = (ADMIN,)
     cluster.start_all()
     cluster.elect()
-    cluster.run(100)  # until the nodes have told each other what they know
+    cluster.run(100)  # Wait for the nodes to exchange their status
     return cluster
 
 
@@ -78,7 +78,7 @@ def test_login_is_valid_on_every_node_without_leader() -> None:
 
 
 def test_leader_authorizes_from_its_own_state() -> None:
-    """The node between has not applied that the key was revoked; nothing is written through it all the same."""
+    """The leader rejects the write even though the relaying node has not applied the key's revocation."""
     cluster = guarded()
     leader, near, other = leader_and_followers(cluster)
     admin = Guest(cluster, leader, ADMIN)
@@ -99,7 +99,7 @@ def test_leader_authorizes_from_its_own_state() -> None:
 
 
 def test_disconnected_key_holder_does_not_become_anonymous() -> None:
-    """Where none is asked for, that would be somebody who may do everything."""
+    """When keys are optional, an anonymous client has every permission."""
     cluster = guarded(required="false")
     leader, near, _other = leader_and_followers(cluster)
     admin = Guest(cluster, leader, None)

@@ -20,7 +20,7 @@ def cluster(request: pytest.FixtureRequest) -> SimCluster:
     cluster = SimCluster(request.param)
     cluster.start_all()
     cluster.elect()
-    cluster.run(2 * POLL_INTERVAL_MS)  # all have heard all clocks
+    cluster.run(2 * POLL_INTERVAL_MS)  # Wait until every node has sampled every clock
     return cluster
 
 
@@ -35,7 +35,7 @@ def test_transfer_does_not_wait_for_election_timeout(cluster: SimCluster) -> Non
     term = cluster.broker(old).node.term
     assert cluster.broker(old).leadership.transfer.try_start("it stops")
     took_ms = cluster.run_until(lambda: cluster.leader() not in (None, old), 2_000, "another leader")
-    assert took_ms < 150  # a time-out takes 200 at least
+    assert took_ms < 150  # An election timeout takes at least 200 ms
     assert cluster.broker(leader(cluster)).node.term == term + 1
 
 
@@ -45,7 +45,7 @@ def test_follower_and_single_node_have_nothing_to_transfer(cluster: SimCluster) 
         assert not cluster.broker(follower).leadership.transfer.try_start("it stops")
         cluster.kill(follower)
     assert cluster.broker(old).node.is_leader
-    cluster.run(100)  # the connections have ended
+    cluster.run(100)  # Wait for the connections to close
     assert not cluster.broker(old).leadership.transfer.try_start("it stops")
 
 
@@ -66,7 +66,7 @@ def test_leader_with_wrong_clock_steps_down_and_stays_follower(cluster: SimClust
     assert states == {name: ClockState.FAR if name == old else ClockState.OK for name in cluster.hosts}
     assert cluster.broker(old).status.node_status()["clock"] == "far"
     new = leader(cluster)
-    cluster.broker(new).node.transfer_leadership(old)  # as an election may go
+    cluster.broker(new).node.transfer_leadership(old)  # An election could have the same result
     cluster.hosts[new].wake_ms = cluster.now_ms
     cluster.run_until(lambda: cluster.leader() == old, 1_000, "it leads again")
     cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * POLL_INTERVAL_MS, "and gives way again")
@@ -96,11 +96,11 @@ def test_leader_with_wrong_clock_stays_without_alternative(cluster: SimCluster) 
     assert cluster.leader() == old
 
 
-# ---- because somebody asks for it ------------------------------------------------------------------------
+# ---- requested transfers ---------------------------------------------------------------------------------
 
 
 def ask(cluster: SimCluster, node: str, before: str | None, to: Any, change: str = "transfer") -> dict[str, Any]:
-    """CHANGE_CLUSTER at a node. Raises its error."""
+    """Send CHANGE_CLUSTER to ``node``, and return its response or raise its error."""
     client = cluster.hosts[node].connect()
     hello = client.ask(m.Hello, 1, 1, "operator")
     cluster.run_until(lambda: hello in client.answers, 2_000, "a greeting")
@@ -133,7 +133,7 @@ def test_transfer_without_target_chooses_another_node(cluster: SimCluster) -> No
 
 
 def test_repeated_request_does_not_transfer_again(cluster: SimCluster) -> None:
-    """The answer may be lost together with the leader that gave it."""
+    """The response may be lost together with the old leader."""
     old = leader(cluster)
     ask(cluster, old, old, None)
     cluster.run_until(lambda: cluster.leader() not in (None, old), 1_000, "another leads")
@@ -147,7 +147,7 @@ def test_repeated_request_does_not_transfer_again(cluster: SimCluster) -> None:
 def test_concurrent_transfer_is_rejected(cluster: SimCluster) -> None:
     old = leader(cluster)
     first, second = cluster.followers()
-    cluster.streams.cut(first, old)  # it cannot catch up as far as the leader hears
+    cluster.streams.cut(first, old)  # The leader cannot see the target catch up
     cluster.streams.cut(old, first)
     assert ask(cluster, old, old, first) == {"leader": old, "to": first}
     assert ask(cluster, old, old, None)["to"] == first

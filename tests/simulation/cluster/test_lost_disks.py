@@ -57,7 +57,7 @@ def test_rebuilt_member_catches_up_and_forms_quorum(compact):
 
 
 def test_entries_are_replicated_again_before_rebuilt_member_votes():
-    """n1 and n2 have it, n2 is lost, n1 dies as soon as n2 votes again: n2 and n3 must have it."""
+    """n1 and n2 store an entry, n2 loses its disk, and n1 dies once n2 votes again. n2 and n3 must have the entry."""
     group = started()
     leader = group.elect()
     lost, late = others(group, leader)
@@ -115,7 +115,7 @@ def test_follower_is_idle_after_leader_dies_between_membership_entries():
 
 
 def test_uncommitted_admission_is_reverted():
-    """It was not committed: the truncated tail takes the list with it, and what the old disk promised holds."""
+    """Truncation removes the uncommitted membership entry, so the old disk's promises still hold."""
     group = started()
     old_leader = group.elect()
     lost, other = others(group, old_leader)
@@ -158,8 +158,10 @@ def test_old_disk_is_ignored_after_replacement():
 
 
 def test_old_disk_and_lagging_member_cannot_elect_second_leader():
-    """Both steps in one list would allow it: the old disk and n1 are a majority of the old
-    list, the new one and n3 of the new list."""
+    """A single membership entry for both steps would allow two leaders.
+
+    The old disk and n1 would be a quorum of the old membership, and the new disk and n3 of the new one.
+    """
     for seed in range(8):
         group = started(seed=seed)
         leader = group.elect()
@@ -170,7 +172,7 @@ def test_old_disk_and_lagging_member_cannot_elect_second_leader():
         new, [disk] = group.members[lost], group.old
         group.admit(lost)
         group.run(50)
-        new.admitted_index = group.node(leader).last_index  # an operator who does not wait
+        new.admitted_index = group.node(leader).last_index  # Simulate an operator who does not wait
         new.told = {name: seat.incarnation for name, seat in group.node(leader).membership.records.items()}
         group.start(lost)
         group.run(200)
@@ -189,13 +191,13 @@ def test_old_disk_and_lagging_member_cannot_elect_second_leader():
         group.stop_old(disk)
         group.network.heal()
         if group.node(group.elect()).membership.records[lost].incarnation != new.incarnation:
-            group.kill(lost)  # what admitted it was never committed
+            group.kill(lost)  # The admission was never committed
             new.admitted_index = None
         group.finish()
 
 
 def test_lagging_member_follows_unknown_leader_without_counting_it():
-    """It has neither list: for it the name still has the old disk."""
+    """The lagging member has neither membership entry, so it still associates the name with the old disk."""
     group = started(5)
     leader = group.elect()
     lost, behind = others(group, leader)[:2]

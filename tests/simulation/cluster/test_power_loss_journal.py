@@ -32,7 +32,7 @@ TAIL_BYTES = 200
 
 
 class Witness:
-    """Stands outside of the machine: what was promised, and the store with its checkpoint."""
+    """An observer that survives power loss and records acknowledged entries and the store's checkpoint."""
 
     def __init__(self) -> None:
         self.promised: dict[int, tuple[int, bytes]] = {}
@@ -60,7 +60,7 @@ class Witness:
 
 
 class Life:
-    """One process: a node and what drives it."""
+    """One process: a node and its driver."""
 
     def __init__(self, disk: SimDisk, witness: Witness, random: SeededRandom, *, late: bool) -> None:
         clock = VirtualClock()
@@ -88,7 +88,8 @@ class Life:
         choice = self.random.below(10)
         if choice < 6 and self.node.is_leader:
             for _ in range(1 + self.random.below(3)):
-                data = b"\x83" + self.random.bytes(1 + self.random.below(120))[1:]  # begins as the broker's: an array
+                # Start with a CBOR array header, like the broker's entries
+                data = b"\x83" + self.random.bytes(1 + self.random.below(120))[1:]
                 self.witness.proposed[self.node.propose(data)] = data
         elif choice == 6:
             self.witness.checkpoint = self.witness.applied
@@ -118,7 +119,7 @@ def play(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
 
 
 def recover(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
-    """Start after the power loss, go on for a while; the power goes again on the way."""
+    """Restart after a power loss, and run until a second one."""
     random = SeededRandom(seed)
     disk.power_loss(random)
     disk.stop_at(disk.steps + 1 + random.below(30))
@@ -147,7 +148,7 @@ def test_power_loss_at_every_step(seed, late):
 
 
 def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
-    """At one in ``every``. How often the power went first."""
+    """Cut the power at one in ``every`` disk operations, and return the number of runs."""
     whole = SimDisk()
     play(whole, Witness(), seed, late=late)
     steps = range(1, whole.steps + 1, every)

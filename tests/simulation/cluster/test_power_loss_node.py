@@ -54,17 +54,17 @@ def play(world: World) -> None:
 
 
 def recover(world: World, seed: int) -> None:
-    """Start after a power loss, lose power again within the next steps, start again, and bring all to its end."""
-    chance = SeededRandom(seed)
-    world.lose_power(chance)
-    world.disk.stop_at(world.disk.steps + 1 + chance.below(40))
+    """Restart after a power loss, lose power again shortly afterwards, then restart and finish all tasks."""
+    random = SeededRandom(seed)
+    world.lose_power(random)
+    world.disk.stop_at(world.disk.steps + 1 + random.below(40))
     try:
         life = Life(world)
         for _ in range(6):
             life.step()
         world.stop_dead()
     except PowerLoss:
-        world.lose_power(chance)
+        world.lose_power(random)
     world.disk.stop_at(None)
     life = Life(world)
     life.drain()
@@ -84,7 +84,7 @@ def test_power_loss_at_every_step(seed: int, late: bool) -> None:
 
 
 def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
-    """At one in ``every``. How often the power went first."""
+    """Cut the power at one in ``every`` disk operations, and return the number of runs."""
     whole = whole_run(seed, late=late).disk.steps
     assert whole > 100
     steps = range(1, whole + 1, every)
@@ -118,8 +118,8 @@ def test_store_map_fills_during_checkpoint() -> None:
 
 
 def test_checks_detect_data_lost_by_skipped_syncs() -> None:
-    """The tests above can fail: on a disk whose syncs do nothing most power losses break a promise."""
-    found = 0
+    """Prove that the tests above can fail: when syncs do nothing, most power losses violate a guarantee."""
+    violations = 0
     for step in range(20, 60):
         world = World(0, late=False)
         world.disk.skip_syncs_when(lambda: True)
@@ -130,5 +130,5 @@ def test_checks_detect_data_lost_by_skipped_syncs() -> None:
         try:
             recover(world, step)
         except (AssertionError, DataDamaged):
-            found += 1
-    assert found > 20
+            violations += 1
+    assert violations > 20

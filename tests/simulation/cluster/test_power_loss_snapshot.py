@@ -23,7 +23,7 @@ from tq.statemachine.views import queries
 
 LONG = os.environ.get("TQ_LONG") == "1"
 LOSSES = 8 if LONG else 1
-EVERY = 1 if LONG else 3  # of the steps of a leader
+EVERY = 1 if LONG else 3  # The stride through the leader's disk operations
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ def _quiet() -> Iterator[None]:
 
 
 def with_one_behind(seed: int, *, late: bool = False) -> tuple[Brokers, str]:
-    """A group whose log is cut above what one of them has, who is down."""
+    """Return a cluster and a stopped member that is behind the compacted log."""
     brokers = Brokers(seed, late=late)
     for name in brokers.members:
         brokers.start(name)
@@ -54,7 +54,7 @@ def with_one_behind(seed: int, *, late: bool = False) -> tuple[Brokers, str]:
 
 
 def check(brokers: Brokers) -> None:
-    """All run; what they hold is the same, and all of it."""
+    """Check that all members are running and have the same, complete state."""
     index = brokers.submit(3)
     brokers.run_until(lambda: brokers.has_applied(index), "all have applied all")
     assert len(brokers.digests()) == 1
@@ -71,7 +71,7 @@ def installed(brokers: Brokers, name: str) -> int:
 
 
 def start_until_it_is_there(brokers: Brokers, name: str, losses: int) -> int:
-    """Start a member again and again while the power goes. Returns how many times it went."""
+    """Restart a member until it survives startup, and return the number of power losses."""
     for number in range(losses + 1):
         try:
             brokers.start(name)
@@ -125,7 +125,7 @@ def test_power_loss_during_receipt_and_installation(late: bool) -> None:
 
 
 def on_loss(brokers: Brokers, name: str, met: set[str]) -> None:
-    """Note where a power loss meets a member, so that the run shows that each place was met."""
+    """Record in ``met`` the phase that each power loss interrupts, to prove that all phases are covered."""
     lose: Callable[[str], None] = brokers.lose_power
     member = brokers[name]
 
@@ -170,7 +170,7 @@ def test_two_power_losses_during_installation() -> None:
 
 
 def test_power_loss_during_creation() -> None:
-    """Another leads then, with one member that has no more than it had: it must make its own before it can commit."""
+    """The next leader has a member that is still behind, so it must create its own snapshot before it can commit."""
     for step in range(1, 60, EVERY):
         brokers, behind = with_one_behind(4)
         leader = brokers.elect()
@@ -207,7 +207,7 @@ def test_index_waiter_is_served_from_installed_state() -> None:
 
 
 def holding(brokers: Brokers, name: str) -> list[HeldRunner]:
-    """Start a member that installs nothing before it is let go. Returns when it has a snapshot."""
+    """Start a member whose installation is blocked until released. Return once it has received a snapshot."""
     works: list[HeldRunner] = []
 
     def new_work() -> HeldRunner:
@@ -223,7 +223,7 @@ def holding(brokers: Brokers, name: str) -> list[HeldRunner]:
 
 
 def test_leader_elected_during_installation_serves_afterwards() -> None:
-    """Before that it knows nothing of what it would lead."""
+    """The node has no usable state until the installation finishes."""
     brokers, behind = with_one_behind(6)
     works = holding(brokers, behind)
     brokers.submit(2)
@@ -271,7 +271,7 @@ def test_second_snapshot_arrives_during_installation() -> None:
 
 
 def test_log_time_continues_from_snapshot() -> None:
-    """A leader that came to its state by a snapshot never proposes an earlier time than is in it."""
+    """A leader that installed a snapshot never proposes a time earlier than the snapshot's."""
     brokers, behind = with_one_behind(8)
     brokers.start(behind)
     brokers.run_until(lambda: installed(brokers, behind) == 1, "installed")

@@ -16,7 +16,7 @@ from tq.sim.checkers.violation import InvariantViolation
 from tq.sim.disk import PowerLoss
 from tq.sim.synced_entries import SyncedEntries
 
-EVERY = 1 if os.environ.get("TQ_LONG") == "1" else 3  # of the steps at which the power goes
+EVERY = 1 if os.environ.get("TQ_LONG") == "1" else 3  # The stride through the disk operations at which power is cut
 
 
 def started(size: int = 3, seed: int = 1, **options: object) -> SimGroup:
@@ -74,7 +74,7 @@ def test_exited_leader_is_replaced_immediately(size):
 
 
 def test_false_leader_exit_notice_causes_no_leader_change():
-    """Again and again, at one of them: the others hear the leader."""
+    """One follower receives repeated false notices, while the other still receives heartbeats."""
     group = started()
     leader = group.elect()
     for _ in range(100):
@@ -97,7 +97,7 @@ def test_false_exit_notice_on_partitioned_node_causes_no_leader_change():
 
 
 def test_false_exit_notices_everywhere_only_cause_elections():
-    """Terms begun are few, too: a word is good for one round of turns."""
+    """Few terms start, because each notice permits only one round of candidacies."""
     group = started()
     for number in range(100):
         leader = group.elect()
@@ -130,7 +130,7 @@ def test_node_returning_from_partition_does_not_disrupt_leader():
 
 
 def test_receive_only_node_does_not_disrupt_leader():
-    """It hears the leader, and nobody hears it; then the other way round, as a switch may fail."""
+    """The node can receive but not send, and then the reverse, as with a faulty switch."""
     group = started(5)
     leader = group.elect()
     away = others(group, leader)[0]
@@ -145,7 +145,7 @@ def test_receive_only_node_does_not_disrupt_leader():
 
 
 def test_partitioned_leader_steps_down_and_its_tail_is_replaced():
-    """H9: its reads end, and nobody reads what is old."""
+    """H9: the old leader's pending reads end, and no read returns stale data."""
     group = started()
     old = group.elect()
     group.commit(b"before")
@@ -164,7 +164,7 @@ def test_partitioned_leader_steps_down_and_its_tail_is_replaced():
 
 
 def test_send_only_leader_steps_down():
-    """One-way: its heartbeats keep the others quiet until check-quorum ends it."""
+    """The leader's heartbeats prevent elections until check-quorum makes it step down."""
     group = started()
     old = group.elect()
     for other in others(group, old):
@@ -183,7 +183,7 @@ def test_a_paused_leader_comes_back_to_another_term():
     group.run(3_000)
     group.commit(b"b")
     group.members[old].paused = False
-    group.read_index(old)  # it does not know yet
+    group.read_index(old)  # The old leader has not seen the new term yet
     group.run(1_000)
     group.finish()
 
@@ -202,8 +202,7 @@ def test_acknowledged_entries_survive_cluster_wide_power_loss():
 
 
 def test_the_stored_commit_index_is_not_ahead_of_the_group():
-    """H5: a leader has synced a tail over several segments that nobody else has;
-    after a restart it is not committed."""
+    """H5: an unreplicated tail of several synced segments is not committed after the leader restarts."""
     group = started(segment_bytes=600)
     old = group.elect()
     group.commit(b"before")
@@ -234,7 +233,7 @@ def test_a_node_with_an_empty_log_catches_up_under_load():
 
 
 def test_catch_up_traffic_is_proportional_to_lag():
-    """H2, H14: nothing is sent again and again."""
+    """H2, H14: entries are not resent repeatedly."""
     group = started()
     late = others(group, group.elect())[0]
     group.kill(late)
@@ -265,7 +264,7 @@ def test_large_entries_pass(size):
 
 
 def test_slow_disks_cause_no_leader_change():
-    """Signs of life do not wait for a sync, even if it takes longer than an election."""
+    """Heartbeats do not wait for a sync, even one that takes longer than the election timeout."""
     group = SimGroup(3, 3)
     for member in group.members.values():
         member.sync_ms = (1, 2)
@@ -294,7 +293,7 @@ def test_a_disk_that_fails_stops_its_node_and_no_other():
 
 
 def test_a_full_disk_acknowledges_nothing():
-    """H5: stock acknowledges on ENOSPC."""
+    """H5: unmodified PySyncObj acknowledges entries on ENOSPC."""
     group = started(expected=(StorageFailed,))
     leader = group.elect()
     for name in others(group, leader):
@@ -314,8 +313,10 @@ def test_a_full_disk_acknowledges_nothing():
 
 @pytest.mark.parametrize("seed", range(6))
 def test_skipped_syncs_are_detected_or_harmless(seed):
-    """It may lose what was acknowledged, and then cannot be safe; what can be known is told, and nothing is forged:
-    a node that lost entries refuses to start, is told by the leader, or has lost only what the others still have."""
+    """A disk that skips syncs can lose acknowledged entries, but detectable losses are reported and nothing is forged.
+
+    The node refuses to start, is notified by the leader, or has lost only entries that other nodes still have.
+    """
     group = SimGroup(seed, 3, expected=(DataDamaged, InternalError))
     liar = group.members["n1"]
     chance = group.random.fork()
@@ -340,7 +341,7 @@ def test_skipped_syncs_are_detected_or_harmless(seed):
             found += 1
             break
     assert found or len(liar.applied) >= 36
-    # the two honest disks are a majority and have all of it
+    # The two reliable disks form a quorum and have every entry.
     liar.disk.skip_syncs_when(None)
     if liar.node is not None:
         group.kill("n1")
@@ -358,7 +359,7 @@ def test_a_follower_that_lost_what_it_acknowledged_stops():
         group.commit(b"%d" % number)
     group.run(100)
     group.kill(liar)
-    group.members[liar].disk = copy  # an old copy of its directory
+    group.members[liar].disk = copy  # Restore an old copy of its data directory
     group.trusted = False
     group.start(liar)
     group.run(1_000)
@@ -367,7 +368,7 @@ def test_a_follower_that_lost_what_it_acknowledged_stops():
 
 
 def left_behind(group: SimGroup) -> str:
-    """A member that needs a snapshot, and is down."""
+    """Return a stopped member that needs a snapshot."""
     late = others(group, group.elect())[0]
     group.kill(late)
     for number in range(60):
@@ -390,7 +391,7 @@ def test_member_behind_compacted_log_receives_snapshot():
 
 
 def test_a_member_catches_up_while_large_entries_keep_coming():
-    """What came while the snapshot was sent is still there when the member needs it."""
+    """Entries appended during the snapshot transfer are retained until the member needs them."""
     group = started(segment_bytes=600)
     late = left_behind(group)
     group.start(late)
@@ -415,7 +416,7 @@ def test_a_member_catches_up_while_large_entries_keep_coming():
 
 
 def test_snapshot_transfer_resumes_after_receiver_restart(monkeypatch):
-    monkeypatch.setattr(limits, "SNAPSHOT_SYNC_BYTES", 1)  # what is synced is kept
+    monkeypatch.setattr(limits, "SNAPSHOT_SYNC_BYTES", 1)  # Synced chunks survive the restart
     group = started(segment_bytes=600)
     late = left_behind(group)
     group.start(late)
@@ -447,8 +448,7 @@ def test_a_snapshot_survives_a_change_of_leader():
 
 
 def test_interrupted_installation_is_completed_from_any_step():
-    """H6, H10: the power goes at each change and sync of the disk from the first
-    part to the end of the installation."""
+    """H6, H10: cut the power at each write and sync, from the first chunk to the end of the installation."""
     seen = set()
     for step in range(1, 40, EVERY):
         group = started(segment_bytes=600)
@@ -517,7 +517,7 @@ def test_uninstalled_pending_snapshot_is_reported():
     [(20_000, None, True), (0, None, False), (1 << 30, 20_000, True), (1 << 30, 0, False)],
 )
 def test_log_is_retained_for_unavailable_members(keep, spared, is_kept):
-    """As much as was configured, and as the disk has room for."""
+    """Retention is limited by the configuration and by free disk space."""
     group = SimGroup(1, 3, segment_bytes=600)
     group.keep_bytes = keep
     group.start_all()
@@ -553,7 +553,7 @@ def test_member_without_space_receives_snapshot_after_space_is_freed(seed):
 
 
 def test_checkers_detect_injected_violations():
-    """The watch itself: an entry that is handed out and is on one disk only."""
+    """The checker detects a committed entry that is stored on only one disk."""
     group = started()
     group.commit(b"x")
     group.members["n1"].platter = SyncedEntries()
@@ -596,7 +596,7 @@ def test_no_entry_is_delivered_before_snapshot_is_installed():
 
 
 def test_local_clock_jump_is_not_attributed_to_silent_member():
-    """Else the median of the clocks moves with it, and log time jumps."""
+    """Otherwise the median clock would follow the jump, and so would log time."""
     group = started()
     leader = group.elect()
     follower = others(group, leader)[0]

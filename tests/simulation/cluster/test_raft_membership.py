@@ -11,7 +11,7 @@ from tq.errors import InvalidRequest
 
 READY_MS = limits.FOLLOWER_READY_MS
 STORY_MS = 3_000
-STORY_READY_MS = 500  # so that members come and go several times in a story
+STORY_READY_MS = 500  # Short enough for several membership changes in each scenario
 
 
 def started(size: int = 1, seed: int = 1, **options: object) -> SimGroup:
@@ -27,7 +27,7 @@ def voters(group: SimGroup) -> tuple[str, ...]:
 
 
 def reach(group: SimGroup, *wanted: str, within_ms: int = 60_000) -> None:
-    """What an operator does: adds who is new, removes who is to go, and asks again until it is so."""
+    """Add and remove members like an operator, retrying until the group has the requested members."""
     for name in wanted:
         if name not in group.members:
             group.arrive(name)
@@ -186,7 +186,7 @@ def test_neither_of_two_voters_leaves_before_three_vote():
 
 
 def test_down_voter_is_not_removed_after_another_dies():
-    """Of the list without it too few would be left, and nobody could take that back."""
+    """The new membership would lack a quorum, so the removal could never be reverted."""
     group = started(3)
     group.arrive("n4")
     group.run_until(lambda: group.admit("n4"), 5_000, "admitted")
@@ -203,7 +203,7 @@ def test_down_voter_is_not_removed_after_another_dies():
 
 
 def test_dead_new_member_is_not_promoted_after_voter_dies():
-    """Of four both that are left would be too few; of three they are enough."""
+    """The two survivors are a quorum of three voters, but not of four."""
     group = started(3)
     for name in ("n4", "n5"):
         group.arrive(name)
@@ -217,7 +217,7 @@ def test_dead_new_member_is_not_promoted_after_voter_dies():
 
 @pytest.mark.parametrize("gone", ["n2", "n3"])
 def test_new_member_dies_right_after_growth_to_three(gone):
-    """With two voters in between neither could go on without the other."""
+    """With an intermediate membership of two voters, neither could continue without the other."""
     group = started()
     for name in ("n2", "n3"):
         group.arrive(name)
@@ -262,7 +262,7 @@ def grow(seed: int) -> None:
 
 
 def test_membership_entry_is_truncated_during_sync():
-    """It counts for nothing any more, though the disk then says that it is there."""
+    """The truncated entry has no effect, even when the sync later reports it as durable."""
     group = SimGroup(1, 3)
     for member in group.members.values():
         member.sync_ms = (1, 2)

@@ -1,6 +1,7 @@
-"""Whole brokers with real handshakes: one loses its disk and is rebuilt, and the old disk comes back.
+"""Tests of complete brokers in which a node loses its disk and is rebuilt, and the old disk then returns.
 
-Raft alone is in test_lost_disks.py."""
+The brokers use real handshakes. test_lost_disks.py tests the Raft layer in isolation.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +21,12 @@ from tq.store.memory import MemoryStore
 
 
 def lose_disk(cluster: SimCluster, name: str) -> tuple[SimDisk, MemoryStore]:
-    """An empty one is in its place. Returns what was lost."""
+    """Give ``name`` an empty disk, and return its old disk and store."""
     return cluster.hosts[name].lose_disk()
 
 
 def replace(cluster: SimCluster, talk: Talk, name: str, incarnation: bytes | None) -> Any:
-    """Asked for again as a client does it, until there is an answer."""
+    """Request a node replacement, retrying like a client until there is a response."""
     for _ in range(50):
         try:
             return talk.call(m.ChangeCluster, "replace", {"node": name, "incarnation": incarnation}).answer
@@ -35,7 +36,7 @@ def replace(cluster: SimCluster, talk: Talk, name: str, incarnation: bytes | Non
 
 
 def rebuilt(cluster: SimCluster, talk: Talk, name: str) -> None:
-    """What ``tq cluster rebuild`` and its operator do."""
+    """Rebuild a node, as an operator does with ``tq cluster rebuild``."""
     host = cluster.hosts[name]
     assert replace(cluster, talk, name, None) == {}
     incarnation, _ = rebuild.begin(host.disk, host.random.fork(), name)
@@ -76,7 +77,7 @@ def test_rebuilt_broker_catches_up_and_forms_quorum(is_cut: bool) -> None:
 
 
 def test_old_disk_is_disconnected_and_rejected() -> None:
-    """It runs on while it is replaced, so the leader is told not to see it: the worst hour for a rebuild."""
+    """In this worst case, the old node keeps running, hidden from the leader, while it is replaced."""
     cluster = started()
     leader, lost, other = leader_and_followers(cluster)
     talk = Talk(cluster, leader)

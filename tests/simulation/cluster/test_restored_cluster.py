@@ -27,7 +27,7 @@ from tq.store.memory import MemoryStore
 
 
 def copied(store: MemoryStore) -> tuple[bytes, int]:
-    """What a backup holds of it, and its index."""
+    """Return a backup of ``store`` and its log index."""
     copy = store.copy(1_000)
     pieces = []
     while piece := copy.read():
@@ -48,7 +48,7 @@ def restore(host: Host, state: bytes, index: int) -> int:
 
 
 def backed_up() -> tuple[bytes, int, list[Any]]:
-    """Three tasks: done, running and waiting. With the grants that the old workers hold."""
+    """Back up a completed, a running and a pending task. Return the state, its index and the old workers' grants."""
     old = started(7)
     talk = Talk(old, old.elect())
     talk.submit(1, 2, 3)
@@ -60,13 +60,13 @@ def backed_up() -> tuple[bytes, int, list[Any]]:
 
 
 def restored(size: int = 3, seed: int = 2) -> tuple[SimCluster, list[Any]]:
-    """A cluster whose first node was restored and whose others are empty. With the grants that old workers hold."""
+    """Return a cluster with one restored node and empty peers, and the old workers' grants."""
     state, index, grants = backed_up()
     cluster = SimCluster(seed, size)
     begins = restore(cluster.hosts["n1"], state, index)
     assert begins >= START_WALL_MS * 1000
     cluster.committed.last_index = begins
-    cluster.committed.entries[1] = Entry(1, 0, b"")  # what each empty log begins with
+    cluster.committed.entries[1] = Entry(1, 0, b"")  # Every empty log starts with this entry
     return cluster, grants
 
 
@@ -103,7 +103,7 @@ def test_any_two_of_three_form_quorum() -> None:
 
 
 def test_empty_nodes_never_bootstrap_without_restored_node() -> None:
-    """It goes as soon as it may, and as often as it comes: nobody else has the state, so nobody else may lead."""
+    """The restored node stops repeatedly. No other node has the state, so none may become the leader."""
     cluster, _ = restored()
     cluster.start_all()
     for pause_ms in range(0, 400, 20):
@@ -156,7 +156,7 @@ def test_node_of_restored_cluster_can_be_rebuilt() -> None:
 
 @pytest.mark.parametrize("seed", range(200 if os.environ.get("TQ_LONG") else 8))
 def test_faults_during_bootstrap_leave_one_state(seed: int) -> None:
-    """Nodes are killed, lose power at some write, and come back, from the first handshake on."""
+    """Nodes crash, lose power and restart, beginning with the first handshake."""
     random = SeededRandom(seed)
     cluster, _ = restored(3 + 2 * random.below(2), seed)
     hosts = list(cluster.hosts.values())
@@ -174,7 +174,7 @@ def test_faults_during_bootstrap_leave_one_state(seed: int) -> None:
                 host.disk.stop_at(host.disk.steps + 1 + random.below(12))
         cluster.run(5 + random.below(1_000))
         if (leader := cluster.leader()) is not None:
-            Talk(cluster, leader).client.ask(m.SubmitTask, [task(number)])  # the checkers see what becomes of it
+            Talk(cluster, leader).client.ask(m.SubmitTask, [task(number)])  # The checkers validate the outcome
             number += 1
     cluster.heal()
     talk = Talk(cluster, cluster.elect())

@@ -11,7 +11,7 @@ from tests.unit.cli.fake import FakeClient, run
 from tq.sim.disk import SimDisk
 
 pytestmark = pytest.mark.usefixtures("quiet")
-LYING_SEED = 1  # with a disk that lies, this story breaks a promise
+LYING_SEED = 1  # This scenario violates a guarantee if the disk skips syncs
 
 
 def verified(*args: str, code: int = 0) -> dict[str, Any]:

@@ -52,12 +52,12 @@ class Member:
         self.mailbox: deque[tuple[str, int, bytes]] = deque()
 
     def check_power(self) -> None:
-        """For ``Peer``: what it is sent was told."""
+        """Raise PowerLoss if the power is off. ``Peer`` calls this because sent data counts as delivered."""
         self.disk.check_power()
 
 
 class Brokers:
-    """``late``: a sync ends in the step after the one that began it."""
+    """Three simulated brokers. With ``late``, each sync finishes one step after it starts."""
 
     def __init__(self, seed: int, *, late: bool = False) -> None:
         self.random = SeededRandom(seed)
@@ -65,7 +65,7 @@ class Brokers:
         self.members = {name: Member(name, self.random.fork()) for name in NAMES}
         self.ids: list[bytes] = []
         self.cut: set[tuple[str, str]] = set()  # (from, to)
-        self.new_work: Callable[[], BackgroundRunner] = InlineRunner  # of who is started next
+        self.new_work: Callable[[], BackgroundRunner] = InlineRunner  # Used by the next member to start
 
     def __getitem__(self, name: str) -> Member:
         return self.members[name]
@@ -73,7 +73,7 @@ class Brokers:
     # ---- processes -----------------------------------------------------------------------------------
 
     def start(self, name: str) -> None:
-        """May raise PowerLoss."""
+        """Start a member. May raise PowerLoss."""
         member = self.members[name]
         finish_installation(member.disk, member.store)
         member.sync = DelayedSync() if self.late else InlineSync(member.clock)
@@ -125,7 +125,7 @@ class Brokers:
     # ---- time ----------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """A few milliseconds for all. PowerLoss comes out of it, and names its member in ``lost``."""
+        """Run every member for a few milliseconds. On PowerLoss, ``lost`` identifies the member."""
         for member in self.members.values():
             member.clock.advance_ms(STEP_MS)
             if member.node is not None:
@@ -176,7 +176,7 @@ class Brokers:
         return Peer(member, member.broker)
 
     def submit(self, count: int) -> int:
-        """Tasks, one an entry. Returns the index behind them."""
+        """Submit ``count`` tasks, one in each entry, and return the last index."""
         indexes: list[int] = []
         peer = self.peer(self.elect())
         for _ in range(count):
@@ -199,7 +199,7 @@ class Brokers:
         )
 
     def digests(self) -> set[bytes]:
-        """Of all, when all have applied the same."""
+        """Wait until all members have applied the same entries, and return their state digests."""
         self.run_until(self._are_level, "all have applied the same")
         return {state_digest(member.store.txn) for member in self.members.values()}
 

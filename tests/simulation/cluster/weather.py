@@ -45,7 +45,7 @@ class Weather:
         self._compacts = self.random.below(4) > 0
         self._changes = self.random.below(2) == 0
         self._loses_disks = self.random.below(2) == 0
-        self._wanted: list[str] | None = None  # members, as an operator wants them who adds and removes
+        self._wanted: list[str] | None = None  # The operator's target membership
         self._is_blowing = True
         self.log: list[str] = []
         self._proposed = 0
@@ -58,7 +58,7 @@ class Weather:
         ]  # fmt: skip
 
     def play(self, for_ms: int) -> None:
-        """Let it blow for ``for_ms`` of true time, then see that all comes to a good end."""
+        """Inject faults for ``for_ms`` of simulated time, then check that the group recovers."""
         self._blow(for_ms)
         self.group.finish()
 
@@ -104,7 +104,7 @@ class Weather:
                 self.group.read_index(member.name)
 
     def _change_voters(self) -> None:
-        """One leaves, or comes back, or a new one joins."""
+        """Remove a voter, restore one, or add a new one."""
         if self._wanted is not None or not self._changes or self.group.unadmitted:
             return
         name = self.group.leader()
@@ -130,7 +130,7 @@ class Weather:
         self._note(f"voters {voters}")
 
     def grow(self, for_ms: int) -> None:
-        """As ``play``, with an operator who wants other members now and then; when the trouble ends, he gets them."""
+        """Run like ``play`` with a changing target membership, which must be reached once the faults stop."""
         self._wanted = [f"n{number}" for number in range(1, max(3, len(self.group.members)) + 1)]
         self._acts += [
             (40, self._operate), (20, self._lose_machine), (10, self._trouble_in_a_change), (5, self._leave_with_followers),
@@ -141,12 +141,12 @@ class Weather:
         self._is_blowing = False
         self.group.heal()
         for member in self.group.old:
-            self.group.stop_old(member)  # one that is not replaced yet may even lead
+            self.group.stop_old(member)  # An old disk that is not yet replaced may be the leader
         self.group.run_until(self._operate, 120_000, f"{self._wanted} are the members")
         self.group.finish()
 
     def _operate(self) -> bool:
-        """The next thing toward the members that are wanted. Whether they are there."""
+        """Take one step toward the target membership, and return whether it has been reached."""
         group, wanted = self.group, self._wanted
         if wanted is None:
             return True
@@ -156,7 +156,7 @@ class Weather:
         here = [name for name in wanted if name in group.members and group.members[name].admitted_index is not None]
         for name in here:
             if group.keep(name):
-                group.scrap(name)  # he had let it go, and that is done: it comes again with nothing
+                group.scrap(name)  # The removal has already finished, so the node rejoins with an empty disk
         new = sorted((name for name in wanted if name not in here), key=lambda name: name not in seats)
         gone = sorted({*group.members, *seats} - {*wanted})
         has_room = len(seats) < limits.RAFT_MEMBERS_MAX or (bool(new) and new[0] in seats)
@@ -172,21 +172,21 @@ class Weather:
         return not gone and set(seats) == set(wanted) and is_kept
 
     def _change_mind(self, wanted: list[str]) -> None:
-        """He wants some of those that there are, and new ones; or one that he had let go."""
+        """Choose a new target membership from current, new and previously removed members."""
         group = self.group
         size = self._one_of((1, 3, 3, 4, 5, 7))
-        kept = sorted(wanted, key=lambda _: self.random.below(100))[: max(2, size - self.random.below(2))]
+        retained = sorted(wanted, key=lambda _: self.random.below(100))[: max(2, size - self.random.below(2))]
         known = {*group.members, *(old.name for old in group.old)}
         lost = {name for name, member in group.members.items() if member.is_lost}
         again = sorted(known - {*wanted, *lost})
         if again and self.random.below(2):
-            kept.append(self._one_of(again))
+            retained.append(self._one_of(again))
         newest = max(int(name[1:]) for name in {*known, *wanted})
-        wanted[:] = [*kept, *(f"n{newest + number}" for number in range(1, 1 + max(3, size) - len(kept)))]
+        wanted[:] = [*retained, *(f"n{newest + number}" for number in range(1, 1 + max(3, size) - len(retained)))]
         self._note(f"wanted: {wanted}")
 
     def _take_back(self) -> None:
-        """He had asked for one to go, and wants it to stay."""
+        """Cancel a pending removal."""
         wanted = self._wanted
         if wanted is not None and len(wanted) < limits.RAFT_VOTERS_MAX:
             going = [name for name, member in self.group.members.items() if name not in wanted and not member.is_lost]
@@ -195,7 +195,7 @@ class Weather:
                 self._note(f"wanted after all: {wanted[-1]}")
 
     def _move(self) -> None:
-        """One listens elsewhere from now on."""
+        """Change a member's address."""
         name = self._any().name
         self._note(f"{name} moves")
         self.group.move(name, f"{name}:{self.group.now_ms}")
@@ -206,7 +206,7 @@ class Weather:
                 try:
                     target = member.node.transfer_leadership()
                 except InvalidRequest:
-                    continue  # it is alone
+                    continue  # There is no other voter
                 self._note(f"transfer from {member.name} to {target}")
 
     # ---- disks ----------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class Weather:
             self.group.lose_disk(name)
 
     def _lose_machine(self) -> None:
-        """One that is to go does not wait until it may."""
+        """Permanently lose a member that is waiting to be removed."""
         going = [name for name in self._can_be_lost() if self._wanted is not None and name not in self._wanted]
         if going:
             name = self._one_of(going)
@@ -226,14 +226,14 @@ class Weather:
             self.group.lose_machine(name)
 
     def _can_be_lost(self) -> list[str]:
-        """Voters of which one may lose all that it has: those that are left can go on without it. One at a time."""
+        """Return the voters whose data the group can afford to lose. Only one may be lost at a time."""
         group = self.group
         group.run(2)
         leader = group.leader()
         if leader is None or group.members[leader].paused:
             return []
         node = group.node(leader)
-        is_latest = node.term == max(group.leaders.by_term)  # else others may have changed who votes
+        is_latest = node.term == max(group.leaders.by_term)  # A later leader may have changed the voters
         is_one_lost = any(
             member.is_lost or (member.admitted_index is None and name in node.membership.members)
             for name, member in group.members.items()
@@ -247,7 +247,7 @@ class Weather:
         going = {id for id, seat in node.membership.records.items() if seat.state is MemberState.LEAVING}
         return [
             id for id in node.membership.peers if len(node.membership.voters) > 3 or not going - {id}
-        ]  # two need both
+        ]  # Two voters need each other for a quorum
 
     def _admit(self) -> None:
         for name in self.group.unadmitted:
@@ -255,7 +255,7 @@ class Weather:
                 self._note(f"the new disk of {name} is admitted by entry {self.group.members[name].admitted_index}")
 
     def _old_disk(self) -> None:
-        """One that was lost comes back, or goes again."""
+        """Start or stop a node on a previously lost disk."""
         if self.group.old:
             member = self._one_of(self.group.old)
             self._note(f"the old disk {member.label} {'comes back' if member.node is None else 'goes'}")
@@ -293,7 +293,7 @@ class Weather:
             member.disk.stop_at(member.disk.steps + 1 + self.random.below(12))
 
     def _trouble_in_a_change(self) -> None:
-        """Somebody who has a list of members that may be cut away again is in trouble."""
+        """Inject a fault into a member with an uncommitted membership entry."""
         for _ in range(CHANGE_WAIT_MS):
             changing = [
                 member.name
@@ -307,7 +307,7 @@ class Weather:
             self.group.run(1)
 
     def _leave_with_followers(self) -> None:
-        """Whoever leads reaches only those that do not vote: it must not take them for a majority."""
+        """Partition the leader with the non-voters, which it must not count toward a quorum."""
         leader = self.group.leader()
         if leader is not None:
             voters = self.group.node(leader).membership.voters
@@ -361,7 +361,7 @@ class Weather:
         self.group.network.drop_all()
 
     def _tell_untruth(self) -> None:
-        """A process is said to have ended, and lives perhaps."""
+        """Notify every member that a process exited, although it may still be running."""
         peer = self._any().name
         self._note(f"all are told that {peer} ended")
         for member in self.group.live():
