@@ -287,7 +287,10 @@ class Context(AttemptState):
 
 
 def is_last_attempt(context: Context) -> bool:
-    """Return whether this is the task's last attempt. A run that made progress counts as the first attempt."""
+    """Return whether this is the task's last attempt.
+
+    The count starts again when a durable task makes progress in its steps, so such a run counts as attempt 1.
+    """
     attempt = 1 if context.step_log is not None and context.step_log.has_progressed else context.attempt
     return attempt >= context.max_attempts
 

@@ -266,7 +266,11 @@ class WorkerCore:
     # ---- time and messages -------------------------------------------------------------------------
 
     def step(self) -> list[m.Message]:
-        """Handle the timers that are due, and return the messages to send on the current connection."""
+        """Handle the timers that are due, and return the messages to send on the current connection.
+
+        Nothing is sent while disconnected, after the broker has announced its shutdown (GOAWAY), or during a backoff.
+        Outcomes are placed ahead of the claim for new tasks, so that the broker commits both in one log entry.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms - self._expected_step_ms > STALL_MS:
             # A handler blocked the loop or the process was paused, so the silence is not the broker's fault.
@@ -363,20 +367,25 @@ class WorkerCore:
             messages.append(self._queue_checker.create_request(self._next_rid()))
 
     def _add_claim(self, messages: list[m.Message], now_ms: int) -> None:
-        """Append a new claim if there is capacity for tasks, or repeat the unanswered claim if it needs resending."""
+        """Append a request for tasks (a claim) if there is capacity, or resend the unanswered claim if necessary.
+
+        Only one claim is outstanding at a time. It asks for one task per free slot, plus tasks to prefetch. No new
+        claim is made during a backoff, or while too many rejected outcomes await a retry. The broker holds a claim
+        until tasks are ready only if the worker has a free slot.
+        """
         claim = self._claim
         if claim is None:
             if now_ms < self._claim_after_ms or self._reports.rejected_bytes > REJECTED_BYTES_MAX:
                 return
             lease_capacity = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
-            free = min(self._settings.concurrency - len(self.attempts.running), lease_capacity)
-            extra = 0
-            if self.attempts.supports_prefetch and (free > 0 or self._was_claim_full):
-                extra = min(self.prefetch.capacity(now_ms), lease_capacity - free)
-            if free + extra <= 0:
+            free_slots = min(self._settings.concurrency - len(self.attempts.running), lease_capacity)
+            prefetch_count = 0
+            if self.attempts.supports_prefetch and (free_slots > 0 or self._was_claim_full):
+                prefetch_count = min(self.prefetch.capacity(now_ms), lease_capacity - free_slots)
+            if free_slots + prefetch_count <= 0:
                 return
             self._claim_seq += 1
-            claim = self._claim = PendingClaim(self._claim_seq, free + extra, free)
+            claim = self._claim = PendingClaim(self._claim_seq, free_slots + prefetch_count, free_slots)
         elif claim.rid is not None:
             return
         claim.rid = self._next_rid()
@@ -390,12 +399,18 @@ class WorkerCore:
         messages.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
 
     def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
+        """Append TASK_RESULT requests for the unsent outcomes. New outcomes wait ``linger_ms`` to be batched with
+        others.
+        """
         session = self.session or self._next_session  # The broker validates the fence, so any session ID works.
         batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
         messages += [m.TaskResult(rid, session, items) for rid, items in batches]
 
     def _add_deregister(self, messages: list[m.Message]) -> None:
-        """Append DEREGISTER_WORKER once no reports are in flight. Tasks with rejected outcomes are released by it."""
+        """Append the request that closes the session, once no outcomes are in flight.
+
+        Closing the session also releases the tasks whose outcomes the broker has rejected.
+        """
         if self._deregister_rid is None and not self._reports.has_in_flight:
             assert self.session is not None
             self._deregister_rid = self._next_rid()
@@ -412,9 +427,9 @@ class WorkerCore:
             messages.append(m.Ping(self._next_rid()))
 
     def _handle_goaway(self, now_ms: int) -> None:
-        """Drop the connection after GOAWAY, once the requests in flight are answered.
+        """Drop the connection to a broker that is shutting down, once it has answered or the grace period has ended.
 
-        A waiting claim does not count.
+        An unanswered claim is not waited for, because the broker holds a claim until tasks are ready.
         """
         assert self._goaway_deadline_ms is not None
         is_waiting = (
@@ -428,12 +443,14 @@ class WorkerCore:
             self._drop_connection("broker is shutting down")
 
     def _drop_connection(self, event: str, **fields: Any) -> None:
+        """Ask the driver to close the connection and open another, and log the reason."""
         self._is_dropped = True
         self._log_event(event, fields)
 
     # ---- sessions ----------------------------------------------------------------------------------
 
     def _on_register_reply(self, reply: m.RegisterReply) -> None:
+        """Start using the session that the broker has opened. A reply to an earlier registration is ignored."""
         if reply.rid != self._register_rid:
             return
         self.success_count += 1
@@ -485,7 +502,12 @@ class WorkerCore:
         self.attempts.accept_grants(grants)
 
     def _on_empty_claim(self, claim: PendingClaim) -> None:
-        """Back off if claims keep returning nothing immediately, which means that other workers are faster."""
+        """Delay the next claim if claims keep returning no tasks immediately, which means that other workers are
+        faster.
+
+        A claim that waited for at least half of its long poll only shows that the queues are empty. Otherwise the delay
+        starts with the second empty claim in a row, grows exponentially, and has jitter.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms - claim.sent_ms >= limits.CLAIM_WAIT_MS_MAX // 2:
             self._empty_claims = 0
@@ -532,6 +554,7 @@ class WorkerCore:
         self._log_event("worker draining", {"running": len(self.attempts.running), "drain_ms": self._settings.drain_ms})
 
     def _continue_drain(self, now_ms: int) -> None:
+        """Advance a graceful shutdown: close the session once all outcomes are acknowledged, or when the time is up."""
         if now_ms >= self._drain_until_ms:
             self._on_drain_timeout()
         elif not self.attempts.running and not len(self._reports):
@@ -545,6 +568,7 @@ class WorkerCore:
         self._close_session()
 
     def _close_session(self) -> None:
+        """Start deregistering from the broker, with a time limit. Without a session, stop immediately."""
         if self.session is None:
             self._set_stopped()
         else:

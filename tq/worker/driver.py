@@ -52,7 +52,10 @@ DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})
 
 
 class WorkerDriver:
-    """Drives a ``WorkerCore`` on trio. Run ``run`` and ``keep_connected`` as tasks. Methods are not thread-safe."""
+    """Performs the network I/O and executor calls that a ``WorkerCore`` decides on, using trio.
+
+    Run ``run`` and ``keep_connected`` as tasks. Methods are not thread-safe.
+    """
 
     def __init__(
         self, core: WorkerCore, access: ConnectionOptions, client_name: str, clock: Clock, random: Random
@@ -103,7 +106,7 @@ class WorkerDriver:
         self._is_starting = False
 
     def wake(self) -> None:
-        """Schedule a tick."""
+        """Make ``run`` step the core again soon, and wake its task if it is sleeping."""
         self._is_woken = True
         if self._sleeping_task is not None:
             task, self._sleeping_task = self._sleeping_task, None
@@ -133,7 +136,10 @@ class WorkerDriver:
         self.wake()
 
     async def run(self) -> None:
-        """Tick whenever the driver is woken or a timer is due, until the core has stopped."""
+        """Step the core whenever the driver is woken or a timer is due, until the core has stopped.
+
+        Between steps, this task sleeps until ``wake`` reschedules it or the cancel scope's deadline passes.
+        """
         core = self._core
         task = trio.lowlevel.current_task()
 
@@ -190,7 +196,9 @@ class WorkerDriver:
             self._connection_scope.cancel()
 
     def _tick_now(self) -> None:
-        """Tick from a task other than ``run``, and move the wakeup of ``run`` earlier if necessary."""
+        """Step the core immediately from a task other than ``run``, and wake ``run`` earlier if a new timer requires
+        it.
+        """
         core = self._core
         self._tick()
         if core.state is WorkerState.STOPPED:
@@ -202,6 +210,7 @@ class WorkerDriver:
             self._sleep_scope.deadline = self._trio_deadline()
 
     def _trio_deadline(self) -> float:
+        """Convert the core's next wakeup from monotonic milliseconds to a time on trio's clock."""
         if self._wake_ms == math.inf:
             return math.inf
         return trio.current_time() + max(0, self._wake_ms - self._clock.monotonic_ms()) / 1000
@@ -290,7 +299,10 @@ class WorkerDriver:
         return reason
 
     async def _yield_to_handlers(self) -> None:
-        """Let the tasks that a reply has resumed run and send their next steps. See ``STEP_BATCH_TASKS``."""
+        """Let the handlers whose step records were just acknowledged run, and send their next records immediately.
+
+        The broker can then store this batch while the worker processes the reply for another.
+        """
         await trio.lowlevel.checkpoint()  # The tasks resume.
         await trio.lowlevel.checkpoint()  # Each task has reached its next wait.
         self._tick_now()

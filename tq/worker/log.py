@@ -56,7 +56,7 @@ def _task_fields(context: Context) -> dict[str, str]:
 
 
 def admit_line(_fields: Mapping[str, Any]) -> bool:
-    """Count a line of the current task, and return whether its rate limit allows the line to be written."""
+    """Count a log line of the current task, and return whether its rate limit allows the line to be written."""
     context = CURRENT.get(None)
     if context is None:
         return True
@@ -67,7 +67,10 @@ def admit_line(_fields: Mapping[str, Any]) -> bool:
 
 
 def capture_line(fields: Mapping[str, Any]) -> None:
-    """Add a line to the last lines of the current task."""
+    """Keep a log line among the current task's most recent ones, which are stored with its error if it fails.
+
+    In a child process, the line is also copied to shared memory, where it survives a crash.
+    """
     context = CURRENT.get(None)
     if context is None:
         return
@@ -93,7 +96,7 @@ def _get_capture(context: Context) -> LogCapture:
 
 
 def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome:
-    """Return the outcome of a finished attempt, with its last lines if it failed."""
+    """Return a finished attempt's outcome, with its most recent log lines attached to the error if it failed."""
     log_setup.flush_printed()
     capture = context.log_capture
     if capture is None:

@@ -210,7 +210,11 @@ def apply_middleware(function: Function, layers: Sequence[Middleware], *, is_asy
 
 
 def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is_async: bool) -> Function:
-    """Wrap the function that the observer at ``index`` calls, and record the errors that the observer sees."""
+    """Wrap the function that an error-reporting middleware calls, and record the errors that this middleware sees.
+
+    The worker later delivers only unrecorded failures to it, so none is reported twice. A result that cannot be stored
+    is reported to it immediately, unless an outer middleware could still replace that result.
+    """
     around = "around_async" if is_async else "around"
     is_result_final = all(isinstance(outer, Observer) or not _is_overridden(outer, around) for outer in layers[:index])
 

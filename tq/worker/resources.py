@@ -88,7 +88,11 @@ def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> Reso
 
 
 def _choose_locations(name: str, factory: Factory, requesters: list[Handler], handlers: Handlers) -> Iterable[Location]:
-    """Yield the locations in which one resource is created, given the handlers that request it."""
+    """Yield where one resource is created, given the handlers that request it.
+
+    A ``def`` factory runs in the main process (``"process"``), in child processes (``"child"``), or in both. An ``async
+    def`` factory runs on the one event loop that its handlers use. Raises ``ConfigError`` if there is no such loop.
+    """
     if not is_async_factory(factory):
         in_child = {requester.executor == "process" for requester in requesters}
         if True in in_child:
@@ -149,7 +153,10 @@ def create_resources(names: Iterable[str], factories: Mapping[str, Factory], sta
 async def create_async_resources(
     names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack
 ) -> dict[str, Any]:
-    """The async variant of ``create_resources``. The same task must close ``stack``."""
+    """Create resources from ``async def`` factories, and push their cleanup onto ``stack``.
+
+    The same task must close ``stack``. Raises ``ResourceFailed`` if a factory raises.
+    """
     resources = {}
     for name in names:
         factory = factories[name]

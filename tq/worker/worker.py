@@ -155,16 +155,22 @@ class Worker:
     # ---- signals, the watchdog and heartbeats ---------------------------------------------------------
 
     def _on_signal(self) -> None:
+        """Start a graceful shutdown on the first signal.
+
+        The watchdog is notified too, so that it can force an exit if the event loop is blocked.
+        """
         self._is_signalled = True
         self._watchdog.drain(self._settings.drain_ms)
         self._call_soon(self._drain)
 
     def _on_second_signal(self) -> None:
+        """Stop without waiting for running tasks, and arm a timer that forces the exit if the event loop is blocked."""
         self._code = EXIT_INTERRUPTED
         self._stop_timer.arm(EXIT_INTERRUPTED)
         self._call_soon(self._quit)
 
     def _drain(self) -> None:
+        """Start a graceful shutdown, in which running tasks may finish but no new ones are claimed."""
         if self._fork_server is not None:
             self._fork_server.on_drain()
         if self._driver is not None:
@@ -172,7 +178,10 @@ class Worker:
             self._wake_heartbeats()
 
     def _wake_heartbeats(self) -> None:
-        """Report the drain now, so that the tasks do not count a crash if the worker is killed while draining."""
+        """Send a heartbeat now, to tell the broker that this worker is shutting down.
+
+        Its tasks then do not count a crash if the worker is killed before they finish.
+        """
         if self._heartbeats is not None:
             self._heartbeats.wake()
 
@@ -216,8 +225,9 @@ class Worker:
             self._signals.reinstall()
 
     def _force_exit(self) -> None:
-        """Report finished tasks, release the others and exit. The watchdog calls this if a blocked loop outlasts a
-        drain.
+        """Report finished tasks, release the others and exit the process.
+
+        The watchdog calls this if the event loop is still blocked when the time for a graceful shutdown is up.
         """
         self._log.error("event loop is still blocked after draining, forcing exit", code=self._exit_code)
         try:
@@ -264,6 +274,7 @@ class Worker:
     # ---- resources and the asyncio executor -----------------------------------------------------------
 
     async def _create_resources(self, stack: AsyncExitStack) -> dict[str, Any]:
+        """Create the injected resources of the main process and the trio loop, and return them by name."""
         factories = self._loaded.resources
         resource_values = resources.create_resources(
             self._resource_plan.process, factories, stack.enter_context(ExitStack())
@@ -297,6 +308,7 @@ class Worker:
         return self._core.attempts.take_successor(attempt)
 
     def _on_asyncio_crash(self, error: BaseException) -> None:
+        """Stop the worker with an error, because the loop that runs its asyncio handlers has crashed."""
         if self._core is not None and self._driver is not None:
             cause = f"{type(error).__name__}: {error}"
             self._core.fail(InternalError(f"the asyncio event loop crashed in code that a handler started: {cause}"))
@@ -418,6 +430,7 @@ class Worker:
         return count
 
     async def _watch_memory(self, budget: RecyclingBudget) -> None:
+        """Check this process's memory periodically, and restart the worker when it exceeds ``--max-memory-mb``."""
         while True:
             await trio.sleep(MEMORY_POLL_S)
             reason = budget.check_memory(rss_bytes())

@@ -105,7 +105,7 @@ it.
 
 
 def no_successor(_attempt: RunningAttempt) -> None:
-    """The ``TakeSuccessor`` of an executor that is used without prefetching."""
+    """Return None, so that an executor without prefetched tasks never starts another attempt by itself."""
 
 
 class Executor(Protocol):

@@ -1,4 +1,4 @@
-"""Lets a handler wait for the broker to store a checkpoint or return a page, in blocking and async variants.
+"""Lets a handler wait for the broker to store a checkpoint, or to send more dependency results or step history.
 
 The context's channel sends the request and later calls back with the result. A thread that is blocked in a C call does
 not receive ``Stopped`` until that call returns (see ``interrupt.py``). Cancelling a context therefore wakes its waiting
@@ -47,7 +47,12 @@ class InterruptibleWait:
         self._event.set()
 
     def wait(self) -> None:
-        """Block until ``resolve`` is called, and raise the error that it was given, if any."""
+        """Block until ``resolve`` is called, and raise the error that it was given, if any.
+
+        Being woken without a result means that the attempt was cancelled. The thread then polls for a while, because
+        the worker's ``Stopped`` exception cannot be delivered during a blocking wait. If no exception arrives, the
+        thread blocks again.
+        """
         self._event.wait()
         if not self.is_resolved:
             self._event.clear()
@@ -62,7 +67,11 @@ class InterruptibleWait:
 
 
 def save_checkpoint(context: Context, data: bytes | None) -> None:
-    """Implement ``Context.checkpoint``."""
+    """Validate a checkpoint, send it to the broker, and block until it is stored.
+
+    The wait is registered with the attempt, so that a cancellation can interrupt it. Outside a worker there is no
+    channel to a broker, and the checkpoint is only kept in memory.
+    """
     raw = _validate_checkpoint(data)
     if current_loop_library():
         raise InvalidRequest(
@@ -109,7 +118,7 @@ def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) ->
 
 
 async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """The async variant of ``fetch_page``."""
+    """Fetch the next page of the task's dependency results or step history, without blocking the event loop."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
     event, post = create_loop_event()
     results: list[Page | TqError] = []
@@ -130,7 +139,10 @@ async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = Fa
 
 
 async def asave_checkpoint(context: Context, data: bytes | None) -> None:
-    """Implement ``Context.acheckpoint``, on trio or asyncio."""
+    """Validate a checkpoint, send it to the broker, and wait on trio or asyncio until it is stored.
+
+    Outside a worker there is no channel to a broker, and the checkpoint is only kept in memory.
+    """
     raw = _validate_checkpoint(data)
     channel = context.channel
     if channel is not None:

@@ -22,6 +22,7 @@ class CompletionQueue:
         self._is_woken = False
 
     def put(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Queue a finished attempt, and wake the event loop unless a wakeup is already pending."""
         self._pending.append((attempt, outcome))
         if not self._is_woken:
             self._is_woken = True

@@ -67,10 +67,13 @@ class Inputs:
         return tuple([self.parse_parent(row) for row in self.rows if row[INPUT_STATE] != GROUP])
 
     def parse_parent(self, row: list[Any]) -> Parent:
-        number, id, state, content_type, result, error, *_depth = row
+        """Convert the broker's row for one finished dependency to a ``Parent``."""
+        parameter_index, id, state, content_type, result, error, *_depth = row
         # Older brokers send no error for some final states.
-        remote = None if state == "completed" else RemoteError(*(error or final_error(state)))
-        return Parent(str(uuid.UUID(bytes=id)), state, result, content_type or "", remote, self.parameters[number])
+        remote_error = None if state == "completed" else RemoteError(*(error or final_error(state)))
+        return Parent(
+            str(uuid.UUID(bytes=id)), state, result, content_type or "", remote_error, self.parameters[parameter_index]
+        )
 
     def set_all_rows(self, rows: Rows) -> None:
         """Replace the rows with the complete list."""
@@ -88,7 +91,11 @@ class GroupAssembler:
         self._open_groups: list[list[Any]] = []  # The nested groups that are being filled, outermost first.
 
     def add(self, rows: Rows) -> Iterator[Any]:
-        """Consume a page of rows, and yield the top-level values that are complete."""
+        """Consume a page of rows, and yield the values of the top-level members that are complete.
+
+        Rows arrive in depth-first order. A row's depth is the number of nested groups that contain it. A nested group
+        is complete only when the next top-level row arrives, or when ``finish`` is called.
+        """
         for row in rows:
             depth = row[INPUT_DEPTH] if len(row) > INPUT_DEPTH else 0
             if not depth:
@@ -123,7 +130,7 @@ def iter_pages(context: Context) -> Iterator[Rows]:
 
 
 async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
-    """The async variant of ``iter_pages``."""
+    """Yield all pages of dependency results without blocking the event loop. Fetched pages are not kept in memory."""
     from tq.worker.attempts.checkpoints import afetch_page
 
     inputs = context.inputs

@@ -54,7 +54,7 @@ class LogCapture:
         return line
 
     def add(self, now_ms: int, fields: Mapping[str, Any]) -> bool:
-        """Keep and count a line that was logged at the Unix time ``now_ms``."""
+        """Keep a line logged at the Unix time ``now_ms``, and return whether the rate limit allows writing it."""
         self.keep(now_ms, fields)
         return self.admit(now_ms)
 

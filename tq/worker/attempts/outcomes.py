@@ -74,7 +74,11 @@ class Continuation(NamedTuple):
 
 
 def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
-    """Return the outcome for a handler's return value: bytes, None, or one of the classes above."""
+    """Convert a handler's return value to the ``(kind, body)`` outcome that is sent to the broker.
+
+    None, bytes and ``Result`` complete the task. A ``Delegation`` makes it finish with another task's result, and a
+    ``Continuation`` restarts it. Any other value, or one that is too large, fails it permanently.
+    """
     if result is None:
         return (COMPLETE, [content_type, b""])
     if isinstance(result, Delegation):
@@ -122,12 +126,17 @@ def outcome_of_error(
 
 
 def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
-    """Turn an exception into a snooze or a failure, with its retry delay and whether it is permanent."""
+    """Turn a handler's exception into a snooze or a failure, with its retry delay and whether it is permanent.
+
+    Of an exception group, one member (``decisive``) determines the outcome. ``gives_up`` is the task's predicate for
+    permanent errors. A reason that it returns is appended to the traceback. The outcome is MISMATCHED if a worker with
+    another version of the app might be able to run the task.
+    """
     decisive = deciding(error)
     message = error_message(decisive)
     after_ms: int | None = None
     is_permanent = isinstance(decisive, Fatal)
-    reason: bool | str = "its handler raised Fatal" if type(decisive) is Fatal else ""
+    give_up_reason: bool | str = "its handler raised Fatal" if type(decisive) is Fatal else ""
     if isinstance(decisive, (Snooze, RetryAfter)):
         after_ms = _delay_ms(decisive)
         if after_ms is None:
@@ -136,8 +145,8 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
             return (SNOOZE, after_ms)
     elif gives_up is not None and not isinstance(decisive, Verdict):
         try:
-            reason = gives_up(error)
-            is_permanent = bool(reason)
+            give_up_reason = gives_up(error)
+            is_permanent = bool(give_up_reason)
         except Stopped:
             raise
         except BaseException as nested_error:  # noqa: BLE001  # ``gives_up`` is user code. If it fails, the task is retried.
@@ -147,8 +156,8 @@ def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bo
     trace = _format_traceback(error)
     if len(message) > REPEATED_CHARS_MAX:
         trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + TRUNCATION_MARK)
-    if reason and isinstance(reason, str):
-        trace = f"{trace.rstrip()}\n{NOT_AGAIN}{reason}\n"
+    if give_up_reason and isinstance(give_up_reason, str):
+        trace = f"{trace.rstrip()}\n{NOT_AGAIN}{give_up_reason}\n"
     outcome = build_failure(
         error_type_name(type(decisive)), message, trace, permanent=is_permanent, retry_after_ms=after_ms
     )

@@ -50,7 +50,11 @@ class PrefetchQueue:
         return len(self._by_fence)
 
     def capacity(self, now_ms: int) -> int:
-        """Return how many more tasks to prefetch. It is 0 while more than half of the target is already here."""
+        """Return how many more tasks to prefetch.
+
+        The target is the number of short tasks that finished in the previous or the current measuring window, up to the
+        limit. The result is 0 while more than half of the target is still queued, so that tasks are claimed in batches.
+        """
         span_ms = now_ms - self._window_start_ms
         if span_ms >= RATE_WINDOW_MS:
             self._rate, self._finished_in_window, self._window_start_ms = (
@@ -78,6 +82,7 @@ class PrefetchQueue:
     # ---- tasks -------------------------------------------------------------------------------------
 
     def add(self, attempt: RunningAttempt, priority: int, now_ms: int) -> None:
+        """Hold an attempt until a slot is free. The priority (0 to 255) is inverted, so that the highest pops first."""
         self._by_fence[attempt.fence] = now_ms, attempt
         self._sequence += 1
         heapq.heappush(self._heap, (255 - priority, self._sequence, attempt.fence))

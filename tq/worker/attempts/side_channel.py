@@ -71,7 +71,10 @@ class PageRequest:
 
 
 class SideChannel:
-    """The worker's implementation of ``Channel``. Set ``wake`` to a thread-safe function that schedules a tick."""
+    """Carries the progress reports, checkpoints, step records and page requests of running handlers to the broker.
+
+    Set ``wake`` to a thread-safe function that schedules a tick.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.now_ms = clock.monotonic_ms
@@ -124,10 +127,12 @@ class SideChannel:
         self._wake()
 
     def suspend(self, context: Context) -> None:
+        """Tell the event loop that a durable task is suspended, so that its function is stopped if it keeps running."""
         self.suspended.append(context)
         self._wake()
 
     def has_backlog(self) -> bool:
+        """Return whether tasks are known to be queued for this worker, and wake the loop if that needs rechecking."""
         if self.backlog is None:
             return False
         has_backlog = self.backlog.has_backlog()
@@ -186,7 +191,10 @@ class SideChannel:
         return progress_ms if queues_ms is None else min(progress_ms, queues_ms)
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
-        """Return the messages that are due now."""
+        """Return the requests to send now: checkpoints, step records (REMEMBER), page fetches and progress reports.
+
+        Progress is sent at most once every ``PROGRESS_MS``. ``next_rid`` returns a new request ID.
+        """
         messages: list[m.Message] = []
         for rid, checkpoints in self.checkpoints.take_batches(next_rid, now_ms):
             items = [
@@ -250,6 +258,7 @@ class SideChannel:
         return lost
 
     def on_page_reply(self, reply: m.InputsReply | m.StepsReply) -> None:
+        """Pass a fetched page of dependency results or step history to the handler that is waiting for it."""
         for request in self.page_requests.acknowledge(reply.rid):
             request.done((reply.rows, reply.cursor))
 

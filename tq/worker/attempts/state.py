@@ -170,7 +170,11 @@ class AttemptState(OldContextNames):
         return None if self._side_state is None else self._side_state.log_capture
 
     def has_submitted(self, noted: EarlySubmission) -> None:
-        """Record a submission, so that a replay does not repeat it if the task later runs a step."""
+        """Remember that the task submitted other tasks before its first step.
+
+        If the task later runs a step, these submissions are added to its step history, so that a replay does not repeat
+        them.
+        """
         with LAZY_INIT_LOCK:
             if self.early_submissions is None:
                 self.early_submissions = []
@@ -179,6 +183,7 @@ class AttemptState(OldContextNames):
                 self.early_submissions.append(noted)
 
     def take_early_submissions(self) -> list[EarlySubmission]:
+        """Return and forget the submissions that the task made before its first step."""
         with LAZY_INIT_LOCK:
             submissions, self.early_submissions = self.early_submissions, None
             return submissions or []

@@ -159,7 +159,11 @@ class AttemptTracker:
         return timer_ms if prefetch_ms is None or timer_ms < prefetch_ms else prefetch_ms
 
     def fire_timers(self, now_ms: int) -> None:
-        """Release attempts that have been prefetched for too long, and handle the timers that are due."""
+        """Release attempts that have been prefetched for too long, and handle the timers that are due.
+
+        A timer ends the grace period of a stopped or suspended handler, sends the last log lines shortly before a time
+        limit, or enforces a timeout or deadline. Timers of finished attempts are ignored.
+        """
         self.release_prefetched(now_ms - HOLD_MS_MAX)
         timers = self._timers
         while timers and timers[0][0] <= now_ms:
@@ -196,7 +200,11 @@ class AttemptTracker:
             heapq.heappush(self._timers, (now_ms + SUSPEND_GRACE_MS, attempt.fence, SUSPEND_TIMER))
 
     def _schedule_time_limit(self, attempt: RunningAttempt, timeout_ms: int | None, deadline_ms: int | None) -> None:
-        """Set a timer for the attempt's timeout or deadline, whichever is earlier. Also prunes obsolete timers."""
+        """Set a timer for the attempt's timeout or deadline, whichever is earlier.
+
+        A second timer sends the attempt's last log lines shortly before that, so that they are stored with the error.
+        Timers of finished attempts stay in the heap, and are pruned here once they far outnumber the running attempts.
+        """
         now_ms = self._clock.monotonic_ms()
         attempt.context.timeout_ms = timeout_ms
         limits = []
@@ -268,6 +276,7 @@ class AttemptTracker:
         return [[attempt.id, attempt.fence, UNSTARTED, None] for attempt in taken]
 
     def _report_unstarted(self, attempt: RunningAttempt, outcome: int) -> None:
+        """Finish a prefetched attempt that never ran, and queue this outcome for the broker."""
         attempt.is_finished = True
         self._reports.add([attempt.id, attempt.fence, outcome, None])
 
@@ -316,14 +325,22 @@ class AttemptTracker:
     # ---- finished handlers ----------------------------------------------------------------------------
 
     def take_successor(self, attempt: RunningAttempt) -> RunningAttempt | None:
-        """Implement ``TakeSuccessor``. Safe to call from any thread."""
+        """Give a finishing attempt's slot to the next prefetched attempt, and return that attempt or None.
+
+        It is safe to call from any thread, so an executor can continue without waiting for the event loop.
+        """
         successor = attempt.successor = self._prefetch.pop()
         if successor is not None:
             successor.started_ms = self._clock.monotonic_ms()
         return successor
 
     def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        """Free a finished handler's slot, update the statistics, and queue the outcome for the broker."""
+        """Free a finished handler's slot, update the statistics, and queue the outcome for the broker.
+
+        The slot passes to the next prefetched attempt, if there is one. If the worker stopped the handler, the reason
+        for stopping determines what is reported. Nothing is reported for a crash, a timeout, a missed deadline or a
+        lost lease, because the broker records those itself.
+        """
         fence = attempt.fence
         del self.running[fence]
         attempt.is_finished = True
@@ -470,6 +487,7 @@ class AttemptTracker:
         return len(self.running)
 
     def _on_lease_lost(self, attempt: RunningAttempt) -> None:
+        """Abandon an attempt whose lease is gone. Stop its handler, unless it has finished or was only prefetched."""
         self.leased.pop(attempt.fence, None)
         attempt.is_abandoned = True
         if not attempt.is_finished and self._prefetch.remove(attempt.fence) is None:

@@ -127,6 +127,7 @@ class AsyncioExecutor:
         self._thread.join()
 
     def _send_command(self, kind: int, attempt: RunningAttempt) -> None:
+        """Queue a start or stop command for the asyncio thread, and wake it unless a wakeup is pending."""
         self._commands.append((kind, attempt))
         if not self._is_woken:
             self._is_woken = True
@@ -139,6 +140,7 @@ class AsyncioExecutor:
     # ---- the loop's thread -------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Run the asyncio loop in this thread, and report a crash to the worker. Always unblocks the waiting callers."""
         try:
             with asyncio.Runner() as runner:
                 self._run_until_served(runner.get_loop())
@@ -188,6 +190,7 @@ class AsyncioExecutor:
             self._handlers_stopped.set()
 
     def _process_commands(self) -> None:
+        """Start and cancel handler tasks as the worker's thread requested, in order. Runs on the asyncio loop."""
         self._is_woken = False  # Clear first, so that a command added meanwhile wakes the loop again.
         commands = self._commands
         while commands:
@@ -206,7 +209,11 @@ class AsyncioExecutor:
         task.add_done_callback(partial(self._on_task_done, attempt))
 
     def _on_task_done(self, attempt: RunningAttempt, task: asyncio.Task[AttemptOutcome]) -> None:
-        """Report the outcome and start the successor. Also called for a task that was cancelled before it started."""
+        """Report a finished handler's outcome, and start the prefetched attempt that inherits its slot if it uses
+        asyncio.
+
+        This is also called for a task that was cancelled before it started.
+        """
         attempt.executor_handle = None
         successor = self._take_successor(attempt)
         if successor is not None and successor.handler.executor == ASYNCIO:

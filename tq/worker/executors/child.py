@@ -147,7 +147,7 @@ class WorkerPipe:
 
 
 class ChildRunner:
-    """Runs the attempts that the worker sends, and is their ``Channel``."""
+    """Runs the attempts that the worker sends to this child process, and relays their requests to the worker."""
 
     def __init__(self, pipe: WorkerPipe, handlers: Handlers) -> None:
         self._pipe = pipe
@@ -167,7 +167,12 @@ class ChildRunner:
         self._progress_sender = ProgressSender(pipe.send)
 
     def run(self) -> None:
-        """Run attempts until the worker closes the pipe while this process is idle."""
+        """Run attempts on the main thread until the worker closes the pipe while this process is idle.
+
+        After each attempt, the outcome is sent and the process state that the handler changed is restored. The process
+        reports itself as tainted, so that the worker replaces it, if a handler lowered a hard resource limit or leaked
+        too much. If a handler closed the pipe, the outcome is left in shared memory and this method returns.
+        """
         threading.Thread(target=self._listen, name="tq-worker-pipe", daemon=True).start()
         self._progress_sender.start()
         initial_state = ChildProcessState()
@@ -216,6 +221,7 @@ class ChildRunner:
         """Do nothing, because the handler's thread has already raised ``Stopped``."""
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
+        """Send a checkpoint to the worker. ``done`` is called with None once it is stored, or with the error."""
         self._checkpoint_callbacks[number] = done
         try:
             self._pipe.send([pipe_protocol.CHECKPOINT, context.fence, number, data])
@@ -240,6 +246,9 @@ class ChildRunner:
             done(None if error is None else from_wire(error))
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        """Send step records to the worker, numbered from ``number``. ``done`` receives the broker's response or the
+        error.
+        """
         self._step_callbacks[context.fence, number] = done
         try:
             self._pipe.send([pipe_protocol.APPEND_STEPS, context.fence, number, rows])
@@ -250,11 +259,13 @@ class ChildRunner:
     def _on_steps_stored(
         self, fence: int, number: int, time_ms: int, statuses: list[Any], error: list[Any] | None
     ) -> None:
+        """Pass the worker's reply to the callback that is waiting for these step records, if there still is one."""
         done = self._step_callbacks.pop((fence, number), None)
         if done is not None:
             done((time_ms, statuses) if error is None else from_wire(error))
 
     def has_backlog(self) -> bool:
+        """Return False. A child process suspends waiting tasks immediately, so queued tasks make no difference."""
         return False
 
     def now_ms(self) -> int:
@@ -263,6 +274,7 @@ class ChildRunner:
     def fetch_page(
         self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
+        """Ask the worker for more dependency results or step history. ``done`` receives the page or the error."""
         self._page_callbacks[number] = done
         try:
             self._pipe.send([pipe_protocol.PAGE, context.fence, number, cursor, is_step_log])
@@ -313,6 +325,10 @@ class ChildRunner:
         self._inbox.put(None)
 
     def _stop_handler(self, *, lost: bool) -> None:
+        """Cancel the current attempt once, and raise ``Stopped`` in its handler.
+
+        ``lost`` means that the attempt has lost its lease.
+        """
         with self._lock:
             context = self._context
             if context is None or context.cancelled:
@@ -384,6 +400,7 @@ class ProgressSender(threading.Thread):
                 return  # The worker has exited.
 
     def _send_progress(self) -> None:
+        """Send the latest progress report, and then pause to limit the rate of reports."""
         self._has_progress.clear()  # Clear first, so that a newer report is sent too.
         context = self._context
         if context is not None and context.latest_progress is not None:
@@ -391,6 +408,7 @@ class ProgressSender(threading.Thread):
             self._stopped.wait(self._interval_s)
 
     def _send_running_steps(self) -> None:
+        """Send the names and start times of the current attempt's running steps, if they have changed."""
         context = self._watched
         if context is not None and (steps := list_running_steps(context)) != self._sent_steps:
             self._sent_steps = steps

@@ -1,4 +1,4 @@
-"""The trio executor: runs ``async def`` handlers on the worker's own event loop, in reusable *runner* tasks.
+"""The trio executor, which runs ``async def`` handlers in a pool of reusable trio tasks called *runners*.
 
 A trio task for each attempt would cost more than most handlers do. A runner therefore runs attempts until none are
 left. Before it starts one while others are queued, it wakes one other runner. If the handler waits, that runner takes
@@ -14,11 +14,10 @@ and one with a fresh context takes over.
 
 A runner yields after ``TIME_SLICE_S``, so that a long batch does not delay network I/O.
 
-Rejected alternatives:
-- Running each handler step in a copy of the context costs 1 µs per task, whereas the comparison costs 0.3 µs.
-- Driving a coroutine's first step manually, to see whether it waits, would attribute its cancel scopes and deadlines to
-  the wrong trio task.
-- One scope for a runner's whole life would hide a leaked scope, which trio detects only when the enclosing scope exits.
+Three alternatives were rejected. Running each handler step in a copy of the context costs 1 µs per task, whereas the
+comparison costs 0.3 µs. Driving a coroutine's first step manually, to see whether it waits, would attribute its cancel
+scopes and deadlines to the wrong trio task. One scope for a runner's whole life would hide a leaked scope, which trio
+detects only when the enclosing scope exits.
 """
 
 from __future__ import annotations
@@ -65,6 +64,9 @@ class TrioExecutor:
             self._wake_runner()
 
     def stop(self, attempt: RunningAttempt) -> None:
+        """Cancel the attempt's scope if its handler is running. Clearing the handle tells the runner that it was
+        stopped.
+        """
         scope, attempt.executor_handle = attempt.executor_handle, None
         if scope is not None:
             scope.cancel()
@@ -128,9 +130,14 @@ class TrioExecutor:
             raise
 
     async def _run_in_scope(self, now_s: Callable[[], float], current: list[RunningAttempt | None]) -> bool:
-        """The body of ``_run_batch``. It keeps ``current[0]`` up to date for the caller's error handling."""
+        """Run queued attempts one after another in a shared cancel scope, and return whether this runner can be reused.
+
+        A runner cannot be reused after a handler has set context variables, which would leak into the next attempt. The
+        loop also ends when a stop request uses up the scope, or when a handler leaves a scope open. ``current[0]``
+        holds the running attempt, so that the caller can fail it if trio raises.
+        """
         queue, done = self._queue, self._done
-        is_clean = True
+        are_variables_unchanged = True
         until_s = now_s() + TIME_SLICE_S
         with trio.CancelScope() as scope:
             # If this differs after an attempt, the handler leaked a scope.
@@ -154,8 +161,8 @@ class TrioExecutor:
                 is_stopped = attempt.executor_handle is None
                 attempt.executor_handle = current[0] = None
                 done(attempt, outcome)
-                is_clean = _is_same_context(variables_before, copy_context())
-                if is_stopped or not is_clean:
+                are_variables_unchanged = _is_same_context(variables_before, copy_context())
+                if is_stopped or not are_variables_unchanged:
                     break
                 if attempt.handler.type not in self._trusted_types and self._has_leaked(attempt.handler, deadline):
                     break
@@ -165,8 +172,8 @@ class TrioExecutor:
         if scope.cancelled_caught:
             current[0] = None
             done(attempt, STOPPED_OUTCOME)
-            is_clean = _is_same_context(variables_before, copy_context())
-        return is_clean
+            are_variables_unchanged = _is_same_context(variables_before, copy_context())
+        return are_variables_unchanged
 
     def _has_leaked(self, handler: Handler, deadline: float) -> bool:
         """Return whether the handler left a scope or nursery open, which could cancel later attempts.

@@ -93,7 +93,7 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
 
 
 def _abandon(context: Context) -> None:
-    """Clean up after a coroutine that was cancelled."""
+    """Clean up after a cancelled coroutine: stop delivering step results to it, and report its dropped log lines."""
     if context.step_log is not None:
         context.step_log.sequencer.stop()
     report_dropped_lines(context)
@@ -102,8 +102,10 @@ def _abandon(context: Context) -> None:
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
     """Return the outcome for a handler's exception.
 
-    If a durable task fails only because tasks that it awaited have failed, the failure is permanent. It is final if one
-    of those failures was deliberate.
+    A handler that only unwinds because the worker stopped it has not failed. If a durable task fails only because tasks
+    that it awaited have failed, it is not retried automatically, since a retry would raise the same errors. A FAIL body
+    is ``[error, is permanent, retry delay]``. A fourth item marks such an inherited failure, unless one of the awaited
+    tasks failed deliberately.
     """
     # A suspension or a pause replaces this outcome, so formatting the traceback would only delay the slot's release.
     is_stopping = context.cancelled or (context.step_log is not None and context.step_log.is_stopping)

@@ -83,7 +83,7 @@ class ForkServer(Protocol):
 
 
 class SpareMemory:
-    """Memory that outlives a child, on Linux only.
+    """A shared memory file that the worker can still read after a child process has died, on Linux only.
 
     It holds the child's last log lines, followed by an outcome that the child could not send through its pipe.
     """
@@ -182,6 +182,7 @@ class ProcessExecutor:
         return None
 
     async def _wait_until_ready(self, child: ChildProcess) -> TqError | None:
+        """Wait for a new child to load the app, and add it to the idle children. Return the error if it failed."""
         try:
             failure = (await self._receive(child))[1]
         except PipeClosed:
@@ -195,6 +196,7 @@ class ProcessExecutor:
         return None
 
     def start(self, attempt: RunningAttempt) -> None:
+        """Run the attempt in an idle child process, or in a new one if none is idle."""
         child = self._take_idle_child()
         if child is None:
             try:
@@ -209,6 +211,11 @@ class ProcessExecutor:
         self._nursery.start_soon(self._run, attempt, child)
 
     def stop(self, attempt: RunningAttempt) -> None:
+        """Ask the attempt's child process to stop its handler.
+
+        If the child is still importing the app, only the wait for it is cancelled. A child whose pipe is closed cannot
+        receive the request, so it is killed.
+        """
         child: ChildProcess | None = attempt.executor_handle
         if child is None:
             return
@@ -277,7 +284,12 @@ class ProcessExecutor:
         self._finish(attempt, outcome)
 
     async def _wait_for_import(self, attempt: RunningAttempt, child: ChildProcess) -> bool:
-        """Wait until the child has imported the app. Return False if the attempt was finished instead."""
+        """Wait until the child has imported the app, and return whether the attempt can now run in it.
+
+        Otherwise this method finishes the attempt. It fails if the import failed. It returns to its queue uncounted if
+        the import takes over a quarter of its timeout. After a slow import or a stop request, the child is kept for a
+        later attempt, unless it has been importing for so long that it seems hung.
+        """
         frame: list[Any] | None = None
         with (
             child.import_scope,
@@ -364,6 +376,11 @@ class ProcessExecutor:
     def _relay_step_write(
         self, attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, rows: list[Row]
     ) -> None:
+        """Forward a child's step records to the broker, and send the response back to the child.
+
+        Without a channel to a broker, every record is acknowledged immediately.
+        """
+
         def done(result: WriteResult) -> None:
             fields = [0, [], to_wire(result)] if isinstance(result, TqError) else [*result, None]
             _send_short_frame(child, [pipe_protocol.APPEND_STEPS, fence, number, *fields])
@@ -376,6 +393,7 @@ class ProcessExecutor:
             attempt.context.channel.append_steps(attempt.context, number, rows, done)
 
     async def _retire(self, child: ChildProcess, reason: str) -> None:
+        """Close a child's pipe, which tells it to close its resources and exit, and wait until it has."""
         get_log().info("recycling child process", pid=child.process.pid, reason=reason)
         child.close_pipe()
         await self._reap(child, CLOSE_TIMEOUT_S)  # if the worker stops first, ``close`` waits for the child
@@ -403,6 +421,7 @@ class ProcessExecutor:
         return None
 
     def _spawn(self) -> ChildProcess:
+        """Start a child process with its socket pair and shared memory. Both are closed again if starting fails."""
         with ExitStack() as stack:
             spare = SpareMemory()
             stack.callback(spare.close)
@@ -421,6 +440,7 @@ class ProcessExecutor:
         return child
 
     def _popen(self, pipe_fd: int, spare_fd: int) -> subprocess.Popen[bytes] | ForkedProcess:
+        """Create the child process through the app's fork server if it has one, and otherwise as a new interpreter."""
         if self._fork_server is not None:
             fds = [fd for fd in (pipe_fd, spare_fd) if fd >= 0]
             return self._fork_server.start([self._target, *log_setup.current_settings()], fds)
@@ -543,6 +563,7 @@ async def _send_all(connection: socket.socket, data: bytes) -> None:
 
 
 async def _flush_send_queue(child: ChildProcess) -> None:
+    """Send the frames that are queued for a child, in order. Short frames can then be sent directly again."""
     while child.send_queue:
         try:
             await _send_all(child.connection, child.send_queue.pop(0))
@@ -552,6 +573,7 @@ async def _flush_send_queue(child: ChildProcess) -> None:
 
 
 def _pack_run_frame(attempt: RunningAttempt) -> bytes:
+    """Encode the message that starts an attempt in a child process: the payload and all fields of its ``Context``."""
     context = attempt.context
     return pipe_protocol.pack(
         [

@@ -37,6 +37,10 @@ class RingWriter:
         self._sequence = count()
 
     def write(self, fence: int, line: str, dropped: int) -> None:
+        """Write an attempt's log line over the oldest slot of the ring, with a checksum that reveals a partial write.
+
+        ``dropped`` counts the lines that the rate limit has dropped. A process that a handler forked writes nothing.
+        """
         if forks.is_forked():
             return
         number, text = next(self._sequence), line.encode(errors="replace")

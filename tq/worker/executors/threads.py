@@ -100,6 +100,11 @@ class HandlerThread(threading.Thread):
         self._is_interrupted = False
 
     def run(self) -> None:
+        """Run attempts until the inbox yields None.
+
+        A prefetched attempt that inherits the slot and also needs a thread runs next, without a trip through the event
+        loop.
+        """
         attempt = self.inbox.get()
         while attempt is not None:
             outcome = STOPPED_OUTCOME

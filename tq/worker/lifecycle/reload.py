@@ -108,6 +108,7 @@ class ChangeDetector:
         return self._changed_path
 
     def _scan(self) -> Iterator[tuple[str, Fingerprint]]:
+        """Yield each watched file and directory with its fingerprint, including files that are no longer listed."""
         for path in self._files() | self._fingerprints.keys() - set(self._directories):
             yield path, _file_fingerprint(path)
         for directory in self._directories:
@@ -115,6 +116,7 @@ class ChangeDetector:
 
 
 def _file_fingerprint(path: str) -> Fingerprint:
+    """Return the file's modification time in nanoseconds and its size, or None if it is missing."""
     try:
         stat = os.stat(path)
     except OSError:

@@ -51,6 +51,7 @@ class ShutdownSignals:
 
     @property
     def is_overridden(self) -> bool:
+        """Whether other code, such as a task, has replaced the handler of a shutdown signal."""
         return any(signal.getsignal(number) != self._on_signal for number in SHUTDOWN_SIGNALS)
 
     def reinstall(self) -> None:

@@ -101,7 +101,11 @@ def _unblock_signals() -> None:
 
 
 def _after_fork_in_child() -> None:
-    """Detach a new fork from the worker, as the module docstring describes."""
+    """Detach a newly forked process from the worker, so that it cannot report outcomes or run other tasks.
+
+    The worker's connections are closed and the default signal handlers are restored. The process is set to exit if it
+    ever returns to a thread pool or an event loop that it inherited.
+    """
     _State.is_forked = True
     for closable in list(_State.closables):
         closable.close()

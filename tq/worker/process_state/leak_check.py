@@ -35,6 +35,7 @@ def lowest_free_fd() -> int:
 
 
 def fd_limit() -> int:
+    """Return the maximum number of file descriptors that this process may open, or a default if it is unknown."""
     limit = os.sysconf("SC_OPEN_MAX")
     return limit if limit > 0 else FD_MAX
 

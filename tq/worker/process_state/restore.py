@@ -119,6 +119,7 @@ class ChildProcessState(ProcessState):
                 signal.signal(number, handler)
 
     def _restore_streams(self) -> None:
+        """Point stdin, stdout and stderr back at their original files, reopen closed ones, and flush the outputs."""
         for fd, (name, stream) in enumerate(self._streams.items()):
             backup = self._fd_backups[fd]
             if backup is not None and _file_identity(fd) != backup.identity:
@@ -142,10 +143,12 @@ class FdBackup:
         forks.close_on_fork(self)
 
     def restore(self, fd: int) -> None:
+        """Copy the backup over the standard descriptor ``fd``."""
         if _file_identity(self.fd) == self.identity:  # Otherwise the handler closed the backup too.
             os.dup2(self.fd, fd)
 
     def close(self) -> None:
+        """Close the backup, unless a handler has already closed it and its number may belong to another file."""
         if _file_identity(self.fd) == self.identity:
             os.close(self.fd)
 

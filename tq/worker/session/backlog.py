@@ -29,18 +29,24 @@ class BacklogProbe:
         self._next_request_ms = self._valid_until_ms = clock.monotonic_ms()
 
     def has_backlog(self) -> bool:
-        """Return the latest finding, and set ``is_wanted`` if it should be refreshed. Safe to call from any thread."""
+        """Return whether the broker recently reported tasks that are ready in this worker's queues.
+
+        If all slots are in use and another query is due, ``is_wanted`` is set so that the worker sends one. Safe to
+        call from any thread.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_request_ms and self._is_full():
             self.is_wanted = True
         return now_ms < self._valid_until_ms
 
     def create_request(self, rid: int) -> m.Queues:
+        """Return a query for the state of the queues, and note when the next one may be sent."""
         self.is_wanted, self._rid = False, rid
         self._next_request_ms = self._clock.monotonic_ms() + REQUEST_INTERVAL_MS
         return m.Queues(rid)
 
     def on_reply(self, reply: m.QueuesReply) -> None:
+        """Note for ``VALID_MS`` whether an unpaused queue of this worker has a task that is ready to start."""
         if reply.rid != self._rid:
             return
         has_ready = any(

@@ -38,7 +38,11 @@ class CachingResolver:
         self._in_progress: dict[Address, Lookup] = {}
 
     def resolve(self, address: Address, timeout_s: float) -> list[AddressInfo]:
-        """Return at least one socket address for the host and port. Raises ``OSError``."""
+        """Return at least one socket address for the host and port. Raises ``OSError``.
+
+        The lookup runs on another thread, because ``getaddrinfo`` has no timeout. If an earlier result is cached, this
+        method waits only briefly, and returns that result if the lookup is slow or fails.
+        """
         if numeric := resolve_numeric(address):
             return numeric
         with self._lock:
@@ -63,6 +67,7 @@ class CachingResolver:
         raise lookup.error or TimeoutError(f"the DNS lookup of {address[0]} timed out after {timeout_s:.3g} s")
 
     def _run_lookup(self, address: Address, lookup: Lookup) -> None:
+        """Resolve a name on this background thread, cache a successful result, and wake the waiting callers."""
         try:
             lookup.addresses = self._getaddrinfo(*address, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # UnicodeError means that the name is malformed.

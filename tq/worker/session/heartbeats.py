@@ -118,7 +118,9 @@ class HeartbeatThread(threading.Thread):
         self._wakeup.set()
 
     def release(self, items: list[OutcomeItem]) -> None:
-        """Send these UNSTARTED reports now, on behalf of a blocked event loop."""
+        """Return prefetched tasks to their queues by sending these UNSTARTED reports, because the event loop is
+        blocked.
+        """
         self._to_release.append(items)
         self._wakeup.set()
 
@@ -138,7 +140,11 @@ class HeartbeatThread(threading.Thread):
         self._disconnect()
 
     def _wait(self, wait_ms: int | None) -> bool:
-        """Wait until the next heartbeat is due. Return True if it is needed earlier than that."""
+        """Wait until the next heartbeat is due, and return True if one is needed earlier than that.
+
+        That happens when the thread is woken, or when the long-running steps differ from those last reported. With
+        ``wait_ms=None`` there is no session, and the thread waits until it is woken.
+        """
         if wait_ms is None:
             return self._wakeup.wait()
         due_ms = self._clock.monotonic_ms() + wait_ms
@@ -152,7 +158,7 @@ class HeartbeatThread(threading.Thread):
         return self._wakeup.wait(max(0, wait_ms) / 1000)
 
     def _slow_steps(self, snapshot: SessionSnapshot) -> list[tuple[int, str, int]]:
-        """Return the running steps to report, oldest first."""
+        """Return the steps that have been running for at least ``STEP_CHECK_MS``, oldest first."""
         before_ms = self._clock.monotonic_ms() - STEP_CHECK_MS
         steps = [(fence, name, started_ms) for fence, name, started_ms in snapshot.steps if started_ms <= before_ms]
         return sorted(steps, key=lambda step: step[-1])[: m.RUNNING_STEPS_MAX]
@@ -189,8 +195,10 @@ class HeartbeatThread(threading.Thread):
         return snapshot.heartbeat_ms
 
     def _send(self, snapshot: SessionSnapshot) -> None:
-        """Connect if necessary, send queued releases and the heartbeat, and pass on the reply. Raises
-        ``ConnectionLost``.
+        """Connect if necessary, send one heartbeat, and pass the reply to the event loop.
+
+        Reports that return prefetched tasks to their queues are sent first. Raises ``ConnectionLost`` if the connection
+        fails or the broker responds with any error other than a lost session.
         """
         if self._connection is not None and self._connection.cluster_id != self._access.pin.cluster_id:
             self._disconnect()  # the old cluster would report the session of its replacement as lost

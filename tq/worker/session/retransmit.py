@@ -34,7 +34,7 @@ class IsolatedItem(Generic[T]):
 
 
 class RetransmitQueue(Generic[T]):
-    """See the module docstring.
+    """A queue that sends items in batches and keeps them until the broker acknowledges them.
 
     ``size_of`` estimates an item's bytes, and ``count_max`` limits the items per message.
     """
@@ -81,7 +81,11 @@ class RetransmitQueue(Generic[T]):
     def take_batches(
         self, next_rid: Callable[[], int], now_ms: int, linger_ms: int = 0
     ) -> Iterator[tuple[int, list[T]]]:
-        """Yield ``(request ID, items)`` for each message to send now. New items wait ``linger_ms`` for others."""
+        """Yield ``(request ID, items)`` for each message to send now, and mark those items as in flight.
+
+        New items wait ``linger_ms`` for others to join their batch. Items from a rejected request are *isolated*: each
+        is sent alone, after the new items, once its backoff has elapsed.
+        """
         if linger_ms and self._unsent:
             if self._linger_until_ms is None:
                 self._linger_until_ms = now_ms + linger_ms
@@ -115,7 +119,11 @@ class RetransmitQueue(Generic[T]):
             self._unsent[:0] = items
 
     def on_rejected(self, rid: int, now_ms: int, wait_ms: int, tries_max: float) -> T | None:
-        """Handle a rejected request. Return its item if it was sent alone and has no tries left, and otherwise None."""
+        """Schedule a rejected request's items for a retry, or return the item to give up on.
+
+        The items of a batch are resent one at a time, to find the one that caused the rejection. A single item is
+        retried with exponential backoff, and is returned once it has been rejected ``tries_max`` times.
+        """
         items, rejections = self._in_flight.pop(rid)
         if len(items) > 1:
             self._isolated[:0] = [IsolatedItem(item, now_ms, 0) for item in items]

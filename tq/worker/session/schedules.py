@@ -43,12 +43,14 @@ class ScheduleDeclarer:
         return self._due_ms if self._rid is None else None
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
+        """Return the request that declares the schedules if it is due and not already in flight."""
         if self._due_ms is None or self._rid is not None or now_ms < self._due_ms:
             return []
         self._rid = next_rid()
         return [m.DeclareCrons(self._rid, session, self._crons)]
 
     def on_reply(self, reply: m.DeclareCronsReply) -> None:
+        """Mark the schedules as declared, and log each one that the broker rejected."""
         if reply.rid != self._rid:
             return
         self._rid = self._due_ms = None
