@@ -565,10 +565,15 @@ class App(CopiedByReference):
 
     @property
     def has_stand_in(self) -> bool:  # Whether `use` has replaced the client.
+        """Whether ``use`` has temporarily replaced the app's client, as tests do."""
         return bool(self._client_overrides)
 
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Await a client method, using this event loop's ``AsyncClient`` if there is one and a thread otherwise."""
+        """Call the client method named ``verb`` from a coroutine, and return its result.
+
+        This event loop's ``AsyncClient`` is used if there is one. Otherwise the blocking client runs in a thread. A
+        submission into a transactional outbox needs no network I/O, so it runs inline and its writes are awaited.
+        """
         client = self._current_async_client()
         if client is None:
             if verb in SUBMIT_METHODS and current_outbox() is not None:

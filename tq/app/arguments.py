@@ -114,10 +114,10 @@ class Parameters:
         return function(**{name: bound[name] for name in names})
 
     def find_result_parameter(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], result_to: str | None) -> str:
-        """Return the parameter that receives the previous task's result: ``result_to``, or the first one not in
-        ``kwargs``.
+        """Return the name of the parameter that receives the previous task's result in a chain.
 
-        Raises ``InvalidRequest`` if there is no such parameter.
+        It is ``result_to`` if that is given, and otherwise the first positional or required parameter that is not in
+        ``kwargs``. Raises ``InvalidRequest`` if there is no such parameter.
         """
         if result_to is not None:
             if result_to not in self.names or result_to in self._variadic_names() or result_to in kwargs:
@@ -138,7 +138,10 @@ class Parameters:
         )
 
     def bind_except(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], omitted: str) -> dict[str, Any]:
-        """Like ``bind``, but leave out the parameter ``omitted``, which receives another task's result later."""
+        """Return the passed arguments by name, without the parameter ``omitted``, which gets another task's result.
+
+        A placeholder takes that parameter's place while the call is validated.
+        """
         position = self.positional.index(omitted) if omitted in self.positional else len(args) + 1
         if position <= len(args):
             args = (*args[:position], None, *args[position:])
@@ -177,7 +180,11 @@ class Parameters:
         return self._unbind_general(bound)
 
     def _unbind_general(self, bound: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """Implement ``unbind`` for a function with positional-only parameters, ``*args`` or ``**kwargs``."""
+        """Rebuild ``(args, kwargs)`` for a function with positional-only parameters, ``*args`` or ``**kwargs``.
+
+        Arguments are passed by keyword where possible. If ``*args`` has values, every parameter before it must be
+        passed by position. An omitted parameter that precedes a positional argument is filled with its default.
+        """
         kwargs = {name: value for name, value in bound.items() if name in self.keyword}
         extra_args = [] if self.var_args is None else bound.get(self.var_args, [])
         args: list[Any] = []
@@ -219,8 +226,9 @@ def _option_hint(name: str) -> str:
 
 
 def _keyword_parameters(function: Any) -> tuple[str, ...] | None:
-    """Return a function's parameter names, or None unless it is a plain function with only
-    keyword-capable parameters.
+    """Return a function's parameter names if every one of them can be passed by keyword.
+
+    Return None if it has positional-only parameters, ``*args`` or ``**kwargs``, or is not a plain function.
     """
     code = getattr(function, "__code__", None)
     if code is None or code.co_posonlyargcount or code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):

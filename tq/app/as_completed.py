@@ -86,7 +86,11 @@ class Completed(Generic[T]):
         return handle
 
     def next_ended(self) -> TaskHandle[T] | None:
-        """Block until another task has finished and return its handle, or return None if no task is left."""
+        """Block until another task has finished and return its handle, or return None if no task is left.
+
+        The first call subscribes to task events and only then reads the current states, so that no completion is
+        missed. ``_ready`` holds the finished handles that have not been returned yet.
+        """
         while not self._ready and self._unfinished:
             client = self._app.client
             if self._events is None:
@@ -145,7 +149,12 @@ class Completed(Generic[T]):
     # ---- Shared helpers ------------------------------------------------------------------------------
 
     def _next_durable(self, context: Context) -> Effects[TaskHandle[T] | None]:
-        """Return the next handle in a durable task, recording it so that a replay yields the same order."""
+        """Return the next finished task's handle inside a durable task, or None if no task is left.
+
+        Each handle is recorded in the step history, so that a replay yields the same order. The end of the iteration
+        and the handles of rejected submissions are not recorded, because they do not depend on timing. A record that is
+        still open only holds the deadline of a wait that an earlier run started.
+        """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
             return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
@@ -162,7 +171,11 @@ class Completed(Generic[T]):
         return (yield from operation.perform(self._wait_durably(operation)))
 
     def _wait_durably(self, operation: DurableOperation) -> Effects[TaskHandle[T]]:
-        """Wait for the next task to finish, and record which one it was. The task may be suspended meanwhile."""
+        """Wait for the next task to finish, and record in the step history which one it was.
+
+        The calling task may be suspended meanwhile. The start of a timeout is stored first, so that the deadline
+        survives replays.
+        """
         step_log = operation.step_log
         if (timeout_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
             with step_log.waits.working():
@@ -215,9 +228,11 @@ class Completed(Generic[T]):
         del self._awaited[to_bytes("id", id)]
 
     def _on_event(self, event: TaskEvent | None) -> None:
-        """Process an event, or None after a poll interval without events. Raises ``WaitTimeout``.
+        """Process a task event, or None after a poll interval without events.
 
-        If events were lost, drop the subscription so that the caller subscribes and reads all states again.
+        Raises ``WaitTimeout`` if the deadline has passed or no further event can arrive. If events were lost, the
+        subscription is dropped, so that the caller subscribes and reads all states again. In a durable task,
+        ``_PollOver`` is raised once per poll interval, so that the task can be suspended.
         """
         if event is not None and event.kind in FINAL_EVENTS and event.id in self._unfinished:
             self._mark_finished(event.id)
@@ -234,7 +249,10 @@ class Completed(Generic[T]):
             raise _PollOver
 
     def _is_poll_over(self) -> bool:
-        """Return True once per poll interval, however many events of other tasks arrive."""
+        """Return True once per poll interval, which is when a durable task checks whether to suspend itself.
+
+        The clock decides, so that a steady flow of events about other tasks cannot postpone the check.
+        """
         assert self._now_ms is not None
         is_over = self._now_ms() >= self._poll_ends_ms
         if is_over:

@@ -71,7 +71,11 @@ async def call_inline(client: Any, method: str, *args: Any, **kwargs: Any) -> An
 
 
 async def call_in_thread(client: Any, method: str, *args: Any, **kwargs: Any) -> Any:
-    """Call a blocking client's method in a new thread, which stops waiting if the coroutine is cancelled."""
+    """Call a blocking client's method in a thread, which stops waiting if the coroutine is cancelled.
+
+    Short requests that tasks make share a limited number of threads, because a task may start thousands of them
+    concurrently. Other calls, such as long waits, are not limited.
+    """
     import anyio
     import anyio.to_thread
 
@@ -97,6 +101,7 @@ def _shared_limiter() -> Any:
 
 @cache
 def _limiter_variable() -> Any:
+    """Return the variable that holds each event loop's thread limiter. It is created lazily, to import anyio late."""
     import anyio.lowlevel
 
     return anyio.lowlevel.RunVar[Any]("tq_request_threads")

@@ -62,6 +62,7 @@ class CronDeclaration:
     schedule: CronSpec  # Its task is a placeholder without arguments.
 
     def spec(self) -> CronSpec:
+        """Return the complete schedule, with the task's arguments serialized."""
         return attrs.evolve(self.schedule, task=self.task.spec(*self.args, **self.kwargs))
 
 

@@ -148,7 +148,10 @@ class Definition:
         return hints
 
     def _fill_bytes_default(self, bound: dict[str, Any], hints: Hints) -> None:
-        """Insert the default of an omitted ``bytes`` parameter, because a raw payload cannot express omission."""
+        """Pass the default explicitly if the function's only parameter is ``bytes`` and the caller omitted it.
+
+        Such an argument is sent as the raw payload, where an omitted value would look like an empty one.
+        """
         name, hint = next(iter(hints.items()))
         if hint is bytes:
             bound[name] = self.parameters.defaults[name]

@@ -351,7 +351,10 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         return self._extract_result(info)
 
     def result_from(self, info: TaskInfo) -> Effects[T]:
-        """Return the result, or raise the error, of the finished task that ``info`` describes."""
+        """Return the result, or raise the error, of the finished task that ``info`` describes.
+
+        This is a generator only because workflow and group handles override it and need further requests.
+        """
         yield from ()
         return self._extract_result(info)
 

@@ -79,9 +79,10 @@ class _TaskInvoker:
         self._publisher = None if app is None else app.teller
 
     def run(self, payload: bytes, context: Context, **resources: Any) -> Any:
-        """Run one attempt of a ``def`` function.
+        """Run one attempt of a ``def`` task, and return its serialized result or the workflow that it delegates to.
 
-        Return its encoded result, or a delegation if it returned a workflow.
+        If an earlier attempt returned a workflow that has now finished, that workflow's result is returned without
+        calling the function. A durable task's call is checked against its step history.
         """
         if _is_delegation_finished(context.inputs):
             fetch_all_inputs(context)
@@ -95,6 +96,12 @@ class _TaskInvoker:
             return call()
 
     def _call(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
+        """Decode the arguments, call a ``def`` task's function, and convert its return value for the worker.
+
+        A returned workflow is submitted, and the task later finishes with that workflow's result. An empty workflow
+        counts as an empty list. ``continue_as_new`` becomes a request to restart the task. Any other value is
+        serialized. Finally, the task's stream of partial results is ended.
+        """
         try:
             parent_results = {} if context.inputs is None else self._parent_results.bind(context)
         except InvalidRequest as error:
@@ -124,7 +131,12 @@ class _TaskInvoker:
                 self._publisher.end(context)
 
     async def arun(self, payload: bytes, context: Context, **resources: Any) -> Any:
-        """Run one attempt of an ``async def`` function. See ``run``."""
+        """Run one attempt of an ``async def`` task, and return its serialized result or the workflow that it delegates
+        to.
+
+        If an earlier attempt returned a workflow that has now finished, that workflow's result is returned without
+        calling the function. A durable task's call is checked against its step history.
+        """
         if _is_delegation_finished(context.inputs):
             await afetch_all_inputs(context)
             return self._delegated_result(context.inputs)
@@ -137,6 +149,12 @@ class _TaskInvoker:
             return await call()
 
     async def _acall(self, payload: bytes, context: Context, resources: dict[str, Any]) -> Any:
+        """Decode the arguments, await an ``async def`` task's function, and convert its return value for the worker.
+
+        A returned workflow is submitted, and the task later finishes with that workflow's result. An empty workflow
+        counts as an empty list. ``continue_as_new`` becomes a request to restart the task. Any other value is
+        serialized. Errors that suggest asyncio code running on trio get a note with the fix.
+        """
         try:
             parent_results = {} if context.inputs is None else await self._parent_results.abind(context)
         except InvalidRequest as error:
@@ -254,14 +272,18 @@ def _is_delegation_finished(inputs: Inputs | None) -> TypeGuard[Inputs]:
 
 
 def _delegate_to(handle: WorkflowHandle[Any]) -> Delegation:
-    """Return the outcome that delegates the task to a submitted workflow."""
+    """Return the outcome that makes a task finish with the result of the workflow that it returned.
+
+    The marker comes back with that result, and tells the worker how to treat a group's failed members.
+    """
     marker = _GROUP_MARKERS[handle.failed] if isinstance(handle, GroupHandle) else DELEGATED_MARKER
     return Delegation(to_bytes("id", handle.id), marker)
 
 
 def _check_order_key(workflow: Workflow[Any], context: Context) -> None:
-    """Raise ``InvalidRequest`` if a returned workflow needs the order key that its task holds until the workflow
-    finishes.
+    """Raise ``InvalidRequest`` if a task returns a workflow that uses the task's own order key and queue.
+
+    The task holds that key until the workflow finishes, so each would wait for the other forever.
     """
     if context.order_key is None:
         return
@@ -277,8 +299,11 @@ def _check_order_key(workflow: Workflow[Any], context: Context) -> None:
 
 
 def _workflow_result(inputs: Inputs, converter: ResultConverter, hint: Any) -> Any:
-    """Return the result of a finished workflow: its last task's encoded result, or a group's results converted to
-    ``hint``.
+    """Return the result of the finished workflow that a task returned.
+
+    For a chain, this is its last task's result, still serialized. For a group, it is the members' results converted to
+    ``hint``. The marker in ``inputs`` tells the two apart, and carries the group's policy for failed members: stop,
+    skip them, or keep their errors.
 
     All ``inputs`` must have been fetched. Raises ``WorkflowFailed`` if a required result is missing.
     """

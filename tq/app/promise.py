@@ -208,7 +208,7 @@ class _PromiseTask(BoundTask[..., Any]):
         return _question_of, (self._promise, self.chosen.get("headers", {}).get(PROMISE_KEY_HEADER))
 
     def owned_by(self, task_id: str) -> _PromiseTask:
-        """Return a copy that the broker closes when that task finishes (see ``statemachine/durable/references.py``)."""
+        """Return a copy that the broker cancels if it is still open when the task ``task_id`` finishes."""
         return _PromiseTask(self.app, self.definition, {**self.chosen, "kept_for": task_id}, self._promise)
 
     def with_key(self, key: str) -> _PromiseTask:

@@ -143,16 +143,18 @@ class Signal(Generic[T]):
                 raise InvalidRequest.of("value", value, f"must have the type of signal {self.name!r}") from None
 
     def contend(self, context: Context) -> Contender:
-        """Return this signal's part in a call of ``first``."""
+        """Return the object through which ``first`` waits for this signal together with other things."""
         return contend(self, context)
 
     def _send(self, to: TaskHandle[Any] | Receiver, value: T, idempotency_key: str | None) -> Effects[TaskHandle[Any]]:
+        """Send the signal to a task that is given by handle, ID or unique key, and return that task's handle."""
         if isinstance(to, TaskHandle):
             yield from send(self, to.id, value, idempotency_key)
             return to
         return self.app.handle((yield from send(self, to, value, idempotency_key)))
 
     def _send_with_start(self, call: Workflow[R], value: T, idempotency_key: str | None) -> Effects[TaskHandle[R]]:
+        """Send the signal with the call's spec as its receiver, so that the broker can submit the call if necessary."""
         node = call.nodes[0] if isinstance(call, Workflow) and len(call.nodes) == 1 else None
         if not isinstance(node, TaskNode) or node.task.chosen.get("undo"):
             raise InvalidRequest.of("call", call, "must be one call without an `undo`, such as `cart.task(customer)`")

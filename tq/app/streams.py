@@ -94,6 +94,7 @@ class PartPublisher:
                 threading.Thread(target=self._run, name="tq-stream", daemon=True).start()
 
     def _run(self) -> None:
+        """Send batches of buffered partial results on the background thread, until none arrive for a while."""
         while messages := self._take_batch():
             try:
                 self._app.client.tell(_with_sources(messages))
@@ -119,7 +120,11 @@ class PartPublisher:
 
 
 def _with_sources(messages: list[Message]) -> list[tuple[str, str, bytes]]:
-    """Return the messages of one request, with a source message wherever the source of a task's parts changes."""
+    """Return the messages of one request, inserting a source message wherever a task's source changes.
+
+    A source identifies the attempt, step and try that produced the following partial results. Readers use it to detect
+    that a step has restarted.
+    """
     sources: dict[str, Source] = {}
     published = []
     for queue, id, data, source in messages:
@@ -211,7 +216,11 @@ class _Subscriber:
         self.is_finished = False
 
     def fetch_events(self) -> Effects[list[StreamEvent]]:
-        """Fetch and deserialize the next events. The list can be empty."""
+        """Fetch and deserialize the next events of the task's stream. The list can be empty.
+
+        The first call looks up the task's type to choose the codec. The simulated client of ``tq.testing`` stores
+        partial results itself, and is read by offset instead of by page.
+        """
         if self._codec is None:
             task = self._app.tasks.get((yield client_call(self._app, "get", self._task_id, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec

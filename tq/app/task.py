@@ -227,7 +227,11 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         return self._make_handle(Submitted(to_bytes("id", id), "", None))
 
     def check(self) -> None:
-        """Raise ``InvalidRequest`` if a broker would reject the name or options, and warn about conflicting options."""
+        """Raise ``InvalidRequest`` if a broker would reject the task's name or options, and warn about conflicts.
+
+        A sample submission is encoded and parsed as a broker would do it. Placeholders stand in for the task ID and for
+        keys that are computed from arguments.
+        """
         keys: dict[str, Any] = {
             name: "key" if callable(key) else key for name, key in self._per_call_options.items() if name != "tags"
         }
@@ -278,7 +282,10 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         return TaskSpec(self.definition.name, payload, content_type=content_type, **fields)
 
     def _build_batch_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
-        """Like ``_build_spec``, but encode the fields that all calls share only once."""
+        """Build the ``TaskSpec`` for one call in a batch, reusing a cached encoding of the fields that all calls share.
+
+        The cache is not used if the task has options that can differ between calls.
+        """
         if self._per_call_options:
             return self._build_spec(args, kwargs)
         content_type, payload = self.definition.encode_call(args, kwargs)
@@ -320,8 +327,9 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
         return TaskHandle(self.app, submitted, self.decode)
 
     def _to_task_handle(self, workflow_handle: TaskHandle[R]) -> TaskHandle[R]:
-        """Convert the handle of a single-task workflow, which a durable task uses for its submissions, to a task
-        handle.
+        """Convert the handle of a single-task workflow to a plain task handle.
+
+        A durable task submits even a single task as a workflow, so that the submission is recorded in its step history.
         """
         return self.handle(workflow_handle.id).submitted_as(
             Submitted(to_bytes("id", workflow_handle.id), workflow_handle.outcome, None)
@@ -354,10 +362,10 @@ def _with_options(task: BoundTask[P, R], changed: dict[str, Any], removed: list[
 
 
 def _note_early_submission(context: Context, spec: TaskSpec, submitted: Submitted) -> None:
-    """Note a submission by a task that has no step log yet.
+    """Remember a submission by a task that has no step history yet, in case that task later runs a step.
 
-    Computing the step key is deferred, because only durable tasks need it. A large payload is hashed immediately
-    instead, so that it need not stay in memory.
+    A replay must then not repeat the submission. Computing its identifying key is deferred, because only durable tasks
+    need it. A large payload is hashed immediately instead, so that it need not stay in memory.
     """
     is_large = len(spec.payload) > RETAINED_PAYLOAD_BYTES_MAX
     key_or_payload = submit_key([task_key(spec.type, spec.payload)]) if is_large else (spec.payload,)

@@ -206,6 +206,7 @@ class JsonCodec:
     # ---- Caches --------------------------------------------------------------------------------------
 
     def _create_call_plan(self, hints: Hints) -> _CallPlan:
+        """Create the cache entry for one function's parameter types. Its converters are added on first use."""
         plan = self._call_plans[id(hints)] = _CallPlan(hints, _is_raw_bytes(hints), {})
         return plan
 
@@ -286,7 +287,11 @@ def _check_writable(label: str, json_value: Any) -> None:
 
 
 def _locate_write_error(json_value: Any, error: Exception) -> ConversionError:
-    """Return an error for the innermost value that has a JSON type but that the JSON encoder still rejects."""
+    """Find the innermost value that the JSON encoder rejects, and return an error with its location.
+
+    Such a value has a JSON type, but is a string with an unpaired surrogate, an integer with too many digits, or a
+    structure that is nested too deeply.
+    """
     children: Any = (
         json_value.items()
         if json_value.__class__ is dict

@@ -51,7 +51,11 @@ def find_mismatch(returned: Any, accepted: Any) -> tuple[str, str] | None:
 
 
 def _is_compatible(returned: Any, accepted: Any, depth: int) -> bool:
-    """Return whether some value of type ``returned`` could be deserialized as ``accepted``."""
+    """Return whether some value of type ``returned`` could be deserialized as ``accepted``.
+
+    Types are compared by their JSON form (string, number, list, object and so on), and then by their items or fields.
+    Unknown types, and nesting beyond ``DEPTH_MAX``, are assumed to match.
+    """
     returned, accepted = unwrap_hint(returned), unwrap_hint(accepted)
     if depth > DEPTH_MAX or is_untyped(returned) or is_untyped(accepted):
         return True
@@ -131,7 +135,10 @@ def _json_kinds(hint: Any) -> set[Any] | None:
 
 
 def _json_kind_of_value(value: Any) -> Any:
-    """Return the JSON kind of a literal or an enum member, which is serialized as its value or else as its name."""
+    """Return the Python class of the JSON value that represents a ``Literal`` value or an enum member.
+
+    An enum member is serialized as its value if that is a scalar, and otherwise as its name.
+    """
     if isinstance(value, enum.Enum):
         value = value.value
         return value.__class__ if value.__class__ in SCALAR_TYPES else str

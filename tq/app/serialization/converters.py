@@ -150,6 +150,7 @@ class EnumConverter(Converter):
         return value.name if value.name in self._by_name else value.value
 
     def from_json(self, data: Any) -> Any:
+        """Return the enum member with this value, or with this name if the member's value is not valid JSON."""
         if self._scalar is not None:
             self._scalar.from_json(data)
         try:
@@ -222,11 +223,10 @@ class SequenceConverter(Converter):
 
 
 class SetConverter(SequenceConverter):
-    """The converter for a set, which is written as a sorted list so that equal calls give equal bytes in
-    any process.
-    """
+    """The converter for a set, which is written as a sorted list so that equal sets give equal bytes."""
 
     def to_json(self, value: Any) -> Any:
+        """Return the set's items as a sorted list. Items that cannot be compared are sorted by their JSON text."""
         data = super().to_json(value)
         try:
             return sorted(data)
@@ -285,6 +285,7 @@ class MappingConverter(Converter):
         )
 
     def from_json(self, data: Any) -> Any:
+        """Build the mapping from a JSON object, or from the tagged list of pairs that is used for non-string keys."""
         _check_json_type(data, dict, self._name)
         rows: Any = data.items()
         if len(data) == 1 and data.get(ENTRIES_TAG).__class__ is list:
@@ -297,6 +298,7 @@ class MappingConverter(Converter):
     def _convert_entries(
         self, convert_key: Callable[[Any], Any], convert_item: Callable[[Any], Any], rows: Iterable[tuple[Any, Any]]
     ) -> list[tuple[Any, Any]]:
+        """Convert each key and value, except those whose class needs no conversion, and return the pairs."""
         passthrough_keys, passthrough_items = self._key.passthrough_types, self._item.passthrough_types
         converted = []
         for key, item in rows:
@@ -341,6 +343,10 @@ class RecordConverter(Converter):
         self._names = {field.name for field in fields}
 
     def to_json(self, value: Any) -> Any:
+        """Return the instance's fields as a JSON object.
+
+        A field with ``init=False`` is included only if rebuilding the instance gives that field a different value.
+        """
         _check_instance(value, self._cls, self._cls.__name__)
         data: dict[str, Any] = {}
         for name, _, _, converter in self._init_fields:
@@ -359,6 +365,7 @@ class RecordConverter(Converter):
         return data
 
     def from_json(self, data: Any) -> Any:
+        """Build an instance from a JSON object, and then set the ``init=False`` fields that it contains."""
         _check_json_type(data, dict, self._cls.__name__)
         if not data.keys() <= self._names:
             raise _unknown_fields_error(data, self._names, self._cls)
@@ -428,6 +435,7 @@ class PydanticConverter(Converter):
         self._cls = cls
 
     def to_json(self, value: Any) -> Any:
+        """Return the first JSON form of the model that reads back unchanged, or raise the last problem found."""
         _check_instance(value, self._cls, self._cls.__name__)
         problem = None
         for data in iter_dumps(value):

@@ -73,7 +73,11 @@ class ListShape:
 
 
 def find_list_shapes(hint: Any) -> list[ListShape]:
-    """Return the ways to build this type from a list, in the order of a union's members. Empty if there is none."""
+    """Return the ways to build the type ``hint`` from a list, such as a group's results.
+
+    Each ``ListShape`` has a factory and the item types. A union gives one shape for each suitable member, in order. The
+    result is empty if the type cannot be built from a list.
+    """
     namespaces = [extra for extra in getattr(hint, "__metadata__", ()) if isinstance(extra, Namespace)]
     hint = unwrap_hint(hint)
     if is_union(hint):
@@ -121,7 +125,11 @@ def is_untyped(hint: Any) -> bool:
 
 
 def stream_type(hint: Any, *, is_async: bool) -> Any:
-    """Return the iterable class in a hint that receives results page by page, or None for any other hint."""
+    """Return the iterable class that a parameter declares in order to read a group's results page by page.
+
+    That is ``Iterable`` or ``Iterator``, or their async forms if ``is_async`` is set. The hint may be optional. Return
+    None for any other hint.
+    """
     hint = unwrap_hint(hint)
     members = [member for member in union_members(hint) if member is not NONE] if is_union(hint) else [hint]
     cls = get_origin(unwrap_hint(members[0])) or unwrap_hint(members[0])
@@ -129,7 +137,7 @@ def stream_type(hint: Any, *, is_async: bool) -> Any:
 
 
 def _attach_namespaces(hint: Any, namespaces: list[Namespace]) -> Any:
-    """Pass a recursive alias's namespaces on to a part of it that contains forward references."""
+    """Annotate a nested hint with the namespaces that are needed to resolve its quoted names, if it has any."""
     return typing.Annotated[hint, *namespaces] if namespaces and "ForwardRef(" in repr(hint) else hint
 
 

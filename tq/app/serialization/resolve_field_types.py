@@ -21,8 +21,9 @@ class UnresolvedTypeError(ConversionError):
 
 
 class Namespace:
-    """``Annotated`` metadata that holds the names for resolving a recursive alias, such as ``Json = list["Json"] |
-    str``.
+    """The names that are needed to resolve a recursive type alias, attached to the hint as ``Annotated`` metadata.
+
+    An example of such an alias is ``Json = list["Json"] | str``.
     """
 
     def __init__(self, names: dict[str, Any]) -> None:
@@ -36,8 +37,9 @@ def evaluate_annotation(annotation: Any, names: dict[str, Any]) -> Any:
 
 
 def _attach_namespace(hint: Any, names: dict[str, Any]) -> Any:
-    """Attach ``names`` to a hint that still has forward references, as ``get_type_hints`` leaves in a
-    recursive alias.
+    """Annotate a hint with ``names`` if it still contains forward references, so that they can be resolved later.
+
+    ``get_type_hints`` leaves such references in a recursive alias.
     """
     return typing.Annotated[hint, Namespace(names)] if "ForwardRef(" in repr(hint) else hint
 
@@ -45,6 +47,7 @@ def _attach_namespace(hint: Any, names: dict[str, Any]) -> Any:
 def field_types(hint: Any) -> dict[str, Any]:
     """Return the type of each field of a dataclass, attrs class, ``TypedDict`` or ``NamedTuple``.
 
+    For a generic class, type variables are replaced with their values, as bound for the class that declares each field.
     Raises ``UnresolvedTypeError`` if a name may be defined later, and ``ConversionError`` if it never will be.
     """
     cls = get_origin(hint) or hint

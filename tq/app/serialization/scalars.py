@@ -31,6 +31,7 @@ def _require_string(read: Callable[[str], Any]) -> Callable[[Any], Any]:
 
 
 def _write_date(value: datetime.date) -> str:
+    """Format a date in ISO 8601. A ``datetime`` is also a ``date``, but is rejected because its time would be lost."""
     if isinstance(value, datetime.datetime):
         raise ConversionError(f"must be date, not a datetime ({short_repr(value)}). Send its `.date()`")
     return value.isoformat()
@@ -61,6 +62,7 @@ def _write_time(value: datetime.time) -> str:
 
 
 def _read_time(text: str) -> datetime.time:
+    """Parse an ISO 8601 time. A leading ``T`` is tq's marker for ``fold=1``, the repeated hour at the end of DST."""
     return datetime.time.fromisoformat(text).replace(fold=int(text.startswith("T")))
 
 
@@ -76,6 +78,7 @@ def _write_timedelta(value: datetime.timedelta) -> Any:
 
 
 def _read_timedelta(data: Any) -> datetime.timedelta:
+    """Read a duration from seconds, or from the tagged components that are used when a float would lose precision."""
     match data:
         case {"tq:days": [int(days), int(seconds), int(microseconds)]}:
             return datetime.timedelta(days, seconds, microseconds)

@@ -140,7 +140,10 @@ class FlatContainerConverter(Converter):
 
 
 def build_converter(hint: Any) -> Converter:
-    """Return the converter for a type hint.
+    """Return the converter that translates values of a type hint to and from JSON.
+
+    Except for scalars and untyped values, it verifies that each value reads back unchanged. A list or string-keyed dict
+    of scalars gets a fast path that skips conversion.
 
     Raises ``ConversionError`` if the type cannot be serialized, or ``UnresolvedTypeError`` for an undefined name.
     """
@@ -242,6 +245,9 @@ class _ConverterBuilder:
         return self._build_unwrapped(unwrap_hint(hint))
 
     def _add_namespace(self, metadata: Any) -> None:
+        """Make the names in this ``Annotated`` metadata available for resolving quoted types. Other metadata is
+        ignored.
+        """
         if isinstance(metadata, Namespace):
             self._namespace.update(metadata.names)
 
@@ -281,8 +287,9 @@ class _ConverterBuilder:
         raise ConversionError(f"the type {type_name(hint)} cannot be serialized as JSON. {_advice_for_type(cls)}")
 
     def _build_once(self, hint: Any, build: abc.Callable[[], Converter]) -> Converter:
-        """Build a hint's converter only once. A nested use during the build gets a placeholder, which ends the
-        recursion.
+        """Build a hint's converter on first use, and return the cached one afterwards.
+
+        A type that contains itself gets a placeholder while it is being built, which ends the recursion.
         """
         key = 0 if isinstance(hint, str) else id(get_origin(hint) or hint), repr(hint)
         cached = self._built.get(key)
@@ -294,6 +301,10 @@ class _ConverterBuilder:
         return placeholder.target
 
     def _build_union(self, hint: Any) -> Converter:
+        """Return the simplest converter for a union: one for scalars, one for ``T | None``, or the general one.
+
+        An enum with a member that is serialized as null needs the general one, to tell that member from None.
+        """
         members = union_members(hint)
         unwrapped = {unwrap_hint(member) for member in members}
         if unwrapped <= _SCALARS_SET:
@@ -305,6 +316,10 @@ class _ConverterBuilder:
     # ---- Builders for each kind of class -------------------------------------------------------------
 
     def build_sequence(self, hint: Any, cls: type) -> Converter:
+        """Return the converter for a list, set, deque or abstract collection whose items all have one type.
+
+        ``factory`` is the class that is built when reading, and ``accepted`` lists the classes that may be written.
+        """
         factory = CONCRETE_TYPES.get(cls, cls)
         accepted = (list, tuple) if factory is list else (abc.Set,) if issubclass(factory, abc.Set) else (cls,)
         item = self.build(*(get_args(hint) or [Any]))
@@ -313,12 +328,17 @@ class _ConverterBuilder:
         )
 
     def build_tuple(self, hint: Any, cls: type) -> Converter:
+        """Return the converter for a tuple of any length (``tuple[T, ...]``), or for one with a type per position."""
         args = get_args(hint)
         if hint is tuple or args[-1:] == (Ellipsis,):
             return SequenceConverter(type_name(hint), (list, tuple), tuple, self.build(args[0] if args else Any))
         return TupleConverter(type_name(hint), (list, tuple), tuple, [self.build(arg) for arg in args])
 
     def build_mapping(self, hint: Any, cls: type) -> Converter:
+        """Return the converter for a mapping. Subclasses of ``dict`` are rebuilt as such, and others as plain dicts.
+
+        A ``Counter`` declares only its key type, so its values are untyped.
+        """
         args = get_args(hint)
         if issubclass(cls, collections.Counter):
             args = (args[0] if args else Any, Any)
@@ -354,6 +374,7 @@ class _ConverterBuilder:
         return TypedDictConverter(cls, self._build_fields(hint, cls.__annotations__), required)
 
     def build_record(self, hint: Any, cls: type) -> Converter:
+        """Return the converter for a dataclass or attrs class. Fields without a type hint must be plain JSON."""
         if not attrs.has(cls):
             _check_init_vars(cls)
         rows = record_fields(cls)

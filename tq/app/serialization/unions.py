@@ -58,6 +58,7 @@ class UnionConverter(Converter):
     verifies_round_trip = True
 
     def __init__(self, union: Any, converters: Sequence[Converter]) -> None:
+        """Store each member's converter under its type name, which is its tag. Repeated names are numbered."""
         self._union_name = type_name(union)
         self._members: dict[str, Converter] = {}
         for member, converter in zip(union_members(union), converters, strict=True):
@@ -98,8 +99,10 @@ class UnionConverter(Converter):
         raise ConversionError(problem.reason, problem.location)
 
     def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
-        """Return ``data`` unchanged if the reader would turn it into ``restored``, otherwise tag it with the member's
-        name.
+        """Return serialized data, tagged with its union member's name if the reader would otherwise misread it.
+
+        ``restored`` is the value that the reader should get. Without a tag, it uses the first member that accepts the
+        data.
         """
         try:
             return data if _is_equivalent(restored, self.from_json(data)) else {TAG_PREFIX + name: data}
@@ -157,8 +160,10 @@ def memoize_conversions() -> Iterator[None]:
 
 
 def _is_equivalent(value: Any, candidate: Any) -> bool:
-    """Return whether ``candidate`` can stand in for ``value``. Sets, and strings read as enums, must also match in
-    class.
+    """Return whether the deserialized ``candidate`` is an acceptable substitute for ``value``.
+
+    Their contents must be equal. Their classes must also match if ``value`` is a set, or a string that was read as an
+    enum member.
     """
     is_strict = isinstance(value, Set) or (isinstance(value, str) and isinstance(candidate, enum.Enum))
     return find_difference(value, candidate) is None and (candidate.__class__ is value.__class__ or not is_strict)

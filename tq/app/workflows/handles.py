@@ -85,8 +85,9 @@ class WorkflowHandle(TaskHandle[R]):
         return await super().acancel(wait=wait, grace=grace)
 
     def _ids_to_cancel(self) -> list[str]:
-        """Return the IDs in reverse order, so that no task starts or is skipped because an earlier one
-        was cancelled.
+        """Return the IDs of the workflow's error handlers, followed by those of its chain from last to first.
+
+        In this order, no task starts or is skipped because an earlier one was cancelled.
         """
         return [handle.id for handle in (*self._error_handlers, *reversed(self.steps))]
 
@@ -110,8 +111,10 @@ class WorkflowHandle(TaskHandle[R]):
         return await arun_effects(self._retry_steps(delay))
 
     def _retry_steps(self, delay: float) -> Effects[str]:
-        """Retry each step in order, because a step can resume only after the previous one. Return the final step's
-        state.
+        """Retry each task or group of the chain in order, and return the new state of the last one.
+
+        The order matters, because a task can resume only after the previous one. ``delay`` applies only to the first
+        successful retry. If nothing could be retried, the last error is raised.
         """
         self._raise_if_rejected()
         last_error: TqError | None = None
@@ -156,7 +159,11 @@ class WorkflowHandle(TaskHandle[R]):
         return (yield from self.result_from(info, timeout))
 
     def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[R]:
-        """Return the result of the finished workflow. ``timeout`` applies to tasks that replaced group members."""
+        """Return the result of the finished workflow whose last task ``info`` describes.
+
+        If that task was skipped, the error of the earlier task that failed is raised instead. Only the override for
+        groups uses ``timeout``.
+        """
         if info.state == "skipped":
             yield from self._raise_first_failure()
         return self._extract_result(info)
@@ -296,9 +303,10 @@ class GroupHandle(WorkflowHandle[list[T]]):
         return (yield from self._collect_results(self.id, timeout))
 
     def _collect_results(self, group_id: str, timeout: float | None) -> Effects[list[Any]]:
-        """Return one result per call, in order, with a nested list for each nested group.
+        """Fetch a group's members page by page, and return one result per call, with a list for each nested group.
 
-        Calls that were deduplicated into one task have a single result.
+        Intermediate tasks of a member's chain are left out. Failed members are skipped, kept as errors or raised,
+        according to the group's ``failed`` policy. Calls that were deduplicated into one task have a single result.
         """
         values: list[Any] = []
         cursor = None

@@ -73,9 +73,10 @@ class TaskNode:
         return computed_key
 
     def shift(self, offset: int, after: tuple[int, str] | None, since: int = 0) -> TaskNode:
-        """Return a copy for a workflow in which the indexes from ``since`` on have increased by ``offset``.
+        """Return a copy of this node with its dependency's index adjusted, for merging into a larger workflow.
 
-        ``after`` becomes the node's dependency if it had none.
+        An index of ``since`` or more increases by ``offset``. A node without a dependency gets ``after`` as its
+        dependency.
         """
         if self.after is not None:
             index, on = self.after

@@ -76,8 +76,10 @@ class ParentResults:
         return self._bind_all(inputs)
 
     def _bind_stream(self, target: str, iterable: Any) -> dict[str, Any]:
-        """Bind a lazy iterable to the target's parameter, or an iterator over it if the parameter is declared
-        as one.
+        """Return the argument that lets a function read a group's results lazily, as ``{parameter name: value}``.
+
+        ``target`` is the parameter's name with a group marker as its prefix. The value is ``iterable``, or an iterator
+        over it if the parameter is declared as an iterator.
         """
         name = target.lstrip(GROUP_MARKERS)
         wants_iterator = stream_type(self._hints[name], is_async=self._is_async) in (abc.Iterator, abc.AsyncIterator)
@@ -106,8 +108,10 @@ class ParentResults:
             )
 
     def _find_stream_parameter(self, inputs: Inputs) -> str | None:
-        """Return the target if the task's only input is a group whose results are wanted page by page,
-        otherwise None.
+        """Return the marked name of the parameter that reads a group's results page by page, or None.
+
+        That requires the group to be the task's only input, and the parameter to be declared as an iterable or
+        iterator.
         """
         if len(inputs.parameters) != 1 or inputs.parameters[0][:1] not in tuple(GROUP_MARKERS):
             return None
@@ -116,7 +120,11 @@ class ParentResults:
         return None if stream_type(hint, is_async=self._is_async) is None else target
 
     def _bind_all(self, inputs: Inputs) -> dict[str, Any]:
-        """Convert all inputs, which have already been fetched, and return them by parameter name."""
+        """Convert the results of all parent tasks, which are already fetched, and return them by parameter name.
+
+        Each ``target`` is a parameter name, with a marker as its prefix if it receives a group's results. An empty name
+        means that the result is not passed as an argument.
+        """
         arguments: dict[str, Any] = {}
         for index, target in enumerate(inputs.parameters):
             name = target.lstrip(GROUP_MARKERS)
@@ -151,7 +159,7 @@ class ParentResults:
 
 
 def _apply_failure_policy(target: str, rows: Rows) -> Rows:
-    """Drop the rows of failed members if the target says to skip them.
+    """Drop the rows of a group's failed members if the parameter name ``target`` has the marker for skipping them.
 
     A purged member may well have succeeded, so it raises ``InvalidRequest`` instead of being dropped.
     """

@@ -145,7 +145,12 @@ class _Batch:
         return len(self.node_indexes)
 
     def try_add(self, index: int) -> bool:
-        """Add the node at ``index`` to this batch. Return False if it must go into the next batch."""
+        """Add the workflow node at ``index`` to this batch, or return False if it must go into the next batch.
+
+        A batch ends at its size limits, or where it would add members to a second existing group, which the broker does
+        not allow in one request. The node is also listed in its enclosing groups, and those that do not exist yet are
+        created by this batch.
+        """
         if len(self.specs) >= limits.BATCH_TASKS_MAX or self._payload_bytes >= BATCH_BYTES_MAX:
             return False
         node = self._all_nodes[index]
@@ -171,8 +176,10 @@ class _Batch:
         return True
 
     def _groups_to_join(self, index: int) -> list[int]:
-        """Return the groups that enclose a node, from the innermost up to the first that already exists or is in this
-        batch.
+        """Return the indexes of the groups that enclose a node, innermost first.
+
+        The list ends with the first group that already exists or is already in this batch, because that group has
+        joined its own enclosing groups.
         """
         groups: list[int] = []
         while index in self._memberships:
@@ -196,7 +203,10 @@ class _Batch:
         return dict(zip([*self.specs, *self.groups], [*response.tasks, *response.groups], strict=True))
 
     def _group_spec(self, index: int) -> GroupSpec:
-        """Build the ``GroupSpec`` for a group's members in this batch. The group stays open if more batches follow."""
+        """Build the ``GroupSpec`` that adds this batch's members to a group, which stays open if more batches follow.
+
+        The index just past the last node stands for the submitting task's own group. Only a new group is given a name.
+        """
         members, steps = self.groups[index]
         is_callers_group = index == len(self._all_nodes)
         name = None if is_callers_group or index in self._created_groups else self._all_nodes[index].name

@@ -270,6 +270,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         return handle
 
     async def asubmit_by(self, task: AttemptRef) -> WorkflowHandle[R_co]:
+        """Submit the workflow into a running task's group. This implements ``current().group.asubmit``."""
         from tq.app.durable.submits import asubmit
 
         handle: WorkflowHandle[R_co] = await asubmit(self, task)
@@ -282,7 +283,11 @@ class Workflow(AttributeHints, Generic[R_co]):
         keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
-        """Submit the workflow with the given task IDs. See ``submitting`` for the other arguments."""
+        """Submit the workflow under the given IDs, one for each node, and return its handle.
+
+        ``by`` is a running task whose group the workflow joins. Each node's identifying key is appended to ``keys``.
+        ``is_in`` lets a durable task recognize batches that an earlier run has already submitted.
+        """
         return self._make_handle(
             run_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
         )
@@ -294,6 +299,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         keys: list[bytes] | None = None,
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
+        """Submit the workflow under the given IDs from a coroutine, and return its handle. See ``submit_as``."""
         return self._make_handle(
             await arun_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
         )
@@ -453,7 +459,11 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failur
 
 
 def build_group(prefix: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
-    """Build a group from calls that all start with the nodes in ``prefix``. The prefix is included only once."""
+    """Build a group by concatenating the nodes of its calls, and appending a node that refers to them by index.
+
+    Each call's last task is a member, whose result is collected. Its other tasks are intermediate steps, which the
+    group only waits for. All calls start with the nodes in ``prefix``, which are included only once.
+    """
     prefix_length = len(prefix)
     nodes = list(prefix)
     members: list[int] = []

@@ -140,7 +140,7 @@ class AsyncioExecutor:
     # ---- the loop's thread -------------------------------------------------------------------------
 
     def _run(self) -> None:
-        """Run the asyncio loop in this thread, and report a crash to the worker. Always unblocks the waiting callers."""
+        """Run the asyncio loop in this thread. Report a crash to the worker, and always unblock waiting callers."""
         try:
             with asyncio.Runner() as runner:
                 self._run_until_served(runner.get_loop())
