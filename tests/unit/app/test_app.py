@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.unit.app.rig import Worker, broker, completed, failed
-from tq import App, Fatal, Retry, Snooze, resource
+from tq import App, Fatal, Retry, Snooze, Submitted, resource
 from tq.client.middleware import ClientMiddleware
 from tq.errors import BrokerUnavailable, ConfigError, InvalidRequest, InvalidState
 from tq.model.enums import FAIL, SNOOZE
@@ -157,9 +157,11 @@ def test_client_middleware_is_applied(app: App) -> None:
 
 
 def test_use_replaces_the_client(app: App) -> None:
+    submitted = Submitted(bytes(range(16)), "created", "pending")
+
     class Elsewhere:
         def submit_spec(self, spec: Any) -> Any:
-            return ("elsewhere", spec.type)
+            return submitted
 
     task = app.task(name="t")(one)
     elsewhere = Elsewhere()
@@ -167,7 +169,7 @@ def test_use_replaces_the_client(app: App) -> None:
         assert used is elsewhere is app.client
         with app.use(Elsewhere()):
             assert app.client is not elsewhere
-        assert task._make_handle(app.client.submit_spec(task.spec()))._submitted == ("elsewhere", "t")  # type: ignore[comparison-overlap]
+        assert task._make_handle(app.client.submit_spec(task.spec())).id == submitted.id
     assert task.submit().outcome == "created"
 
 
