@@ -63,20 +63,22 @@ def state_of(data: bytes) -> list[Entry]:
 
 
 class Member:
-    """
+    """A simulated Raft member, with its disk, clock and process.
+
     Attributes:
-        node: the process, or None while it is down.
-        applied: what the state machine was given, from index 1 on.
-        checkpointed: how many of them survive a crash.
-        paused: stopped as by SIGSTOP: time passes, nothing is done, messages wait.
-        is_lost: the machine is gone for good.
-        rate_permille: how fast its clock runs.
-        sync_ms: bounds of the time a sync takes; None: it runs inline and takes none.
-        failures: what it stopped for.
-        address: where messages for it go: its name, or another while an older disk of that name runs beside it.
-        label: its name, and which disk of that name it has.
-        incarnation: of its disk. admitted_index: of the entry that admits it; None: none is known yet.
-        told: the incarnations of all, as it knows them without a log.
+        node: The running node, or None while it is down.
+        applied: The entries passed to the state machine, starting at index 1.
+        checkpointed: The number of applied entries that survive a crash.
+        paused: Whether the process is stopped, as by SIGSTOP. Time passes and messages accumulate.
+        is_lost: Whether the machine is permanently lost.
+        rate_permille: The speed of its clock.
+        sync_ms: The range of sync durations, or None for instant inline syncs.
+        failures: The errors that stopped the node.
+        address: Its network address. This is its name, unless an older disk with that name is also running.
+        label: Its name and disk generation.
+        incarnation: The identity of its disk.
+        admitted_index: The index of the entry that admits it, or None if that is not known yet.
+        told: The members' incarnations, as provided to it before it has a log.
     """
 
     def __init__(self, name: str, random: SeededRandom, generation: int = 0) -> None:
@@ -118,17 +120,18 @@ class Member:
 
 
 class SimGroup(EventLoop):
-    """
+    """A simulated Raft group.
+
     Args:
-        size: voters.
-        segment_bytes: of the journals.
-        ready_ms: for so long a new member keeps up before it votes.
-        expected: errors that may stop a node; any other ends the run.
+        size: The number of voters.
+        segment_bytes: The journal segment size.
+        ready_ms: How long a new member must keep up before it votes.
+        expected: The errors that may stop a node. Any other error ends the run.
 
     Attributes:
-        keep_bytes: of compacted log that nodes keep, when they are started next.
-        installations: snapshots installed while running.
-        old: members whose disk was replaced; their processes may be started again all the same.
+        keep_bytes: How much compacted log each node retains after its next start.
+        installations: The number of snapshots installed by running nodes.
+        old: The members whose disks were replaced. Their processes can still be restarted.
     """
 
     def __init__(

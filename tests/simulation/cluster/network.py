@@ -13,11 +13,12 @@ from tq.system import Random
 
 
 class MessageNetwork:
-    """
+    """A simulated network that delays, drops and duplicates messages.
+
     Attributes:
-        delay_ms: bounds of the time a message takes.
-        loss_permille, duplicate_permille: chances of each message.
-        sent, lost: messages so far.
+        delay_ms: The range of message delays.
+        loss_permille, duplicate_permille: The probabilities of dropping and duplicating each message.
+        sent, lost: Message counts.
     """
 
     def __init__(self, random: Random) -> None:

@@ -38,7 +38,7 @@ def seats(cluster: SimCluster, name: str) -> dict[str, MemberRecord]:
 
 def addresses(cluster: SimCluster, name: str) -> dict[str, tuple[str, ...]]:
     """Return each member's addresses according to the log of ``name``."""
-    return {id: seat.addresses for id, seat in seats(cluster, name).items()}
+    return {id: record.addresses for id, record in seats(cluster, name).items()}
 
 
 @pytest.mark.parametrize("who", ["leader", "voter", "follower"])
@@ -57,8 +57,8 @@ def test_address_change_keeps_role(who: str) -> None:
     cluster.run(100)
     assert isinstance(client.pushes[-1], m.Nodes)
     assert new.client in client.pushes[-1].addresses
-    for name, seat in seats(cluster, stays).items():
-        assert (seat.incarnation, seat.state) == (before[name].incarnation, before[name].state)
+    for name, record in seats(cluster, stays).items():
+        assert (record.incarnation, record.state) == (before[name].incarnation, before[name].state)
     for name in cluster.hosts:  # Their configuration files still have the old address
         cluster.kill(name)
         cluster.start(name)

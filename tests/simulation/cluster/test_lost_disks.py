@@ -173,7 +173,7 @@ def test_old_disk_and_lagging_member_cannot_elect_second_leader():
         group.admit(lost)
         group.run(50)
         new.admitted_index = group.node(leader).last_index  # Simulate an operator who does not wait
-        new.told = {name: seat.incarnation for name, seat in group.node(leader).membership.records.items()}
+        new.told = {name: record.incarnation for name, record in group.node(leader).membership.records.items()}
         group.start(lost)
         group.run(200)
         for number in range(5):

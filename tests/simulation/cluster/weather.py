@@ -23,10 +23,11 @@ CHANGE_WAIT_MS = 100
 
 
 class Weather:
-    """
+    """A random fault injector for a simulated Raft group.
+
     Attributes:
-        group: in the trouble.
-        log: what was done, in words.
+        group: The group under test.
+        log: A description of each action taken.
     """
 
     def __init__(self, seed: int, *, size: int | None = None, ready_ms: int = limits.FOLLOWER_READY_MS) -> None:

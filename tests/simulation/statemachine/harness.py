@@ -43,7 +43,7 @@ class Harness:
         applied = self._apply(commands)
         answers = [job_status(answer) for answer in applied.responses]
         holders = [self._unique_key_holders(command) for command in commands]
-        wanted = self.model.apply(self.index, self.time_ms, commands)
+        expected_responses = self.model.apply(self.index, self.time_ms, commands)
         for queue in list(self.model.fairness.next_ordinals):
             if self.machine.queue_number(queue) is None:
                 self.model.fairness.forget(queue)
@@ -52,9 +52,9 @@ class Harness:
         assert applied.index == self.index
         assert applied.time_ms == self.model.time, "log time"
         self.time_ms = self.model.time
-        for command, got, want, held in zip(commands, answers, wanted, holders, strict=True):
-            assert responses_match(command, got, want, held), (
-                f"{command}\n  answers {normalize(got)}\n  wanted  {normalize(want)}"
+        for command, actual, expected, held in zip(commands, answers, expected_responses, holders, strict=True):
+            assert responses_match(command, actual, expected, held), (
+                f"{command}\n  answers {normalize(actual)}\n  wanted  {normalize(expected)}"
             )
         for _, fence, _ in applied.granted:
             assert fence > self.last_fence, "a fence fell"
@@ -81,8 +81,8 @@ class Harness:
     def check(self) -> None:
         """Check that all visible state matches the model, and that the tables are consistent."""
         for id in self.model.tasks:
-            got, want = indexes.read_task(self.store.txn, id), self.expected_view(id)
-            assert got == want, f"{id!r}\n  shows  {got}\n  wanted {want}"
+            actual, expected = indexes.read_task(self.store.txn, id), self.expected_view(id)
+            assert actual == expected, f"{id!r}\n  shows  {actual}\n  wanted {expected}"
         indexes.check(self.store.txn, set(self.model.tasks), set(self.model.tombstones))
         indexes.check_sessions(self.store.txn, self.model)
         indexes.check_order(self.store.txn, self.model)
@@ -146,7 +146,7 @@ class Harness:
         return {id for id, task in self.model.tasks.items() if task.spec.unique is not None}
 
 
-# ---- likeness of answers -----------------------------------------------------------------------------
+# ---- response comparison -----------------------------------------------------------------------------
 
 
 def job_filter(fields: dict[str, Any]) -> list[object]:
@@ -177,36 +177,36 @@ def normalize(answer: Any) -> Any:
     return int(answer) if isinstance(answer, int) and not isinstance(answer, bool) else answer
 
 
-def responses_match(command: c.Command, got: Any, want: Any, held: set[bytes]) -> bool:
-    if isinstance(command, c.Submit) and isinstance(got, list) and len(got) == len(want):
+def responses_match(command: c.Command, actual: Any, expected: Any, held: set[bytes]) -> bool:
+    if isinstance(command, c.Submit) and isinstance(actual, list) and len(actual) == len(expected):
         return all(
             _submit_items_match(raw, g, w, held)
-            for raw, g, w in zip(command.specs, normalize(got), normalize(want), strict=True)
+            for raw, g, w in zip(command.specs, normalize(actual), normalize(expected), strict=True)
         )
-    if isinstance(command, c.SubmitGroups) and isinstance(got, list):
-        items = zip(command.specs, normalize(got[0]), normalize(want[0]), strict=True)
-        return normalize(got[1]) == normalize(want[1]) and all(
+    if isinstance(command, c.SubmitGroups) and isinstance(actual, list):
+        items = zip(command.specs, normalize(actual[0]), normalize(expected[0]), strict=True)
+        return normalize(actual[1]) == normalize(expected[1]) and all(
             _submit_items_match(raw, g, w, held) for raw, g, w in items
         )
     if isinstance(command, c.NamesForget):
-        return bool(isinstance(got, bool) and want is None)  # The progress per command is unspecified.
-    if isinstance(command, c.JobStep) and isinstance(got, list) and isinstance(want, list):
-        return bool(normalize(got[:4]) == normalize(want[:4]))  # Model.check_job_finished checks the rest.
-    if isinstance(command, c.Report) and isinstance(got, list):
-        return len(got) == len(want) and all(
+        return bool(isinstance(actual, bool) and expected is None)  # The progress per command is unspecified.
+    if isinstance(command, c.JobStep) and isinstance(actual, list) and isinstance(expected, list):
+        return bool(normalize(actual[:4]) == normalize(expected[:4]))  # Model.check_job_finished checks the rest.
+    if isinstance(command, c.Report) and isinstance(actual, list):
+        return len(actual) == len(expected) and all(
             normalize(g) == normalize(w) or (isinstance(w, StaleOrAlready) and g == ReportOutcome.ALREADY)
-            for g, w in zip(got, want, strict=True)
+            for g, w in zip(actual, expected, strict=True)
         )
-    return bool(normalize(got) == normalize(want))
+    return bool(normalize(actual) == normalize(expected))
 
 
-def _submit_items_match(raw: bytes, got: Any, want: Any, held: set[bytes]) -> bool:
-    if got == want:
+def _submit_items_match(raw: bytes, actual: Any, expected: Any, held: set[bytes]) -> bool:
+    if actual == expected:
         return True
-    # Several tasks may hold one unique key (scope pending, in backoff): any of them may be named.
-    if got != 0 and want != 0 and got[0] == want[0] == SubmitOutcome.DUPLICATE:
+    # Several tasks in backoff can hold one pending-scope unique key, and the response may report any of them.
+    if actual != 0 and expected != 0 and actual[0] == expected[0] == SubmitOutcome.DUPLICATE:
         unique = parse(raw).unique
-        return unique is not None and got[2] in held and want[2] in held and got[2] != parse(raw).id
+        return unique is not None and actual[2] in held and expected[2] in held and actual[2] != parse(raw).id
     return False
 
 

@@ -34,7 +34,7 @@ def read_table(txn: ReadTxn, table: Table) -> list[tuple[bytes, bytes]]:
 
 
 def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
-    """All that is visible of one task."""
+    """Return all visible fields of a task, or None if it does not exist."""
     raw = txn.get(Table.TASKS, id)
     if raw is None:
         return None
@@ -63,7 +63,7 @@ def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
 
 
 def read_history(txn: ReadTxn, id: bytes) -> list[list[Any]]:
-    """The rows of a task's history."""
+    """Return a task's history rows."""
     raw = txn.get(Table.TASKS, id)
     return [] if raw is None else history.read_rows(txn, t.unpack(id, raw))
 
@@ -112,13 +112,13 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
 
 
 def read_names(txn: ReadTxn) -> list[tuple[str, str]]:
-    """Those that have a number, in the order of these."""
+    """Return the (kind, name) pairs that have a number, ordered by kind and number."""
     kinds = {keys.KIND_QUEUE: "queue", keys.KIND_TYPE: "type"}
     return [(kinds[key[:1]], name.decode()) for key, name in read_table(txn, Table.NAMES) if key[:1] in kinds]
 
 
 def _check_names(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
-    """Each stands there both ways, and there is one for whatever has a number."""
+    """Check that names and numbers map to each other, and that every number in use has a name."""
     found = {
         (key[:1], keys.unpack_name_number(key)): name for key, name in read_table(txn, Table.NAMES) if key[:1] in b"qt"
     }
@@ -136,38 +136,38 @@ def _check_names(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
 
 
 def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
-    wanted: Counter[bytes] = Counter()
+    expected: Counter[bytes] = Counter()
     for task in tasks.values():
         band = 0 if task.priority < 100 else 1 if task.priority < 200 else 2
         if task.reason == Reason.ASLEEP:
             assert task.state is State.WAITING
             band = keys.SUSPENDED_BAND
-        wanted[keys.count_state(task.queue, task.state, band)] += 1
+        expected[keys.count_state(task.queue, task.state, band)] += 1
         if task.state is State.PENDING and not (task.flags & t.LIMITED and task.state_value):
-            wanted[keys.count_ready(*inputs.queue_and_lane(txn, task))] += 1
+            expected[keys.count_ready(*inputs.queue_and_lane(txn, task))] += 1
         if task.state in FINAL_STATES and task.state is not State.DEAD and not task.flags & t.OWN_RETENTION:
-            wanted[keys.COUNT_FINISHED] += 1
-    wanted[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in read_table(txn, Table.KEYS))
-    wanted = +wanted
+            expected[keys.COUNT_FINISHED] += 1
+    expected[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in read_table(txn, Table.KEYS))
+    expected = +expected
     stored = {key: keys.unpack_u64(value) for key, value in read_table(txn, Table.COUNTS)}
-    assert {key: n for key, n in stored.items() if n} == dict(wanted), "counts differ from a recount"
+    assert {key: n for key, n in stored.items() if n} == dict(expected), "counts differ from a recount"
 
 
 def check_sessions(txn: ReadTxn, model: Model) -> None:
     found = {key: cbor.loads(value) for key, value in read_table(txn, Table.SESSIONS) if len(key) == 16}
     assert {key[:16] for key, _ in read_table(txn, Table.SESSIONS)} == set(found), "a row of a session that is over"
-    wanted = {
+    expected = {
         id: [s.name, list(s.types), list(s.queues), *([] if s.key is None else [s.key])]
         for id, s in model.sessions.items()
     }  # fmt: skip
-    assert found == wanted
+    assert found == expected
 
 
 def check_order(txn: ReadTxn, model: Model) -> None:
-    """Every timer that should ring, and no other; unique and idempotency keys; the order of each queue."""
+    """Compare the timers, unique keys, idempotency keys and queue order with the model."""
     timers = [keys.TIMER.unpack(key) for key, _ in read_table(txn, Table.TIMERS) if key[0] not in KEY_LIMIT_TIMERS]
-    wanted = [(int(kind), time, id) for kind in Timer if kind != Timer.RETENTION for time, id in model.timers(kind)]
-    assert sorted(timers) == sorted(wanted), "timers"
+    expected = [(int(kind), time, id) for kind in Timer if kind != Timer.RETENTION for time, id in model.timers(kind)]
+    assert sorted(timers) == sorted(expected), "timers"
 
     uniques = {key[1 + keys.HASH_BYTES :] for key, _ in read_table(txn, Table.KEYS) if key[:1] == b"u"}
     named = {task.spec.unique[0] for task in model.tasks.values() if task.spec.unique is not None}
@@ -189,24 +189,28 @@ def check_order(txn: ReadTxn, model: Model) -> None:
 
 
 def check_groups(txn: ReadTxn, model: Model) -> None:
-    """Each is as a walk over its members says."""
-    found = {key[1:]: group.Group.unpack(key[1:], raw) for key, raw in read_table(txn, Table.KEYS) if key[:1] == b"g"}
-    assert found.keys() == model.groups.groups.keys()
-    for id, wanted in model.groups.groups.items():
-        got = found[id]
-        assert (got.state, t.REASON_NAMES[got.reason], got.open_ms) == (wanted.state, wanted.reason, wanted.open or 0)
+    """Check that each stored group matches the model's scan of its members."""
+    stored = {key[1:]: group.Group.unpack(key[1:], raw) for key, raw in read_table(txn, Table.KEYS) if key[:1] == b"g"}
+    assert stored.keys() == model.groups.groups.keys()
+    for id, expected in model.groups.groups.items():
+        actual = stored[id]
+        assert (actual.state, t.REASON_NAMES[actual.reason], actual.open_ms) == (
+            expected.state,
+            expected.reason,
+            expected.open or 0,
+        )
         rows_ = [row[1:] for row in group.read_members(txn, id, b"", 1_000)]
-        assert rows_ == [(call.id, call.is_step, call.is_alias) for call in wanted.calls]
-        assert (got.member_rows, got.placeholder_rows) == (len(wanted.rows), len(rows_) - len(wanted.rows))
+        assert rows_ == [(call.id, call.is_step, call.is_alias) for call in expected.calls]
+        assert (actual.member_rows, actual.placeholder_rows) == (len(expected.rows), len(rows_) - len(expected.rows))
         counts = [0] * group.COLUMNS
-        for member in wanted.members:
+        for member in expected.members:
             state, reason = model.groups.state_of(member)
             if member.is_step:
                 column = group.STEP_ENDED if state in FINAL_STATES else group.STEP_UNFINISHED
             else:
                 column = group.UNNEEDED if reason in NO_FAILURE else int(state)
             counts[column] += 1
-        assert got.counts == counts, f"the members of {id!r}"
+        assert actual.counts == counts, f"the members of {id!r}"
     members = {id: task.member.group for id, raw in read_table(txn, Table.TASKS) if (task := t.unpack(id, raw)).member}
     homes = {id: home.id for id in model.tasks if (home := model.groups.group_of(id))}
     assert members == homes

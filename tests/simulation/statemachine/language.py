@@ -93,7 +93,7 @@ def parse_inputs(text: str | None) -> task_spec.Inputs:
 
 
 def parse_key_limit(text: str | None, kind: Any, nothing: Any) -> Any:
-    """``key`` or ``key:number``."""
+    """Parse ``key`` or ``key:number``."""
     if text is None:
         return None
     key, _, number = text.partition(":")
@@ -101,7 +101,7 @@ def parse_key_limit(text: str | None, kind: Any, nothing: Any) -> Any:
 
 
 def parse_debounce(text: str | None) -> Any:
-    """``key:5s`` or ``key:5s:1m``."""
+    """Parse ``key:5s`` or ``key:5s:1m``."""
     if text is None:
         return None
     key, wait, *at_most = text.split(":")
@@ -109,7 +109,7 @@ def parse_debounce(text: str | None) -> Any:
 
 
 class Arguments:
-    """The words of one item: names, flags, and ``key=value`` pairs, each to be used."""
+    """The names, flags and ``key=value`` pairs of one script item. Each must be consumed."""
 
     def __init__(self, line: str) -> None:
         self.names: list[str] = []
@@ -139,16 +139,16 @@ class Arguments:
 
 
 class ScriptParser:
-    """Lines to commands. Remembers what a script leaves out: claim numbers, the last fence of a task."""
+    """A parser from script lines to commands. It tracks the claim numbers and fencing tokens that scripts omit."""
 
     def __init__(self, start_ms: int) -> None:
         self.start_ms = start_ms
         self.seqs: dict[str, int] = {}
-        self.fences: dict[bytes, int] = {}  # of the last grant
+        self.fences: dict[bytes, int] = {}  # Each task's latest fencing token
         self.holders: dict[bytes, str] = {}
         self.operations = 0
-        self.checkpoints = 0  # number of the last one
-        self.step_counts: dict[bytes, int] = {}  # how many there are of a task
+        self.checkpoints = 0  # The latest checkpoint number
+        self.step_counts: dict[bytes, int] = {}  # The number of steps of each task
 
     def record_grants(self, granted: list[tuple[bytes, int, bytes]]) -> None:
         for id, fence, session in granted:
@@ -465,7 +465,7 @@ class ScriptParser:
         )
 
     def job(self, names: list[str], words: Arguments) -> c.JobStart:
-        from tests.simulation.statemachine.harness import job_filter  # its form is the machine's
+        from tests.simulation.statemachine.harness import job_filter  # Filters use the state machine's encoding
 
         before = words.take_ms("before")
         found = {

@@ -43,8 +43,7 @@ def encode_task(n: int, options: dict[int, Any]) -> bytes:
 
 
 def observe_existing_behaviour(formats: list[int]) -> list[Any]:
-    """Hashes of tasks without the option, what its use is answered in entries of
-    these formats, and states of old logs."""
+    """Return the hashes of tasks without the option, the responses to its use in ``formats``, and old logs' digests."""
     hashes = [content_hash(task_spec.parse(encode_task(1, options))).hex() for options in TASKS]
     machine = StateMachine(MemoryStore().txn)
     answers = []
@@ -61,7 +60,7 @@ def observe_existing_behaviour(formats: list[int]) -> list[Any]:
 
 
 def check_state_machine() -> None:
-    """It is a part of the task wherever tasks are compared, and no bulk path passes over it."""
+    """Check that every task comparison includes the option, and that no bulk path ignores it."""
     store = MemoryStore()
     machine = StateMachine(store.txn)
     index = 0
@@ -130,7 +129,7 @@ def check_state_machine() -> None:
 
 
 def check_entry_points() -> None:
-    """All doors take it."""
+    """Check that every entry point accepts the option."""
     task = TASK.validate("", {"type": "echo", "made_up": "n"})
     assert task_spec.parse(encode(task, bytes(16))).made_up == "n"  # type: ignore[attr-defined]
     command: Any = get_command(new_app())

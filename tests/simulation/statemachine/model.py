@@ -53,14 +53,14 @@ from tq.statemachine.decode import decode
 
 RETRY, PURGE, CANCEL = range(3)  # Bulk operation kinds
 CANCEL_SCAN_FACTOR = 8  # Tasks scanned for each task cancelled
-QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)  # accepted, not running, not ended
+QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)  # Accepted, but neither running nor finished
 REJECTIONS = (SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID)
 QUEUE_DEFAULT_OPTIONS = {
     5: "timeout_ms",
     4: "expires_in_ms",
     7: "retry",
     12: "result_ttl_ms",
-}  # options that a queue gives to its tasks
+}  # Task options for which a queue provides defaults
 SETTINGS = ("max_length", *QUEUE_DEFAULT_OPTIONS.values(), "finished_keep_ms", "dead_keep_ms")
 FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
 
@@ -85,10 +85,10 @@ class Task:
     snoozes: int = 0
     fence: int = 0
     session: bytes | None = None
-    position: tuple[int, int] = (0, 0)  # (index, ordinal) of entering pending
+    position: tuple[int, int] = (0, 0)  # The (index, ordinal) at which it became pending
     ready_since: int = 0
     due: int | None = None
-    due_bounds: tuple[int, int] | None = None  # while the jitter of ``due`` is unknown
+    due_bounds: tuple[int, int] | None = None  # The range of ``due`` while its jitter is unknown
     expires: int | None = None
     deadline: int | None = None
     timeout: int | None = None
@@ -108,15 +108,15 @@ class Task:
     has_children: bool = False
     is_held: bool = False  # Finished, and retained because its result is or was needed
     history: list[tuple[int, int, str]] = field(default_factory=list)  # (fence, attempt, outcome)
-    reports: dict[int, tuple[Outcome, Any]] = field(default_factory=dict)  # fence -> what its worker reported
-    checkpoint: tuple[int, int, bytes | None] | None = None  # fence, number and data of its last checkpoint
-    awaited: tuple[int, Any] | None = None  # fence and body of its last wait
+    reports: dict[int, tuple[Outcome, Any]] = field(default_factory=dict)  # Worker reports by fencing token
+    checkpoint: tuple[int, int, bytes | None] | None = None  # The latest (fencing token, number, data)
+    awaited: tuple[int, Any] | None = None  # The fencing token and body of its latest wait
     wake_ids: set[bytes] = field(default_factory=set)  # The tasks whose completion wakes it
     retained_ids: set[bytes] = field(default_factory=set)  # The tasks retained by its last suspension
     ended_wait_fences: set[int] = field(default_factory=set)  # Attempts that ended by suspending
     promise_outcome: Any = None  # Set for promises only
-    step_log: list[list[Any]] = field(default_factory=list)  # log time and row of each
-    undos: dict[int, Spec] = field(default_factory=dict)  # by the number of their row
+    step_log: list[list[Any]] = field(default_factory=list)  # The log time and row of each step
+    undos: dict[int, Spec] = field(default_factory=dict)  # Compensations by step row number
     undos_left: list[int] = field(default_factory=list)  # Compensations still to be submitted
     rejected_undos: set[int] = field(default_factory=set)  # Steps whose compensation was rejected
     undo_at: int | None = None
@@ -145,7 +145,7 @@ class Tombstone:
     state: State
     until: int
     reason: str | None
-    name: str | None = None  # of a group
+    name: str | None = None  # Set for groups only
 
 
 @dataclass
@@ -155,13 +155,13 @@ class Session:
     queues: tuple[str, ...]
     key: str | None = None
     seq: int | None = None
-    granted: list[tuple[bytes, int]] = field(default_factory=list)  # by the claim numbered ``seq``
+    granted: list[tuple[bytes, int]] = field(default_factory=list)  # The grants of claim ``seq``
 
 
 @dataclass
 class Job:
     verb: int
-    walk: list[tuple[State, int | None, bytes]]  # (state, end, id) of ended tasks that it has not looked at
+    walk: list[tuple[State, int | None, bytes]]  # The (state, finish time, ID) of tasks still to be scanned
     matches: Callable[[Task], bool]
     limit: int | None
     delay: int
@@ -182,9 +182,9 @@ class Model:
         self.idempotency: dict[str, bytes] = {}
         self.replaced: list[tuple[bytes, bytes]] = []  # Debounce replacements in the current submission
         self.sessions: dict[bytes, Session] = {}
-        self.operations: dict[bytes, tuple[int, str, Any]] = {}  # -> (forgotten at, kind, answer)
+        self.operations: dict[bytes, tuple[int, str, Any]] = {}  # ID -> (expiry time, kind, response)
         self.jobs: dict[bytes, Job] = {}
-        self.queues: dict[str, dict[str, Any]] = {}  # settings that are not the default
+        self.queues: dict[str, dict[str, Any]] = {}  # Non-default settings
         self.keys = Keys()
         self.edges = Edges(self)
         self.crons = Crons(self)
@@ -198,8 +198,8 @@ class Model:
         self.waits = Waits(self)
         self.undos = Undos(self)
         self.cluster: bytes | None = None
-        self.ordinal = 0  # of tasks entering pending, in the entry
-        self.grants = 0  # in the entry
+        self.ordinal = 0  # The number of tasks that became pending in this entry
+        self.grants = 0  # The number of grants in this entry
 
     # ---- entries -----------------------------------------------------------------------------------
 
@@ -207,7 +207,7 @@ class Model:
         """Apply one entry and return its responses."""
         assert index > self.index
         self.index = index
-        self.time = max(self.time, time_ms)  # log time never runs backwards
+        self.time = max(self.time, time_ms)  # Log time never runs backwards
         self.ordinal = self.grants = 0
         self.key_limits.expire_unused()
         answers = [self._command(command) for command in commands]
@@ -373,9 +373,9 @@ class Model:
 
     def finish_submit(self, items: list[Any], before: dict[bytes, Task]) -> list[Any]:
         """Make tasks with dependencies start waiting, after the whole batch has been created."""
-        for former, heir in self.replaced:
-            self.groups.replace_member(former, heir)
-            self.inputs.inherit(heir, former)
+        for former, successor in self.replaced:
+            self.groups.replace_member(former, successor)
+            self.inputs.inherit(successor, former)
             self.to_final(self.tasks[former], State.CANCELLED, "replaced")
         self.replaced.clear()
         made = [id for id in self.tasks if id not in before]
@@ -427,7 +427,7 @@ class Model:
         )
 
     def holders(self, key: str) -> list[bytes]:
-        """The tasks that hold a unique key now."""
+        """Return the tasks that currently hold a unique key."""
         return [
             id
             for id, task in self.tasks.items()
@@ -643,25 +643,25 @@ class Model:
             *more,
         ]
 
-    # ---- what becomes of a running task ------------------------------------------------------------
+    # ---- outcomes of running tasks -----------------------------------------------------------------
 
     def report(self, id: bytes, fence: int, outcome: int, body: Any) -> Any:
-        said = Outcome(outcome)
+        reported = Outcome(outcome)
         task = self.tasks.get(id)
         if task is None:
             return [ReportOutcome.STALE, None]
         if task.state is State.RUNNING and task.fence == fence:
-            self._apply_outcome(task, said, body)
-            task.reports[fence] = (said, body)
+            self._apply_outcome(task, reported, body)
+            task.reports[fence] = (reported, body)
             return ReportOutcome.APPLIED
         before, stale = task.reports.get(fence), [ReportOutcome.STALE, task.state]
-        if said is Outcome.WAIT:
+        if reported is Outcome.WAIT:
             return ReportOutcome.ALREADY if task.awaited == (fence, body) or fence in task.ended_wait_fences else stale
-        if before is None or before[0] != said:
+        if before is None or before[0] != reported:
             return stale
-        if before[1] == body or (said is Outcome.COMPLETE and task.result is None):
+        if before[1] == body or (reported is Outcome.COMPLETE and task.result is None):
             return ReportOutcome.ALREADY
-        if said is Outcome.COMPLETE or (said is Outcome.FAIL and before[1][0] != body[0]):
+        if reported is Outcome.COMPLETE or (reported is Outcome.FAIL and before[1][0] != body[0]):
             return stale
         return StaleOrAlready(stale)  # A repeat may be recognizable from the task's state.
 
@@ -677,7 +677,7 @@ class Model:
         return ReportOutcome.APPLIED
 
     def _is_undo(self, raw: bytes, id: bytes) -> bool:
-        """A task that can wait for others."""
+        """Return whether ``raw`` is a valid compensation: a task that can have dependencies."""
         spec = self.read_spec(raw)
         return spec is not None and self.read_spec(encode(self.undos.spec(spec, id, None))) is not None
 
@@ -804,47 +804,47 @@ class Model:
     # ---- time --------------------------------------------------------------------------------------
 
     def timers(self, kind: Timer) -> list[tuple[int, bytes]]:
-        """(time, id) of every timer of one kind, the earliest first."""
+        """Return the (time, ID) of every timer of one kind, earliest first."""
         tasks = self.tasks.items()
         if kind is Timer.DUE:
-            found = [(t.due, id) for id, t in tasks if t.state is State.SCHEDULED]
+            entries = [(t.due, id) for id, t in tasks if t.state is State.SCHEDULED]
         elif kind is Timer.WAKE:
-            found = [(t.due, id) for id, t in tasks if t.state is State.WAITING]
+            entries = [(t.due, id) for id, t in tasks if t.state is State.WAITING]
         elif kind is Timer.EXPIRES:
-            found = [(t.expires, id) for id, t in tasks]
+            entries = [(t.expires, id) for id, t in tasks]
         elif kind is Timer.DEADLINE:
-            found = [(t.deadline, id) for id, t in tasks]
+            entries = [(t.deadline, id) for id, t in tasks]
         elif kind is Timer.TIMEOUT:
-            found = [(t.timeout, id) for id, t in tasks]
+            entries = [(t.timeout, id) for id, t in tasks]
         elif kind is Timer.GRACE:
-            found = [(t.grace, id) for id, t in tasks]
+            entries = [(t.grace, id) for id, t in tasks]
         elif kind is Timer.RESULT_TTL:
-            found = [(t.result_until, id) for id, t in tasks]
+            entries = [(t.result_until, id) for id, t in tasks]
         elif kind is Timer.RETENTION:
-            found = [(t.ended and t.ended + keep_ms(t.state), id) for id, t in tasks if not t.is_retention_skipped]
+            entries = [(t.ended and t.ended + keep_ms(t.state), id) for id, t in tasks if not t.is_retention_skipped]
         elif kind is Timer.KEPT:
-            found = [(t.kept_until, id) for id, t in tasks]
+            entries = [(t.kept_until, id) for id, t in tasks]
         elif kind is Timer.KEY:
             return sorted(self.keys.timers())
         elif kind is Timer.CRON:
-            found = self.crons.timers()
+            entries = self.crons.timers()
         elif kind is Timer.QUEUE_LIMIT:
             return sorted(self.queue_limits.timers())
         elif kind is Timer.GROUP_OPEN:
-            found = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
+            entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
-            found = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
+            entries = [(g.timer_ms, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
         elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET, Timer.STEP_COPY):
             return []
         elif kind is Timer.UNDO:
-            found = [(t.undo_at, id) for id, t in tasks]
+            entries = [(t.undo_at, id) for id, t in tasks]
         elif kind is Timer.UNIQUE:
             return sorted(self.key_limits.unique_timers)
         elif kind is Timer.TOMBSTONE:
-            found = [(t.until, id) for id, t in self.tombstones.items()]
+            entries = [(t.until, id) for id, t in self.tombstones.items()]
         else:
-            found = [(until, id) for id, (until, _, _) in self.operations.items()]
-        return sorted((time, id) for time, id in found if time is not None)
+            entries = [(until, id) for id, (until, _, _) in self.operations.items()]
+        return sorted((time, id) for time, id in entries if time is not None)
 
     def advance(self, kind: Timer, limit: int) -> Any:
         if not 1 <= limit <= limits.ENTRY_OPERATIONS_MAX:
@@ -902,7 +902,7 @@ class Model:
             self.waits.cancel_children(task, limits.CANCEL_GRACE_MS_DEFAULT)
             self.to_final(task, State.DEAD, "deadline", was_interrupted=was_cut_off)
 
-    # ---- after the end -----------------------------------------------------------------------------
+    # ---- operations on finished tasks --------------------------------------------------------------
 
     def run_once(self, operation: bytes, kind: str, do: Callable[[], Any]) -> Any:
         """Run an operation idempotently. Reusing its ID for another kind of request is a conflict."""
@@ -1062,7 +1062,7 @@ class Model:
                 job.matched += 1
                 if job.verb == PURGE:
                     if self.purge(id)[1] is not None:
-                        continue  # its result is needed
+                        continue  # Another task needs its result
                 elif self.tasks[id].reason in ("unneeded", "replaced") or self.edges.validate_retry(self.tasks[id]):
                     continue
                 else:

@@ -29,10 +29,8 @@ class Crons:
     def __init__(self, model: Model) -> None:
         self.model = model
         self.crons: dict[str, dict[str, Any]] = {}
-        self.declarations: dict[bytes, dict[str, str]] = {}  # by session: name -> plan, as text
-        self.declaration_order: dict[
-            tuple[str, str], int
-        ] = {}  # plans that somebody declares, in the order in which they came
+        self.declarations: dict[bytes, dict[str, str]] = {}  # Session -> name -> plan text
+        self.declaration_order: dict[tuple[str, str], int] = {}  # The order in which the current plans were declared
         self.declaration_count = 0
 
     def timers(self) -> list[tuple[int | None, bytes]]:
@@ -160,7 +158,7 @@ class Crons:
         error = self.submit(command.name, cron, command.id, command.time, behind)
         return "ran" if error is None else "skipped" if isinstance(error, InvalidState) else "refused"
 
-    # ---- what apps declare -------------------------------------------------------------------------
+    # ---- schedules declared by apps ----------------------------------------------------------------
 
     def declare(self, command: c.CronsDeclare) -> Any:
         if command.session not in self.model.sessions:

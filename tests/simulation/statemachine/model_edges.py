@@ -28,8 +28,11 @@ class Edges:
     # ---- submit ------------------------------------------------------------------------------------
 
     def submit(self, specs: list[Spec | None], one: Any, groups: Any = None) -> list[Any]:
-        """``specs``: None for what cannot be read. ``one(place, spec, refused)``: judges a task by
-        itself; refused: what it depends on was."""
+        """Process a submission with dependencies, and return one response for each item.
+
+        ``specs`` contains None for each unreadable item. ``one(position, spec, rejected)`` validates a single task,
+        where ``rejected`` indicates that one of its dependencies was rejected.
+        """
         named: dict[bytes, list[bytes]] = {}
         for spec in specs:
             if spec is not None and spec.depends_on:
@@ -64,10 +67,10 @@ class Edges:
                     items[place] = [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
                     became.setdefault(id, None)
                     continue
-                heir = self.model.key_limits.find_replacement
-                meant = {(heir(became.get(parent) or parent), on) for parent, on in spec.depends_on}
+                successor = self.model.key_limits.find_replacement
+                meant = {(successor(became.get(parent) or parent), on) for parent, on in spec.depends_on}
                 refused = any(became.get(parent, parent) is None for parent, _ in spec.depends_on)
-                taken = tuple((heir(became.get(parent) or parent), to) for parent, to in spec.inputs)
+                taken = tuple((successor(became.get(parent) or parent), to) for parent, to in spec.inputs)
                 judge(place, spec._replace(depends_on=tuple(sorted(meant)), inputs=taken), refused)
 
         for place, spec in enumerate(specs):
@@ -101,8 +104,8 @@ class Edges:
     def evaluate(self, task: Task) -> Any:
         """Return the undecided dependencies, or (parent, reason) if one can never be satisfied."""
         left = []
-        heir = self.model.key_limits.find_replacement
-        for parent, on in sorted({(heir(parent), on) for parent, on in task.spec.depends_on}):
+        successor = self.model.key_limits.find_replacement
+        for parent, on in sorted({(successor(parent), on) for parent, on in task.spec.depends_on}):
             known = self.item(parent) or self.model.tombstones.get(parent)
             if known is None:
                 return None, "unmet"
@@ -181,31 +184,31 @@ class Edges:
         if reason == "replaced":
             self.model.inputs.release(self.model.inputs.replacements.pop(parent))
 
-    def follow_replacement(self, task: Task, edge: tuple[bytes, int], heir: bytes) -> None:
+    def follow_replacement(self, task: Task, edge: tuple[bytes, int], successor: bytes) -> None:
         """Point a dependency at the task that replaced its parent."""
         edges = set(task.spec.depends_on) - {edge}
-        is_double = (heir, edge[1]) in edges
-        taken = tuple((heir if id == edge[0] else id, to) for id, to in task.spec.inputs)
+        is_double = (successor, edge[1]) in edges
+        taken = tuple((successor if id == edge[0] else id, to) for id, to in task.spec.inputs)
         before = copy.copy(task)
-        task.spec = task.spec._replace(depends_on=tuple(sorted(edges | {(heir, edge[1])})), inputs=taken)
+        task.spec = task.spec._replace(depends_on=tuple(sorted(edges | {(successor, edge[1])})), inputs=taken)
         if taken != before.spec.inputs:
             self.model.inputs.release_all(before)
             self.model.inputs.register(task)
-        known = self.model.tasks[heir]
+        known = self.model.tasks[successor]
         if not is_double and known.state not in FINAL_STATES:
-            task.unresolved_edges.add((heir, edge[1]))
+            task.unresolved_edges.add((successor, edge[1]))
             known.has_children = True
         elif not is_double and (why := skip_reason(edge[1], known.state, known.reason)):
-            self.skip(task, heir, why)
+            self.skip(task, successor, why)
         elif not task.unresolved_edges:
             self.release(task)
 
     def apply_replacements(self, task: Task, with_inputs: bool = False) -> None:
-        heir = self.model.key_limits.find_replacement
+        successor = self.model.key_limits.find_replacement
         if with_inputs:
-            task.spec = task.spec._replace(inputs=tuple((heir(parent), to) for parent, to in task.spec.inputs))
+            task.spec = task.spec._replace(inputs=tuple((successor(parent), to) for parent, to in task.spec.inputs))
         task.spec = task.spec._replace(
-            depends_on=tuple(sorted({(heir(parent), on) for parent, on in task.spec.depends_on}))
+            depends_on=tuple(sorted({(successor(parent), on) for parent, on in task.spec.depends_on}))
         )
 
     def restore_skipped(self, task: Task) -> None:

@@ -22,17 +22,17 @@ NO_FAILURE = ("unneeded", "replaced")
 class Member:
     id: bytes
     is_step: bool
-    purged_as: tuple[State, str | None] | None = None  # when it was purged
+    purged_as: tuple[State, str | None] | None = None  # Its state and reason when purged
 
 
 @dataclass
 class Call:
     """A member's position in a group."""
 
-    id: bytes  # of the task or group that it means
+    id: bytes  # The task or group that the call resolves to
     is_step: bool
     is_alias: bool
-    call_id: bytes  # its own, where that is another one
+    call_id: bytes  # The call's own ID, if different
 
 
 @dataclass
@@ -52,7 +52,7 @@ class Group:
     alone: bool = False
     has_children: bool = False
     ended: int = 0
-    queues: set[str] = field(default_factory=set)  # of those that it ever had, and of theirs
+    queues: set[str] = field(default_factory=set)  # The queues of all past and nested members
 
     @property
     def rows(self) -> list[Member]:
@@ -64,7 +64,7 @@ class Groups:
         self.model = model
         self.groups: dict[bytes, Group] = {}
         self.work_queue: list[tuple[str, bytes, list[bytes], Any]] = []
-        self.new: set[bytes] = set()  # of the submission that is judged
+        self.new: set[bytes] = set()  # IDs in the submission being validated
 
     def group_of(self, id: bytes) -> Group | None:
         found = [group for group in self.groups.values() if any(member.id == id for member in group.rows)]
@@ -85,12 +85,12 @@ class Groups:
             state in FINAL_STATES and state is not State.COMPLETED and why not in NO_FAILURE for state, why in fates
         )
 
-    def replace_member(self, former: bytes, heir: bytes) -> None:
+    def replace_member(self, former: bytes, successor: bytes) -> None:
         home = self.group_of(former)
-        if home is not None and not home.cancelled and self.group_of(heir) is None:
-            next(member for member in home.rows if member.id == former).id = heir
+        if home is not None and not home.cancelled and self.group_of(successor) is None:
+            next(member for member in home.rows if member.id == former).id = successor
             call = next(call for call in home.calls if call.id == former and not call.is_alias)
-            call.id, call.call_id = heir, b""
+            call.id, call.call_id = successor, b""
 
     # ---- submit ------------------------------------------------------------------------------------
 
@@ -349,7 +349,7 @@ class GroupSubmission:
 
     @staticmethod
     def _has_row_for(group: Group, named: list[bytes]) -> bool:
-        """Some of these calls are others' tasks, and have their places."""
+        """Return whether any call in ``named`` already has a position in the group under another task's ID."""
         return any(call.call_id in named for call in group.calls if call.call_id)
 
     def _resolve_member(self, named: bytes, became: dict[bytes, bytes | None]) -> bytes:

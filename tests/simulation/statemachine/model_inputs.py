@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 class Inputs:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.replacements: dict[bytes, bytes] = {}  # by whom they replaced, until all that depend on that one know
+        self.replacements: dict[bytes, bytes] = {}  # Replaced task -> replacement, until all dependents are updated
 
     def blocks_purge(self, id: bytes) -> bool:
         """Return whether a manual purge is blocked. Tasks that were skipped because of it do not block it."""
@@ -70,7 +70,7 @@ class Inputs:
                 taken.result_until = self.model.time + taken.options.result_ttl_ms
 
     def inherit(self, heir: bytes, former: bytes) -> None:
-        """Who depends on the former one does not know yet."""
+        """Record a replacement before the former task's dependents are updated."""
         if self.model.tasks[former].has_children:
             self.model.tasks[heir].has_children = True
             self.replacements[former] = heir

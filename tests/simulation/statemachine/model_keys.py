@@ -29,7 +29,7 @@ AUDITED_COMMANDS = {
 class Keys:
     def __init__(self) -> None:
         self.keys: dict[str, dict[str, Any]] = {}
-        self.audit_log: list[tuple[int, str, str, str, str]] = []  # time, by, address, what, outcome
+        self.audit_log: list[tuple[int, str, str, str, str]] = []  # (time, actor, address, action, outcome)
 
     def create(self, now: int, command: c.KeyCreate) -> Any:
         if not set(command.permissions) <= set(PERMISSIONS) or not command.permissions:

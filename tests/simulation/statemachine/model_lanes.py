@@ -14,7 +14,7 @@ from tq.store import keys
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
 
-Key = tuple[str, str, str]  # kind, queue, key
+Key = tuple[str, str, str]  # (kind, queue, key)
 
 
 class KeyLimits:
@@ -23,14 +23,14 @@ class KeyLimits:
         self.configured: dict[Key, int | str] = {}
         self.used: dict[Key, int] = {}
         self.buckets: dict[Key, Bucket] = {}
-        self.timed: dict[str, tuple[bytes, int]] = {}  # unique for a time: the first task, until when
+        self.timed: dict[str, tuple[bytes, int]] = {}  # Timed unique key -> (first task, expiry time)
         self.unique_timers: set[tuple[int, bytes]] = set()
-        self.waiting: dict[object, tuple[bytes, int]] = {}  # debounced: who waits, since when the first one did
-        self.replaced: dict[bytes, bytes] = {}  # who was replaced: the first of those that were in a row
-        self.chains: dict[bytes, bytes] = {}  # the same of those that are not replaced, too
-        self.chain_ends: dict[bytes, bytes] = {}  # by that one
+        self.waiting: dict[object, tuple[bytes, int]] = {}  # Debounce key -> (waiting task, first submission time)
+        self.replaced: dict[bytes, bytes] = {}  # Replaced task -> first task of its debounce chain
+        self.chains: dict[bytes, bytes] = {}  # The same mapping, including tasks that were not replaced
+        self.chain_ends: dict[bytes, bytes] = {}  # First task of a chain -> latest task
 
-    # ---- who may start -----------------------------------------------------------------------------
+    # ---- eligibility to start ----------------------------------------------------------------------
 
     def can_start(self, task: Task) -> bool:
         return self.holds_order_key(task) and all(self.is_open(key) for key in keys_of(task.spec))
@@ -65,7 +65,9 @@ class KeyLimits:
         return self.buckets.setdefault(key, Bucket())
 
     def ready_ids(self) -> set[bytes]:
-        """Pending tasks that could be granted now, of those with equal keys, type and priority only the first."""
+        """Return the pending tasks that could be granted now: the first for each combination of keys, type and
+        priority.
+        """
         first: dict[object, Task] = {}
         for task in self.model.tasks.values():
             if task.state is State.PENDING and self.can_start(task):
@@ -75,7 +77,7 @@ class KeyLimits:
                     first[lane] = task
         return {task.spec.id for task in first.values()}
 
-    # ---- unique for a time -------------------------------------------------------------------------
+    # ---- timed unique keys -------------------------------------------------------------------------
 
     def timed_unique_holder(self, key: str) -> bytes | None:
         id, until = self.timed.get(key, (b"", 0))
@@ -97,7 +99,7 @@ class KeyLimits:
         return min(due, since + at_most) if at_most else due
 
     def replace_previous(self, spec: Spec) -> bytes | None:
-        """Of which task."""
+        """Make ``spec`` the waiting task for its debounce key, and return the ID that it replaces, if any."""
         former, since = self.waiting.get(debounce_key(spec), (None, self.model.time))
         self.waiting[debounce_key(spec)] = (spec.id, since)
         if former is not None:
@@ -113,7 +115,7 @@ class KeyLimits:
     def find_replacement(self, id: bytes) -> bytes:
         return self.chain_ends[self.replaced[id]] if id in self.replaced else id
 
-    # ---- what happens to tasks ---------------------------------------------------------------------
+    # ---- task transitions --------------------------------------------------------------------------
 
     def configure(self, spec: Spec) -> None:
         for key, number in limits_of(spec):
@@ -132,7 +134,7 @@ class KeyLimits:
         self.set_rate(key[1])
 
     def set_rate(self, queue: str) -> None:
-        """Its keys may have others."""
+        """Apply a queue's changed rate limit to the buckets of its keys."""
         for key, bucket in self.buckets.items():
             if key[1] == queue and (rate := self.rate(key)) is not None:
                 bucket.adopt_rate(self.model.time, rate)
@@ -158,7 +160,7 @@ class KeyLimits:
             self.bucket(key).take(self.model.time, rate, count)
 
     def expire_unused(self) -> None:
-        """What nobody has used for long."""
+        """Discard the settings of keys that have been unused for a long time."""
         for key in list(self.configured):
             tasks = [
                 task
@@ -188,6 +190,6 @@ def keys_of(spec: Spec) -> tuple[Key, ...]:
 
 
 def debounce_key(spec: Spec) -> object:
-    """What those have in common of which one takes the place of another."""
+    """Return the key shared by tasks that replace each other."""
     assert spec.debounce is not None
     return spec.queue, spec.type, spec.debounce[0]

@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 class Notes:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.notes: dict[str, tuple[int, int, Any]] = {}  # -> (end, index, value or number)
+        self.notes: dict[str, tuple[int, int, Any]] = {}  # Key -> (expiry time, index, value or count)
         self.ranks: dict[str, int] = {}
-        self.places: dict[tuple[str, str], tuple[int, int]] = {}  # (key, member) -> (end, place)
+        self.places: dict[tuple[str, str], tuple[int, int]] = {}  # (key, member) -> (expiry time, position)
 
     def change(self, what: int, key: str, body: Any, ttl: int, rank: int | None = None) -> int:
         end, index = self.model.time + ttl, self.model.index
@@ -44,7 +44,7 @@ class Notes:
         return 1 if known else 0
 
     def expire(self, limit: int) -> int:
-        """Those that ended at the same time go in an order of the machine's own."""
+        """Remove up to ``limit`` expired notes. Ties are broken in the state machine's order."""
         due = sorted(
             [(row[0], key) for key, row in self.notes.items()] + [(row[0], key) for key, row in self.places.items()],
             key=lambda row: (row[0], _name(row[1])),
@@ -60,7 +60,7 @@ def _name(key: str | tuple[str, str]) -> bytes:
 
 
 def check(txn: ReadTxn, model: Model) -> None:
-    """The machine has the same ones, and an end for each."""
+    """Check that the state machine has the same notes, each with an expiry time."""
     known = {
         key: (row[1], row[2] if isinstance(row[2], bytes) else b"%d" % row[2]) for key, row in model.notes.notes.items()
     }

@@ -15,7 +15,7 @@ UNLIMITED = 10**9
 
 
 class Bucket:
-    """``owed``: ms for which starts were taken in advance, at ``time``."""
+    """A token bucket. ``owed`` is the number of milliseconds of capacity already consumed at ``time``."""
 
     def __init__(self) -> None:
         self.owed = Fraction(0)
@@ -28,7 +28,7 @@ class Bucket:
         self.owed, self.time = max(-Fraction(now), self.at(now) + count * interval(rate)), now
 
     def adopt_rate(self, now: int, rate: Rate) -> None:
-        """Another rate: no more is owed than for its burst."""
+        """Switch to a new rate, capping the debt at that rate's burst."""
         self.owed, self.time = min(self.owed - (now - self.time), rate.burst * interval(rate)), now
 
     def free(self, now: int, rate: Rate) -> int:
@@ -36,7 +36,7 @@ class Bucket:
 
 
 def interval(rate: Rate) -> Fraction:
-    """In ms, of whole ns."""
+    """Return the milliseconds between starts, rounded up to whole nanoseconds."""
     return Fraction(-(-rate.per_ms * 1_000_000 // rate.starts), 1_000_000)
 
 
@@ -44,7 +44,7 @@ class QueueLimits:
     def __init__(self, model: Model) -> None:
         self.model = model
         self.buckets: dict[str, Bucket] = {}
-        self.timer_ms: dict[str, int] = {}  # queue -> when its timer rings
+        self.timer_ms: dict[str, int] = {}  # Queue -> timer due time
 
     def capacity(self, queue: str) -> int:
         settings = self.model.settings(queue)
@@ -74,7 +74,7 @@ class QueueLimits:
         else:
             self.bucket(queue).adopt_rate(self.model.time, parse("rate", rate))
 
-    # ---- timers: one for each queue whose rate holds up tasks ---------------------------------------
+    # ---- timers: one for each queue whose rate limit blocks tasks -----------------------------------
 
     def set_timers(self) -> None:
         if not any("rate" in settings for settings in self.model.queues.values()):

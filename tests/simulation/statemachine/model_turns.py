@@ -16,10 +16,10 @@ FIRST_ORDINAL = 1 << 20
 class Fairness:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.next_ordinals: dict[str, int] = {}  # queues with fair keys, and the next place within a round
-        self.current_rounds: dict[tuple[str, int], int] = {}  # the round of a queue and priority
-        self.grants_while_overdue: dict[str, int] = {}  # tasks granted while one has waited for too long
-        self.last_rounds: dict[tuple[str, int, str | None], int] = {}  # of a key
+        self.next_ordinals: dict[str, int] = {}  # The next position in a round, for each queue with fair keys
+        self.current_rounds: dict[tuple[str, int], int] = {}  # Keyed by (queue, priority)
+        self.grants_while_overdue: dict[str, int] = {}  # Grants made while a task has exceeded wait_max
+        self.last_rounds: dict[tuple[str, int, str | None], int] = {}  # Keyed by (queue, priority, fair key)
 
     def submit(self, spec: Spec) -> None:
         if spec.fair_key is not None:
@@ -31,7 +31,7 @@ class Fairness:
             return None
         line = (spec.queue, spec.priority)
         if line not in self.current_rounds:
-            task.state = State.WAITING  # it is not in line yet
+            task.state = State.WAITING  # The task is not queued yet
             shown = [model.tasks[id] for id in model.key_limits.ready_ids()]
             rounds = [other.position[0] for other in shown if (other.spec.queue, other.spec.priority) == line]
             self.current_rounds[line] = min(rounds, default=model.index)
@@ -46,11 +46,11 @@ class Fairness:
         if line in self.current_rounds:
             self.current_rounds[line] = max(task.position[0], self.current_rounds[line])
 
-    # ---- who has waited for long -------------------------------------------------------------------
+    # ---- priority aging ----------------------------------------------------------------------------
 
     def pick_aged_task(self, ready: list[Task], queues: list[str]) -> Task | None:
-        """Counts this grant to ``ready``, who could have it; the one that has it for its age, if it is the tenth."""
-        found = None
+        """Count a grant among the ``ready`` tasks. On every tenth, return the overdue task that receives it."""
+        overdue_task = None
         for queue in queues:
             wait_max = self.model.settings(queue).get("wait_max_ms")
             heads: dict[object, Task] = {}
@@ -61,13 +61,13 @@ class Fairness:
                 self.grants_while_overdue.pop(queue, None)
                 continue
             self.grants_while_overdue[queue] = self.grants_while_overdue.get(queue, 0) + 1
-            if self.grants_while_overdue[queue] >= 10 and found is None:
-                found = oldest
+            if self.grants_while_overdue[queue] >= 10 and overdue_task is None:
+                overdue_task = oldest
                 del self.grants_while_overdue[queue]
-        return found
+        return overdue_task
 
     def forget(self, queue: str) -> None:
-        """Nothing had the queue any more."""
+        """Discard the state of a queue that is no longer in use."""
         del self.next_ordinals[queue]
         self.current_rounds = {line: now for line, now in self.current_rounds.items() if line[0] != queue}
         self.last_rounds = {key: last for key, last in self.last_rounds.items() if key[0] != queue}

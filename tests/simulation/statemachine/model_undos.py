@@ -78,25 +78,25 @@ class Undos:
         return task.undo_at is not None or bool(task.undos_left)
 
     def validate_reuse(self, task: Task, rows: list[int]) -> TqError | None:
-        """Whether a new task can take over these rows."""
+        """Return an error if a new task cannot reuse these step rows, or None if it can."""
         undone = task.undos.keys() | task.rejected_undos
         is_owed = self.is_pending(task)
-        heir = task
-        while heir.successor in self.model.tasks:
-            heir = self.model.tasks[heir.successor]
+        successor = task
+        while successor.successor in self.model.tasks:
+            successor = self.model.tasks[successor.successor]
         if (
             (is_owed and (task.is_undone or self._is_failure_final(task)))
             or (task.is_undone and undone & set(rows))
-            or (heir is not task and (heir.state not in FINAL_STATES or self.is_pending(heir)))
+            or (successor is not task and (successor.state not in FINAL_STATES or self.is_pending(successor)))
             or (is_owed and undone - set(rows))
         ):
             return InvalidState("")
         return None
 
-    def transfer(self, task: Task, heir: Task, rows: list[int]) -> None:
-        heir.undos = {number: task.undos[row] for number, row in enumerate(rows) if row in task.undos}
-        if heir.undos and not task.is_undone:
-            task.undo_at, task.is_undone, task.successor = None, True, heir.spec.id
+    def transfer(self, task: Task, successor: Task, rows: list[int]) -> None:
+        successor.undos = {number: task.undos[row] for number, row in enumerate(rows) if row in task.undos}
+        if successor.undos and not task.is_undone:
+            task.undo_at, task.is_undone, task.successor = None, True, successor.spec.id
 
     @staticmethod
     def _is_failure_final(task: Task) -> bool:

@@ -43,8 +43,8 @@ def _check_keys(txn: ReadTxn, model: Model) -> None:
     }
     rows, _ = audit.read_page(txn, model.time)
     found = [(row["time_ms"], row["by"], row["address"], row["what"], row["outcome"]) for row in rows]
-    wanted = [note for note in model.keys.audit_log if note[0] + limits.AUDIT_KEEP_MS > model.time]
-    assert found == wanted[::-1][: limits.AUDIT_PAGE_MAX]
+    expected = [note for note in model.keys.audit_log if note[0] + limits.AUDIT_KEEP_MS > model.time]
+    assert found == expected[::-1][: limits.AUDIT_PAGE_MAX]
 
 
 def _check_task(shown: dict[str, Any], task: Task) -> None:
@@ -85,11 +85,11 @@ def _check_numbers(txn: ReadTxn, model: Model) -> None:
     shown = model.key_limits.ready_ids()
     for row in rows:
         assert row["settings"] == model.settings_view(row["name"])
-        mine = [task for task in model.tasks.values() if task.spec.queue == row["name"]]
-        assert row["running"] == sum(task.state is State.RUNNING for task in mine)
-        assert sum(row["pending"].values()) == sum(task.state is State.PENDING for task in mine)
-        heads: dict[object, Any] = {}  # the first in line of each type and priority
-        for task in sorted([task for task in mine if task.spec.id in shown], key=lambda task: task.position):
+        queue_tasks = [task for task in model.tasks.values() if task.spec.queue == row["name"]]
+        assert row["running"] == sum(task.state is State.RUNNING for task in queue_tasks)
+        assert sum(row["pending"].values()) == sum(task.state is State.PENDING for task in queue_tasks)
+        heads: dict[object, Any] = {}  # The first queued task of each type and priority
+        for task in sorted([task for task in queue_tasks if task.spec.id in shown], key=lambda task: task.position):
             heads.setdefault((task.spec.type, bool(task.spec.inputs), task.spec.priority), task)
         ready = [task.ready_since for task in heads.values()]
         assert row["oldest_ready_ms"] == min(ready, default=None)

@@ -87,7 +87,8 @@ class Printer:
             case c.KeyCreate() | c.KeyRevoke() | c.KeyRotate():
                 return [self.key(answer)]
             case c.Audited():
-                return self.response(decode(command.command), answer)  # type: ignore[arg-type]  # it is a command
+                # The decoded value is a command
+                return self.response(decode(command.command), answer)  # type: ignore[arg-type]
             case c.ClusterForm():
                 return [f"cluster {id_name(answer)}"]
             case c.CronTick() | c.CronMove():
@@ -106,13 +107,13 @@ class Printer:
                 return ["ok" if answer is None else repr(answer)]
 
     def key(self, shown: dict[str, Any]) -> str:
-        """What is not as in any key."""
-        told = f"{shown['name']} can={','.join(shown['permissions'])} by={shown['by']}"
-        told += f" queues={','.join(shown['queues'])}" if shown["queues"] else ""
-        told += f" rate={shown['rate']}" if shown["rate"] else ""
+        """Format an API key, omitting optional fields that are unset."""
+        text = f"{shown['name']} can={','.join(shown['permissions'])} by={shown['by']}"
+        text += f" queues={','.join(shown['queues'])}" if shown["queues"] else ""
+        text += f" rate={shown['rate']}" if shown["rate"] else ""
         for name in ("expires_ms", "old_secret_until_ms", "ended_ms"):
-            told += f" {name[:-3]}={format_time(shown[name])}" if shown[name] is not None else ""
-        return told + (" revoked" if shown["revoked"] else "")
+            text += f" {name[:-3]}={format_time(shown[name])}" if shown[name] is not None else ""
+        return text + (" revoked" if shown["revoked"] else "")
 
     def settings(self, answer: dict[str, Any]) -> dict[str, Any]:
         pause = answer["paused"]

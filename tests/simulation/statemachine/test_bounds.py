@@ -60,7 +60,7 @@ def test_leases_per_session_and_grants_per_entry_are_limited() -> None:
 
 
 def test_large_claim_across_many_queues_keeps_order() -> None:
-    """Three queues and two types, some hundreds of tasks each: more than the machine reads at once."""
+    """Three queues and two types have hundreds of tasks each, more than the state machine reads in one batch."""
     pair = opened(["echo", "mail"], ["a", "b", "c"])
     fields = [
         {"queue": "abc"[n * 7 % 3], "type": ("echo", "mail")[n * 5 % 2], "priority": (150, 150, 150, 10, 200)[n % 5]}
@@ -75,7 +75,7 @@ def test_large_claim_across_many_queues_keeps_order() -> None:
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_claims_among_many_types_keep_the_order(data: st.DataObject) -> None:
-    """Sessions that run one, some or all of twenty types, in two queues; tasks come, go and come back meanwhile."""
+    """Sessions accept different subsets of twenty types in two queues, while tasks arrive, finish and return."""
     types = [f"type{n}" for n in range(20)]
     pair = Harness()
     pair.apply([c.SessionOpen(w, "w", t, ["a", "b"]) for w, t in ((W1, types[3:5]), (W2, types), (W3, types[::2]))])
@@ -112,7 +112,7 @@ def test_claim_is_limited_to_reply_size() -> None:
 
 
 def test_checkpoints_count_among_the_bytes_of_a_grant() -> None:
-    """The next attempts of many tasks get what was kept, and yet their grants fit a reply."""
+    """The grants must fit in one reply even when many of the tasks have checkpoints."""
     pair = opened()
     n = limits.GRANT_BYTES_MAX // limits.CHECKPOINT_BYTES_MAX + 10
     pair.apply([c.Submit([task(number) for number in range(n)])])
@@ -216,7 +216,7 @@ def test_retention_keeps_latest_finished_tasks() -> None:
 
 @pytest.mark.parametrize(("before_ms", "after_ms"), [(48, 1), (1, 48)])
 def test_retention_settings_can_change_between_runs(before_ms: int, after_ms: int) -> None:
-    """Whatever was kept under one setting must go in order under another."""
+    """Tasks retained under one setting must expire in order under another."""
     store = MemoryStore()
     hour = limits.HOUR_MS
     machine = StateMachine(store.txn, Settings(finished_keep_ms=before_ms * hour))
@@ -263,7 +263,7 @@ def test_oversized_result_is_rejected_without_effect() -> None:
     assert state_digest(pair.store.txn) == before
 
 
-# ---- apply never raises on what a user sent ------------------------------------------------------------
+# ---- apply never raises on user input ------------------------------------------------------------------
 
 odd = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.text(max_size=4) | st.binary(max_size=17)
@@ -278,7 +278,7 @@ SETTINGS = ("paused", "reason", "max_length", "retry", "timeout_ms", "dead_keep_
 
 @st.composite
 def odd_commands(draw: st.DrawFn) -> Any:
-    """A right command with some fields replaced by anything at all."""
+    """Generate a valid command with some fields replaced by arbitrary values."""
     right: dict[Op, list[Any]] = {
         Op.SUBMIT: [[task(1)], False],
         Op.SUBMIT_GROUPS: [[task(1)], [[W2, "all", draw(odd), [number_id(1)], []]], draw(odd)],
@@ -348,7 +348,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
 
 
 def encodable(value: Any) -> bool:
-    """What the leader can put into an entry at all."""
+    """Return whether the leader can encode ``value`` in an entry."""
     try:
         cbor.loads(cbor.dumps(value))
     except ValueError:

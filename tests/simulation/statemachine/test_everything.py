@@ -54,7 +54,7 @@ SETTINGS: dict[str, list[Any]] = {
 
 
 class Twins:
-    """Two nodes with one log; the second one is restarted now and then."""
+    """Two state machines that apply the same log. The second is restarted occasionally."""
 
     def __init__(self) -> None:
         self.stores = MemoryStore(), MemoryStore()
@@ -76,7 +76,7 @@ class Twins:
         assert repr(one) == repr(two), "a restarted node answers something else"
         self.created |= {id for kind, id, *_ in one.events if kind == EventKind.CREATED}
         gate_ms = queries.next_due_ms(self.txn, Timer.QUEUE_LIMIT, self.machines[0].settings)
-        if gate_ms is None or gate_ms > now_ms:  # else its timer tells
+        if gate_ms is None or gate_ms > now_ms:  # Otherwise the timer notifies the workers
             new = self.claimable() - before
             assert new <= one.ready.keys(), "who waits for work is not told of it"
         return one
@@ -92,7 +92,7 @@ class Twins:
         indexes.check(self.txn, ids, gone)
         if not queries.has_workflow_work(self.txn):
             self._check_awake()
-        for id in ids:  # whatever people ask
+        for id in ids:  # Queries must succeed for every task
             queries.get_task(self.txn, id, 7)
             queries.explain(self.txn, id, self.machines[0].time_ms, None)
 
@@ -104,7 +104,7 @@ class Twins:
             assert FINAL_STATES.isdisjoint(states), "it sleeps, though something has ended for which it waits"
 
     def check_undone(self) -> None:
-        """What each task did that has ended, unless another one has taken that over."""
+        """Check the compensations of each finished task, unless another task has taken over its steps."""
         txn = self.txn
         for id, raw in indexes.read_table(txn, Table.TASKS):
             task = t.unpack(id, raw)
@@ -119,12 +119,13 @@ class Twins:
             assert (known.is_undone, known.undos_pending_below) == (True, 0)
             for before, after in pairwise(undos):
                 parents = dict(dependency_edges.read_edges(txn, after))
-                if id in parents and txn.get(Table.TASKS, before) is not None:  # else it is another task by its key
+                # Otherwise its key resolved to another task
+                if id in parents and txn.get(Table.TASKS, before) is not None:
                     assert before in parents, "an undo did not wait for the one before"
 
 
 class Chance:
-    """What users, workers and the leader may want next."""
+    """A generator of random commands from users, workers and the leader."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -161,10 +162,10 @@ class Chance:
     def known(self) -> list[bytes]:
         return [task.id for task in self.tasks()] + self.groups()
 
-    # ---- what users do -----------------------------------------------------------------------------
+    # ---- user commands -----------------------------------------------------------------------------
 
     def spec(self, parents: Sequence[bytes], id: bytes | None = None) -> Spec:
-        if self.one_in(3):  # most tasks are plain
+        if self.one_in(3):  # Generate a plain task
             return Spec(id or self.new_id(), self.pick(*TYPES), b"", self.pick(*QUEUES))
         kept_for = self.pick(*parents) if parents and self.one_in(4) else None
         if self.one_in(8):
@@ -216,14 +217,14 @@ class Chance:
         )  # fmt: skip
 
     def answer(self) -> c.Command:
-        """Mostly of promises, also of such that nobody has asked for."""
-        asked = [task.id for task in self.tasks() if task.reason == Reason.UNANSWERED]
+        """Generate a completion, usually for a promise. The promise may not exist yet."""
+        open_promises = [task.id for task in self.tasks() if task.reason == Reason.UNANSWERED]
         new = encode(Spec(self.new_id(), "ask", b"", self.pick(*QUEUES), promise=True))
         answers = [[0, ["t", b"yes"]], [0, ["t", b"no"]], [1, ["E", "m", "t"]]]
-        return c.Settle(self.pick(new, *asked, *self.known()[-2:]), self.pick(*answers), "ana")
+        return c.Settle(self.pick(new, *open_promises, *self.known()[-2:]), self.pick(*answers), "ana")
 
     def run_again(self) -> c.Command:
-        """Of some that have ended, from their beginning or from a step on."""
+        """Generate a rerun of finished tasks, from the start or from a step."""
         ended = self.tasks(*FINAL_STATES)
         if not ended:
             return self.submit()
@@ -250,7 +251,7 @@ class Chance:
             c.CronsDeclare(self.pick(*SESSIONS), [["report", plan]]),
         )  # fmt: skip
 
-    # ---- what workers do ---------------------------------------------------------------------------
+    # ---- worker commands ---------------------------------------------------------------------------
 
     def claim(self) -> c.Command:
         session = self.pick(*SESSIONS)
@@ -276,7 +277,7 @@ class Chance:
         return c.Report(SESSIONS[0], self.some(items, 5) if items else [], self.random.getrandbits(32))
 
     def remember(self) -> c.Command:
-        """Often the next rows, some with an undo that has options of its own."""
+        """Generate step records, usually the next in sequence. Some have a compensation with its own options."""
         items: list[list[Any]] = []
         running = self.tasks(State.RUNNING)
         for task in self.some(running, 3) if running else []:
@@ -289,7 +290,7 @@ class Chance:
     def lose(self) -> c.Command:
         return self.pick(c.SessionClose(self.pick(*SESSIONS)), c.SessionsEnd([self.pick(*SESSIONS)]))  # type: ignore[no-any-return]
 
-    # ---- what the leader does ----------------------------------------------------------------------
+    # ---- leader commands ---------------------------------------------------------------------------
 
     def due(self, most: int, *, is_all: bool) -> list[c.Command]:
         txn, settings = self.nodes.txn, self.nodes.machines[0].settings
@@ -323,7 +324,7 @@ class Chance:
             self.open(SESSIONS)
 
     def drain(self) -> None:
-        """There are workers for all, and no limit but those of keys: nothing may wait for ever."""
+        """Check that every task finishes when workers exist for all tasks and only per-key limits remain."""
         resumed = [c.QueueSet(self.new_id("o"), queue, "ana", [["paused", None]]) for queue in QUEUES]
         ended = [c.CronRemove(self.new_id("o"), name) for name in ("nightly", "report")]
         self.nodes.apply(self.now_ms, [*resumed, *ended, *map(c.SessionClose, SESSIONS)])
@@ -355,7 +356,7 @@ class Chance:
         return min([at_ms for at_ms in times if at_ms is not None], default=None)
 
     def forget(self) -> None:
-        """All times are over."""
+        """Let every retention period expire."""
         default = [[name, None] for name in SETTINGS]
         ends: list[c.Command] = [c.QueueSet(self.new_id("o"), queue, "ana", default) for queue in QUEUES]
         self.nodes.apply(self.now_ms, [c.SettingsSet(30_000, 3, 0, 0, 0, 0), c.SessionClose(LAST), *ends])

@@ -28,7 +28,7 @@ ADDED = {
     ],
     "statemachine/commands.py": [(f"FORMAT = {FORMAT}\n", f"FORMAT = {FORMAT + 1}\n")],
 }
-"""By file: behind which text which one is put."""
+"""The patches for each file, as (anchor, text to insert after it) pairs."""
 
 
 @pytest.mark.parametrize("is_carried", [False, True], ids=["the machine heeds it", "it is carried"])

@@ -33,7 +33,7 @@ from tq.store.memory import MemoryStore
 from tq.system import RealDisk
 
 LONG = bool(os.environ.get("TQ_LONG"))
-CHECKED_EVERY = 10  # entries: a table that is wrong stays wrong, and each answer is compared at once
+CHECKED_EVERY = 10  # Entries between table checks. Table errors persist, and responses are compared immediately.
 NAMES = [b"%c" % letter for letter in b"abcdefghijkl"]
 IDS = [name.ljust(16, b"\0") for name in NAMES]
 SESSIONS = [b"session-1".ljust(16, b"\0"), b"session-2".ljust(16, b"\0"), b"session-3".ljust(16, b"\0")]
@@ -57,7 +57,7 @@ optional_durations = st.none() | durations
 
 @st.composite
 def specs(draw: st.DrawFn) -> bytes:
-    """Mostly plain tasks out of a small world, so that ids, keys and queues collide."""
+    """Generate mostly plain tasks from a small set of values, so that IDs, keys and queues collide."""
     fields: dict[str, Any] = {
         "id": draw(ids),
         "type": draw(st.sampled_from(TYPES)),
@@ -106,7 +106,7 @@ def specs(draw: st.DrawFn) -> bytes:
 
 
 def blank(raw: bytes) -> bytes:
-    """As the task of a schedule: without an id; mostly also without what fits one task alone."""
+    """Convert a task to a schedule template, removing its ID and usually its single-task options."""
     try:
         task = task_spec.parse(raw)
     except InvalidRequest:
@@ -116,7 +116,7 @@ def blank(raw: bytes) -> bytes:
 
 
 def written_out(task: task_spec.Spec) -> bytes:
-    """With time to live and retry rules said, whatever they are: no default of a queue is for this one."""
+    """Encode a task with an explicit result TTL and retry policy, so that queue defaults do not apply to them."""
     array = cbor2.loads(task_spec.encode(task._replace(tags=("said",))))
     array[5] |= {12: task.result_ttl_ms, 7: list(task.retry)}
     return cbor2.dumps(array)
@@ -135,7 +135,7 @@ def bodies(outcome: Outcome) -> st.SearchStrategy[Any]:
         ).map(lambda parts: [*parts[:3], *parts[3]])
     if outcome is Outcome.SNOOZE:
         return st.sampled_from([1, 5_000])
-    if outcome is Outcome.WAIT:  # for promises alone: others may wait for this task
+    if outcome is Outcome.WAIT:  # Wait only for promises, because other tasks may be waiting for this one
         awaited = st.lists(st.tuples(st.sampled_from(PROMISES), st.booleans()).map(list), max_size=3)
         until = st.sampled_from([START_MS, START_MS + 60_000, START_MS + 7_200_000])
         more = st.lists(st.lists(st.sampled_from(PROMISES), max_size=2), max_size=1)
@@ -146,7 +146,7 @@ def bodies(outcome: Outcome) -> st.SearchStrategy[Any]:
 
 @st.composite
 def undos(draw: st.DrawFn) -> bytes:
-    """Of a step: a task as any."""
+    """Generate a step's compensation, which is an ordinary task."""
     raw = draw(specs())
     try:
         task = task_spec.parse(raw)
@@ -193,7 +193,7 @@ SET_AT_FIRST: list[list[list[object]]] = [
 
 @st.composite
 def queue_changes(draw: st.DrawFn) -> list[list[object]]:
-    """One or two settings; mostly good ones."""
+    """Generate one or two queue settings, usually valid."""
     names = draw(st.lists(st.sampled_from(sorted(SETTINGS)), min_size=1, max_size=2, unique=True))
     changes: list[list[object]] = [[name, draw(SETTINGS[name])] for name in names]
     if ["paused", True] in changes and draw(st.booleans()):
@@ -223,12 +223,12 @@ class MachineAgainstModel(RuleBasedStateMachine):
         plain = [task_spec.encode(task_spec.Spec(id, TYPES[n % 5], b"", QUEUES[n % 3])) for n, id in enumerate(IDS[:6])]
         self.issue(opened[0], alone=False)
         self.issue(opened[1], alone=False)
-        if is_set:  # by chance alone few tasks would meet settings
+        if is_set:  # Otherwise few tasks would encounter queue settings
             for n, changes in enumerate(SET_AT_FIRST):
                 self.issue(c.QueueSet((b"begin-%d" % n).ljust(16, b"\0"), QUEUES[n], "ana", changes), alone=False)
         self.issue(c.Submit(plain))
 
-    # ---- an entry is what was gathered, and the last command -------------------------------------
+    # ---- an entry contains the buffered commands and the latest one ------------------------------
 
     def issue(self, command: c.Command, alone: bool = True) -> None:
         self.waiting.append(command)
@@ -240,7 +240,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             self.pair.check()
 
     def grant(self, back: int) -> tuple[bytes, int, bytes]:
-        """(id, fence, session) of a grant, old ones too, counted from the newest."""
+        """Return the (ID, fencing token, session) of a current or old grant, counting back from the newest."""
         return self.granted[-1 - back % len(self.granted)]
 
     @rule()
@@ -381,7 +381,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.pair.model.crons.crons)
     @rule(data=st.data(), id=ids, step=st.sampled_from([1, 1_000, 60_000, None, 0]), old=st.booleans())
     def cron_ticks(self, data: st.DataObject, id: bytes, step: int | None, old: bool) -> None:
-        """What a leader would propose, and what one that is late does."""
+        """Propose a tick as a current or lagging leader would."""
         name = data.draw(st.sampled_from(sorted(self.pair.model.crons.crons)), label="schedule")
         cron = self.pair.model.crons.crons[name]
         revision, time = cron["revision"] - (old and step == 1), cron["next"] or 0
@@ -404,7 +404,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(retried=st.booleans(), wait=st.booleans())
     def all_hands(self, retried: bool, wait: bool) -> None:
-        """Whatever can run, runs: so that what is rare by chance (a third crash, an old fence) comes up."""
+        """Run every runnable task, to reach rare cases such as a third crash or a stale fencing token."""
         self.pair.time_ms += 10_000 if wait else 0
         self.issue(c.Advance(int(Timer.DUE), 500, 0), alone=False)
         if retried:
@@ -422,14 +422,14 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.running())
     @rule(data=st.data(), old=st.booleans(), alone=st.booleans())
     def lease_expires(self, data: st.DataObject, old: bool, alone: bool) -> None:
-        """Of a running task, under its fence or an old one of it."""
+        """Expire a running task's lease, using its current or an old fencing token."""
         id, task = data.draw(st.sampled_from(self.running()), label="running")
         self.issue(c.LeasesExpire([[id, self.old_fence(id) if old else task.fence]]), alone)
 
     @precondition(lambda self: self.running())
     @rule(data=st.data(), outcome=st.sampled_from(OUTCOMES))
     def report_late(self, data: st.DataObject, outcome: Outcome) -> None:
-        """A worker that lost a task reports while another one runs it."""
+        """Report from a worker that lost a task while another worker is running it."""
         id, task = data.draw(st.sampled_from(self.running()), label="running")
         body = data.draw(bodies(outcome), label="body")
         self.issue(c.Report(task.session, [[id, self.old_fence(id), int(outcome), body]], 0))
@@ -485,7 +485,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     )
     def job_start(self, purge: bool, found: dict[str, str], limit: int | None, operation: bytes, delay: int) -> None:
         self.issue(c.JobStart(operation, int(purge), job_filter(found), limit, 0 if purge else delay))
-        self.pair.time_ms += 1  # who ends in the very millisecond may be the job's or not
+        self.pair.time_ms += 1  # A job may or may not include a task that finishes in the same millisecond
 
     @rule(
         verb=st.sampled_from([0, 1, 2, 2]),
@@ -526,7 +526,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(queue=st.sampled_from(QUEUES), alone=st.booleans())
     def queue_opens(self, queue: str, alone: bool) -> None:
-        """So that a run does not end with all of it paused and full."""
+        """Reopen a queue, so that the run does not end with every queue paused or full."""
         own = b"opens".ljust(8, b"\0") + (1_000 * self.pair.index + len(self.waiting)).to_bytes(8, "big")
         self.issue(c.QueueSet(own, queue, "ana", [["paused", False], ["max_length", None], ["rate", None]]), alone)
 
@@ -546,7 +546,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
     @rule(limit=st.sampled_from([1, 3, 500, 500]), times=st.sampled_from([1, 1, 4]))
     def names_forget(self, limit: int, times: int) -> None:
         for _ in range(times):
-            self.issue(c.NamesForget(limit))  # last in its entry: what it forgets of a queue is seen behind it
+            # It must end its entry, because its effect on a queue is only visible afterwards
+            self.issue(c.NamesForget(limit))
 
     @rule(
         key=st.sampled_from(KEYS),
@@ -577,7 +578,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), size=st.integers(1, 4), alone=st.booleans())
     def submit_graph(self, data: st.DataObject, size: int, alone: bool) -> None:
-        """New tasks that depend on what is there, and on each other."""
+        """Submit new tasks that depend on existing tasks and on each other."""
         self.made += size
         new = [b"n%d" % n for n in range(self.made - size, self.made)]
         known = sorted([*self.pair.model.tasks, *[name.ljust(16, b"\0") for name in new]])
@@ -600,8 +601,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), size=st.integers(0, 4), alone=st.booleans())
     def submit_groups(self, data: st.DataObject, size: int, alone: bool) -> None:
-        """New tasks and groups, in each other and in older ones, that depend on
-        each other; now and then old ones again."""
+        """Submit interdependent tasks and groups, nested in new or existing groups. Occasionally resend old ones."""
         self.made += size
         model, draw = self.pair.model, data.draw
         new = [(b"n%d" % n).ljust(16, b"\0") for n in range(self.made - size, self.made)]
@@ -664,7 +664,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def dependents_step(self) -> None:
         self.issue(c.DependentsStep())
 
-    # ---- at the end: the same bytes again --------------------------------------------------------
+    # ---- final check: replay produces identical bytes --------------------------------------------
 
     def teardown(self) -> None:
         if not hasattr(self, "pair"):
@@ -678,7 +678,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
             assert self._on_lmdb() == digest, "LMDB led elsewhere"
 
     def _rolled_back(self) -> bytes:
-        """A checkpoint at a third, a loss at two thirds, a machine made anew from what was kept."""
+        """Checkpoint after a third of the log, lose power after two thirds, and replay from the surviving state."""
         entries = self.pair.entries
         third = len(entries) // 3
         store = MemoryStore()

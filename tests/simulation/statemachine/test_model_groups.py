@@ -48,7 +48,7 @@ class Trouble:
     # ---- commands ----------------------------------------------------------------------------------
 
     def submit(self) -> c.Command:
-        """New groups, some in each other, and what depends on them."""
+        """Generate new groups, some nested, and tasks that depend on them."""
         model = self.pair.model
         known = self.random.sample(sorted([*model.tasks, *model.groups.groups]), k=min(3, len(model.tasks)))
         specs: list[task_spec.Spec] = []
@@ -72,7 +72,7 @@ class Trouble:
         return self.send(specs, rows, None)
 
     def grow(self) -> c.Command:
-        """A group that is there gets more, or is closed."""
+        """Generate a command that extends or closes an existing group."""
         model = self.pair.model
         running = [(id, task) for id, task in sorted(model.tasks.items()) if task.state is State.RUNNING]
         groups = sorted(model.groups.groups)
@@ -103,7 +103,7 @@ class Trouble:
         return command
 
     def again(self) -> c.Command:
-        """What was sent, as it was, or with other ids."""
+        """Resend a recent submission, unchanged or with new IDs."""
         if not self.sent:
             return self.submit()
         command = self.random.choice(self.sent[-10:])
@@ -156,7 +156,7 @@ class Trouble:
             self.pair.restart()
 
     def drain(self) -> None:
-        """All work is done, and nobody adds any more: nothing may wait for ever."""
+        """Run all work without adding more, and check that nothing waits forever."""
         model = self.pair.model
         for _ in range(DRAINS):
             self.pair.time_ms += 5_000

@@ -21,11 +21,11 @@ from tq.statemachine.commands import Op
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 QUESTIONS = ("show", "history", "counts", "names", "keys", "audit", "crons")
 WITHOUT = {Op.SETTINGS_SET, Op.DEPENDENTS_STEP, Op.FORMAT_RAISE, Op.RESOLVE, Op.SUBMIT_SCOPED, Op.SIGNAL}
-"""What leaders say, each with tests of its own."""
+"""The commands that need no script, because they have their own tests."""
 
 
 def run(text: str) -> tuple[str, Harness]:
-    """The script with what the machine says in place of what was expected; and who said it."""
+    """Run a script. Return its text with the actual output in place of the expected output, and the harness."""
     pair = Harness()
     reader, printer = ScriptParser(START_MS), Printer(pair)
     out: list[str] = []
@@ -33,14 +33,14 @@ def run(text: str) -> tuple[str, Harness]:
         if all(line.startswith("#") for line in paragraph.splitlines()):
             out.append(paragraph)
             continue
-        asked, _, _expected = paragraph.partition("\n----")
-        said = block(asked, pair, reader, printer)
-        out.append("\n".join([asked, "----", *said]))
+        source, _, _expected = paragraph.partition("\n----")
+        output = block(source, pair, reader, printer)
+        out.append("\n".join([source, "----", *output]))
     return "\n\n".join(out) + "\n", pair
 
 
-def block(asked: str, pair: Harness, reader: ScriptParser, printer: Printer) -> list[str]:
-    lines = [line for line in asked.splitlines() if not line.startswith("#")]
+def block(source: str, pair: Harness, reader: ScriptParser, printer: Printer) -> list[str]:
+    lines = [line for line in source.splitlines() if not line.startswith("#")]
     if lines and (step := re.fullmatch(r"([+-])(\w+)", lines[0])):
         lines.pop(0)
         pair.time_ms += duration_ms(step[2]) * (1 if step[1] == "+" else -1)
@@ -62,14 +62,14 @@ def block(asked: str, pair: Harness, reader: ScriptParser, printer: Printer) -> 
 def test_script(path: Path, request: pytest.FixtureRequest) -> None:
     text = path.read_text()
     assert text.startswith("# "), "a script begins with its rule, in a sentence"
-    said, _ = run(text)
+    output, _ = run(text)
     if request.config.getoption("--rewrite", default=False):
-        path.write_text(said)
-    assert said == path.read_text()
+        path.write_text(output)
+    assert output == path.read_text()
 
 
 def test_each_command_has_a_script() -> None:
     entries = [raw for path in SCRIPTS for _, raw in run(path.read_text())[1].entries]
-    told = {Op(command[0]) for raw in entries for command in cbor.loads_entry(raw)[2]}
-    missing = [op.name for op in Op if op not in told | WITHOUT]
+    covered = {Op(command[0]) for raw in entries for command in cbor.loads_entry(raw)[2]}
+    missing = [op.name for op in Op if op not in covered | WITHOUT]
     assert not missing, f"{', '.join(missing)}: tell the rule in tests/simulation/statemachine/scripts/"

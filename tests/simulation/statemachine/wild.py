@@ -23,12 +23,12 @@ from tq.store.memory import MemoryStore
 
 try:
     from tq.store.digest import state_digest
-except ImportError:  # in the first release
+except ImportError:  # The first release has it in another module
     from tq.store.dump import state_digest  # type: ignore[import-not-found, no-redef]
 
 SEEDS = range(40)
 SMALL_BUDGET_SEEDS = range(24, 40)
-"""Of these seeds, an entry may read next to nothing again, and reports are often repeated."""
+"""Seeds with a very small reread budget for each entry, and frequent repeated reports."""
 ENTRIES = 400
 DAY_MS = 86_400_000
 IDS = [bytes((n,)) * 16 for n in range(1, 25)]
@@ -45,11 +45,11 @@ class LogGenerator:
         self._time_ms = 1_700_000_000_000
         self._seqs = dict.fromkeys(SESSIONS, 0)
         self.grants: list[tuple[bytes, int, bytes]] = []
-        self._plain_only = seed % 4 == 0  # the bulk paths, mostly
+        self._plain_only = seed % 4 == 0  # Mostly exercises the bulk paths
         self._repeats = seed in SMALL_BUDGET_SEEDS
         self._reported: list[Any] = []
 
-    # ---- chance: only ``random()`` is the same in every Python --------------------------------------
+    # ---- randomness: only ``random()`` is stable across Python versions -----------------------------
 
     def below(self, n: int) -> int:
         return int(self._random.random() * n)
@@ -148,7 +148,7 @@ class LogGenerator:
         return [4, session, seq, self.pick([], [], ["mail", "default"], ["nowhere"], QUEUES), self.pick(1, 2, 5, 30)]
 
     def grant(self) -> tuple[bytes, int, bytes]:
-        """Mostly one of the last."""
+        """Pick a grant, usually a recent one."""
         if not self.grants:
             return IDS[0], 1, SESSIONS[0]
         return self.grants[-1 - self.below(min(len(self.grants), self.pick(4, 8, 100)))]
@@ -257,19 +257,19 @@ class LogGenerator:
 
 
 def replay_digests(seed: int, kind: type[LogGenerator] = LogGenerator) -> list[str]:
-    """The digests behind each quarter of a log, cut to what tells them apart."""
+    """Return an abbreviated state digest after each quarter of a generated log."""
     wild, store = kind(seed), MemoryStore()
     machine = StateMachine(store.txn)
-    found = []
+    digests = []
     with pytest.MonkeyPatch.context() as patch:
         if seed in SMALL_BUDGET_SEEDS:
             patch.setattr(limits, "ENTRY_READ_BYTES_MAX", 20)
         for index in range(1, ENTRIES + 1):
             wild.grants += machine.apply(index, wild.entry()).granted
             if index % (ENTRIES // 4) == 0:
-                found.append(state_digest(store.txn).hex()[:16])
-                machine = StateMachine(store.txn)  # what it keeps in memory follows from the store
-    return found
+                digests.append(state_digest(store.txn).hex()[:16])
+                machine = StateMachine(store.txn)  # Its in-memory state must be derivable from the store
+    return digests
 
 
 if __name__ == "__main__":

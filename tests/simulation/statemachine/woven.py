@@ -18,7 +18,7 @@ RECENT = 40
 
 
 class WorkflowLogGenerator(LogGenerator):
-    """Tasks, and groups of them, that name each other. Mostly sensible."""
+    """A generator of mostly valid tasks and groups that refer to each other."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -36,15 +36,15 @@ class WorkflowLogGenerator(LogGenerator):
             self.advance, self.advance, self.advance, self.retry_or_purge, self.retry_or_purge, self.job, self.step, self.settings, self.queue, self.dependents_step,
         )()  # fmt: skip
 
-    # ---- what there is --------------------------------------------------------------------------------
+    # ---- tasks and groups -----------------------------------------------------------------------------
 
     def recent_id(self) -> bytes:
-        """A task or group, mostly one of the last."""
+        """Pick a task or group ID, usually a recent one."""
         ids = self._groups if self._groups and self.below(3) == 0 else self._ids
         return ids[-1 - self.below(min(len(ids), self.pick(5, RECENT)))] if ids else bytes(16)
 
     def new_task(self, before: list[bytes]) -> bytes:
-        """before: others of the same submission."""
+        """Generate a task. ``before`` lists the earlier IDs in the same submission."""
         id = self.new_id()
         options: dict[int, Any] = {1: "application/json"}
         edges: dict[tuple[bytes, int], None] = {}
@@ -112,13 +112,13 @@ class WorkflowLogGenerator(LogGenerator):
             by,
         ]
 
-    # ---- what becomes of it ---------------------------------------------------------------------------
+    # ---- execution and outcomes -----------------------------------------------------------------------
 
     def open(self) -> list[Any]:
         return [2, self.pick(*SESSIONS), "w", [*TYPES, " inputs"], QUEUES[:2]]
 
     def delegate(self) -> list[Any]:
-        """Handlers leave their tasks to others."""
+        """Generate a report in which a handler delegates its result to another task."""
         id, fence, session = self.grant()
         return [5, session, [[id, fence, 6, [self.recent_id(), self.pick("", "x")]]], 7]
 

@@ -57,7 +57,7 @@ class RealWorld(World):
         self._note({"wall_ms": self.clock.wall_ms()})
 
     def remember(self, diary: Iterable[str]) -> None:
-        """What an earlier process was seen to promise; go on at the time it had come to."""
+        """Load the acknowledgements recorded for an earlier process, and continue from its last time."""
         wall_ms = self.clock.wall_ms()
         for line in diary:
             note = json.loads(line)

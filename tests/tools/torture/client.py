@@ -173,7 +173,7 @@ class Submitter:
             else:
                 self._client.resume(queue)
         except TqError:
-            return  # whether it was done is unknown
+            return  # The outcome is unknown
         self._recorder.answered(key, index=self._client.last_index)
 
     def _pick_task(self, state: str) -> bytes | None:
@@ -192,7 +192,7 @@ class Submitter:
         except (InvalidState, NotFound) as error:
             self._recorder.answered(key, index=self._client.last_index, error=error.code)
         except TqError:
-            return  # whether it was done is unknown
+            return  # The outcome is unknown
         else:
             self._recorder.answered(key, index=self._client.last_index, states=[state])
 

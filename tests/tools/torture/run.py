@@ -41,7 +41,7 @@ ROOT = Path(__file__).resolve().parents[3]
 CLIENTS = 2
 ROUND_SECONDS_MAX = 45.0
 BEGIN_SECONDS_MAX = 60.0
-LISTED_MAX = 1_000  # at a time
+LISTED_MAX = 1_000  # Tasks in each page of a listing
 DRAIN_SECONDS_MAX = float(os.environ.get("TQ_TORTURE_DRAIN_SECONDS", "120"))
 FAULT_SECONDS = 1.5
 

@@ -31,7 +31,7 @@ from tq.worker.session.dns import CachingResolver
 from tq.worker.session.heartbeats import BlockingConnection
 
 KEY = api_keys.new(SeededRandom(1)).text
-PAYLOAD = bytes(range(256)) * 40_000  # more than a socket takes at once
+PAYLOAD = bytes(range(256)) * 40_000  # Larger than a socket buffer
 
 
 @pytest.fixture(scope="module")

@@ -153,7 +153,7 @@ def test_equal_members_are_interchangeable():
     assert pysyncobj_adapter.SyncObjNode("n3") not in {member}
 
 
-# ---- the log as SyncObj sees it --------------------------------------------------------------------------
+# ---- SyncObj's view of the log ---------------------------------------------------------------------------
 
 
 @pytest.fixture

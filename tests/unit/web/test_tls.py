@@ -16,7 +16,7 @@ from tq.web.certificates import create_reloading_context
 
 
 def shown(server: ssl.SSLContext, signer: Signer) -> str:
-    """The name in the certificate that a client sees."""
+    """Return the name in the certificate that a client receives."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = ssl.create_default_context(cafile=signer.ca_file)
     client.check_hostname = False

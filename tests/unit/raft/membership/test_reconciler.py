@@ -51,7 +51,8 @@ def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = 
         ("a b c", {"c": LEAVES, "d": FOLLOWS}, "", "d", []),  # it may just be slow
         ("a b c", {"c": LEAVES, "d": FOLLOWS}, "d", "", ["a b c d", "a b d"]),
         ("a b c", {"a": LEAVES, "d": FOLLOWS}, "d", "", ["a b c d", "b leads", "b c d"]),
-        ("a b c", {"b": LEAVES, "c": LEAVES, "d": FOLLOWS, "e": FOLLOWS}, "", "", []),  # else "a" would decide alone
+        # Otherwise "a" would be the only voter
+        ("a b c", {"b": LEAVES, "c": LEAVES, "d": FOLLOWS, "e": FOLLOWS}, "", "", []),
         ("a b c", {"b": LEAVES, "c": LEAVES, "d": FOLLOWS, "e": FOLLOWS}, "", "d e", []),
         ("a b c", dict.fromkeys("abc", LEAVES) | dict.fromkeys("def", FOLLOWS), "", "d e f", []),
         ("a b c d e", dict.fromkeys("bcde", LEAVES) | dict.fromkeys("fg", FOLLOWS), "", "", []),

@@ -1,4 +1,4 @@
-"""The rules ``answer`` and ``asleep``."""
+"""Tests of the checker rules ``answer`` and ``asleep``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks that no worker runs: somebody answers them."""
+"""Tests of promises: tasks that a caller completes instead of a worker."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def spec(n: int, **fields: Any) -> bytes:
 
 
 def asked(**fields: Any) -> Driver:
-    """For 1; task 2 waits for the answer."""
+    """Return a driver in which task 2 waits for promise 1."""
     d = Driver()
     d.open_session()
     d.submit(2)

@@ -1,4 +1,4 @@
-"""An ended task runs again as a new one: what that takes over, who undoes it, and when it may begin."""
+"""Tests of rerunning a finished task: which steps the new task inherits, who compensates them, and when it starts."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ ONCE = Retry(attempts_max=1)
 
 
 def ended(how: str, *undos: int, **fields: Any) -> Driver:
-    """Task 1 has remembered a row for each of these, and completed, failed when its attempts were used up, or failed
-    for good."""
+    """Return a driver in which task 1 has recorded a step for each of ``undos`` and finished.
+
+    ``how`` selects completion, exhausted attempts or a permanent failure.
+    """
     d = Driver()
     d.open_session(types=("echo", *Feature))
     d.submit(1, retry=ONCE, **fields)
@@ -49,7 +51,7 @@ def there(d: Driver, *ns: int) -> list[int]:
 
 
 def run(d: Driver) -> list[int]:
-    """All that can run, one after the other; each completes."""
+    """Complete all runnable tasks one at a time, and return their numbers."""
     ran: list[int] = []
     while held := d.claim():
         ((id, fence),) = held
@@ -208,7 +210,7 @@ def test_rerun_spec_copying_is_limited_per_entry(monkeypatch: pytest.MonkeyPatch
 
 
 def test_earlier_successor_does_not_compensate_repeated_steps() -> None:
-    """That one may still fail, or has, and is not undone yet."""
+    """The earlier successor may still fail, or may have failed without being compensated yet."""
     d = ended("failed", 10)
     again(d, 2, 0)
     refusal = again(d, 3)

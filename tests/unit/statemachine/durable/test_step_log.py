@@ -1,4 +1,4 @@
-"""What tasks remember: where it ends, how it is handed out, and who gets such a task."""
+"""Tests of the step log: its limits, how it is delivered, and which workers receive tasks that have one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNDO = encode(Spec(id_of(90), "undo", b""))
 
 
 def running(*types: str) -> tuple[Driver, int]:
-    """And the fence of task 1."""
+    """Return a driver in which task 1 is running, and the task's fencing token."""
     d = Driver()
     d.open_session(types=("echo", *(types or (Feature.STEPS,))))
     d.submit(1)
@@ -119,7 +119,7 @@ def test_claim_reads_few_large_step_logs() -> None:
 
 
 class Reads:
-    """A transaction that counts how much is read of what tasks remember."""
+    """A transaction wrapper that measures reads of the step log."""
 
     def __init__(self, txn: Any) -> None:
         self._txn = txn
@@ -148,7 +148,7 @@ def test_purge_deletes_step_log_within_budget(monkeypatch: pytest.MonkeyPatch) -
     operation = c.Purge(d.new_operation_id(), [id_of(1), id_of(2)])
     (_, done), (_, refused) = d.execute(operation)
     assert (done, refused[0]) == (None, "BACKPRESSURE")
-    assert not d.txn.count(Table.HISTORY) - 1  # of task 2
+    assert not d.txn.count(Table.HISTORY) - 1  # The remaining row belongs to task 2
 
 
 def test_task_with_inputs_and_steps_needs_both_features() -> None:

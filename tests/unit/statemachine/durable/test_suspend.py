@@ -1,4 +1,4 @@
-"""Functions that wait, and are put aside meanwhile."""
+"""Tests of tasks that are suspended while they wait."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HOUR = limits.HOUR_MS
 
 
 def begun(n: int = 1, **fields: Any) -> tuple[Driver, int]:
-    """Task ``n`` runs. Returns its fence, too."""
+    """Return a driver in which task ``n`` is running, and the task's fencing token."""
     d = Driver()
     d.open_session()
     d.submit(n, **fields)
@@ -37,11 +37,11 @@ def wait(d: Driver, n: int, fence: int, *ids: bytes, until_ms: int | None = None
 
 
 def rows_at(d: Driver, id: bytes) -> int:
-    """Of those that wait for it, or did."""
-    found = 0
+    """Count the rows of the tasks that wait, or have waited, for ``id``."""
+    count = 0
     for start in (keys.children(id, 0), keys.dependent(id)):
-        found += len(d.txn.scan(Table.KEYS, start, keys.prefix_end(start), 9_999))
-    return found
+        count += len(d.txn.scan(Table.KEYS, start, keys.prefix_end(start), 9_999))
+    return count
 
 
 def test_first_finished_child_resumes_task_ahead_of_newer_tasks() -> None:
@@ -149,7 +149,7 @@ def test_task_cannot_await_itself() -> None:
 
 @pytest.mark.parametrize("is_further", [True, False])
 def test_await_cycle_is_rejected(is_further: bool) -> None:
-    """For good, also in the last attempt."""
+    """The failure is permanent, including on the last attempt."""
     d, fence = begun(retry=Retry(1))
     d.submit(2, depends_on=((id_of(1), ON_DONE),))
     wait(d, 1, fence, id_of(9), id_of(2), until_ms=d.now_ms + HOUR, is_further=is_further)
@@ -234,7 +234,7 @@ def test_awaited_results_are_retained_until_next_run() -> None:
 
 @pytest.mark.parametrize("is_group", [False, True])
 def test_kept_for_task_is_retained_until_owner_ends(is_group: bool) -> None:
-    """Through any number of waits for others."""
+    """The task is retained through any number of waits for other tasks."""
     d, fence = begun()
     child = Spec(id_of(2), "echo", b"", kept_for=id_of(1), priority=200)
     d.execute(c.SubmitGroups([encode(child)], [[GROUP, "all", None, [child.id], []]] if is_group else [], None))
@@ -260,7 +260,7 @@ def test_kept_for_task_is_retained_until_owner_ends(is_group: bool) -> None:
 @pytest.mark.parametrize("is_group", [False, True])
 @pytest.mark.parametrize("is_own", [False, True])
 def test_kept_for_task_cannot_be_purged_manually(is_group: bool, is_own: bool) -> None:
-    """What the function has submitted until it ends, anything else until it has run again."""
+    """A task that the function submitted is retained until it finishes. Any other is retained until it resumes."""
     d, fence = begun()
     children = [Spec(id_of(n), "echo", b"", priority=200) for n in (2, 3)]
     if is_own:
@@ -274,7 +274,7 @@ def test_kept_for_task_cannot_be_purged_manually(is_group: bool, is_own: bool) -
     assert d.state(1) == "pending"
 
     def purge() -> list[bool]:
-        """By id, and by filter."""
+        """Try to purge by ID and by filter."""
         ((_state, refused),) = d.execute(c.Purge(d.new_operation_id(), [awaited]))
         operation = d.new_operation_id()
         d.execute(c.JobBegin(operation, 1, Filter.from_map({"state": "completed"}).to_command()))

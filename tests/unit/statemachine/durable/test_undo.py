@@ -1,4 +1,4 @@
-"""A task that did not complete is undone: when, in which order, and what that rules out."""
+"""Tests of compensation: when an incomplete task is compensated, in which order, and which operations that blocks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ONCE = Retry(attempts_max=1)
 
 
 def running(*undos: int, **fields: Any) -> tuple[Driver, int]:
-    """Task 1 runs, and has remembered a row for each of these; its fence."""
+    """Start task 1 and record a step for each of ``undos``. Return the driver and the fencing token."""
     d = Driver()
     d.open_session(types=("echo", *Feature))
     d.submit(1, **fields)
@@ -37,7 +37,7 @@ def there(d: Driver, *ns: int) -> list[int]:
 
 
 def run(d: Driver) -> list[int]:
-    """All that can run, one after the other, each failing or completing in turn."""
+    """Run all runnable tasks one at a time, alternately failing and completing them."""
     ran: list[int] = []
     while held := d.claim():
         ((id, fence),) = held
@@ -232,7 +232,7 @@ def test_full_queue_blocks_undos_in_order(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize("slice_", [20, 1_000])
 def test_rejected_undo_is_reported_and_skipped(monkeypatch: pytest.MonkeyPatch, slice_: int) -> None:
     monkeypatch.setattr(limits, "DEPENDENTS_SLICE", slice_)
-    d, fence = running(10, 11, 1, 12, 13)  # 1: it would wait for itself
+    d, fence = running(10, 11, 1, 12, 13)  # Compensation 1 would depend on itself
     d.submit(12, type="other")
     d.fail(id_of(1), fence, permanent=True)
     while queries.has_workflow_work(d.txn):
@@ -282,7 +282,7 @@ def test_undo_receives_its_step_as_input() -> None:
 
 
 def test_children_are_cancelled_before_undo_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many they are."""
+    """This holds for any number of children."""
     monkeypatch.setattr(limits, "DEPENDENTS_SLICE", 2)
     d, fence = running()
     d.submit(2, 3, 4)
@@ -324,7 +324,7 @@ def test_undo_submission_respects_read_budget(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_undo_specs_are_read_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """To know when each is undone."""
+    """The specs are read to determine when each step has been compensated."""
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
     d = Driver()
     d.open_session(types=("echo", *Feature))
