@@ -164,9 +164,12 @@ def _wait_durably(
 ) -> Effects[Any]:
     """Wait for the handle's result until it arrives, the timeout elapses or the calling task is suspended.
 
-    The timeout counts from when the wait was first recorded, so it survives replays. It restarts if the awaited task
-    had failed and is now retried. ``is_own`` marks a task that the caller submitted, which is cancelled with the
-    caller.
+    The timeout counts from when the wait was first recorded, so it survives replays. If the awaited task's failure
+    failed an earlier attempt of the caller, the awaited task is retried and the timeout restarts. A new failure is
+    noted in ``waits.failures``, or in ``waits.undelivered`` until the function receives it, so that a later retry of
+    the caller knows which tasks to retry.
+
+    ``is_own`` marks a task that the caller submitted, which is cancelled with the caller.
     """
     step_log, id, timeout_ms = operation.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
     with step_log.waits.working():
@@ -237,6 +240,7 @@ def _fetch_again(operation: DurableOperation, handle: TaskHandle[Any]) -> Effect
 
 
 def _record_open_wait(operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None) -> None:
+    """Append the record that a wait for this handle has started, from which its timeout counts."""
     ids = [to_bytes("id", handle.id)]
     operation.append(step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True))
 
@@ -258,8 +262,7 @@ def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: 
 
 
 def _is_definitive(error: TqError) -> bool:
-    """Return whether the awaited task ended in a way that is meant to be final: a cancellation, ``Fatal`` or a
-    deadline.
+    """Return whether the awaited task's failure is meant to be final: a cancellation, ``Fatal`` or a deadline.
 
     Other failures, such as running out of attempts, can still be fixed and retried.
     """

@@ -1,4 +1,4 @@
-"""Removes the fields that equal their defaults from a serialized value, for a step's second key."""
+"""Removes fields that equal their defaults from serialized step arguments, so that their classes can gain fields."""
 
 from __future__ import annotations
 

@@ -145,6 +145,11 @@ def _parse_timers(candidates: Sequence[object]) -> _Timers:
 
 
 def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) -> Effects[First]:
+    """Return the index and value of the earliest candidate of a ``first()`` call, in this run or in its replay.
+
+    Prepared calls are submitted first. Only the winner's index is recorded. Its value is then read by an ordinary
+    durable wait, so the losers consume nothing. Timers are not in ``contenders`` and have no value.
+    """
     step_log = context.ensure_step_log()
     contenders: dict[int, Contender] = {}
     for index, candidate in enumerate(candidates):
@@ -169,6 +174,7 @@ def _race(context: Context, candidates: Sequence[Candidate], timers: _Timers) ->
 
 
 def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) -> Contender:
+    """Return a task's entry in a race, or raise the error if its submission was rejected."""
     if handle.error is not None:
         raise handle.error
     id = to_bytes("id", handle.id)
@@ -176,7 +182,10 @@ def _task_contender(context: Context, handle: TaskHandle[Any], *, is_own: bool) 
 
 
 def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[Any]) -> bool:
-    """Return whether the submission created a task of this task's own, and did not find a shared one."""
+    """Return whether the submission created a new child of the running task, instead of finding an existing task.
+
+    A child's derived ID has the same timestamp as its parent's ID.
+    """
     id = to_bytes("id", handle.id)
     return not workflow.has_own_id and id_with_same_time(context.id_bytes, id) == id
 
@@ -184,7 +193,11 @@ def _is_new_child(context: Context, workflow: Workflow[Any], handle: TaskHandle[
 def _find_winner(
     operation: DurableOperation, contenders: dict[int, Contender], timers: _Timers, *, is_recorded: bool
 ) -> Effects[int]:
-    """Record the start of the race if it is new, wait for its earliest candidate, and record that one's index."""
+    """Wait for the earliest candidate of a race, and record and return its argument index.
+
+    The start of a new race is recorded first, so that its timers survive replays, where recorded timer values take
+    precedence. ``timers.duration`` and ``timers.moment`` are each ``(milliseconds, argument index)`` or None.
+    """
     step_log, sources = operation.step_log, [contender.source for contender in contenders.values()]
     for_ms, until_ms = timers.duration and timers.duration[0], timers.moment and timers.moment[0]
     if is_recorded:

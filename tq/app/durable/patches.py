@@ -56,7 +56,11 @@ def patched(name: str) -> bool:
 
 
 def _adopt(step_log: StepLog, key: bytes, name: str) -> bool:
-    """Record the patch unless the task is still replaying, and return whether it was recorded."""
+    """Record that the task takes a patch's new code path, and return whether it does.
+
+    It does not while it is replaying, or while a failed attempt has unused results, because that work was done by the
+    old code.
+    """
     spare = step_log.sequencer.matcher.unused_spare.values()
     if step_log.is_rerun or any(entry.has_effect for entry in spare):
         return False

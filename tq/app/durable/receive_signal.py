@@ -64,7 +64,7 @@ def receive(signal: Signal[Any], timeout: float | None) -> Effects[Any]:
 
 
 def contend(signal: Signal[Any], context: Context) -> Contender:
-    """Return a signal's part in a race. Only the winner is received."""
+    """Return the object through which ``first`` waits for a signal. The signal is consumed only if it wins."""
     source = SignalSource(signal, context)
     return Contender(source.key, source, partial(receive, signal, None))
 
@@ -72,7 +72,11 @@ def contend(signal: Signal[Any], context: Context) -> Contender:
 def _wait(
     operation: DurableOperation, source: SignalSource, timeout_ms: int | None, *, is_recorded: bool
 ) -> Effects[_Arrival]:
-    """Record the start of the wait unless an earlier run did, and claim a signal. Raises ``WaitTimeout``."""
+    """Wait for the next signal and reserve it for this call. Raises ``WaitTimeout``.
+
+    The start of the wait is recorded unless an earlier run did that, so that the timeout survives replays. If the
+    earlier run's wait had already ended, the signal is still in the mailbox and no deadline applies.
+    """
     step_log = operation.step_log
     if is_recorded:
         deadline_ms = None if operation.has_ended else operation.ends_ms
@@ -87,6 +91,7 @@ def _wait(
 
 
 def _encode_receipt(key: bytes, name: str, signal: Signal[Any], unread: UnreadSignal) -> bytes:
+    """Encode the step record that holds a signal's value. Storing it removes the signal from the mailbox."""
     return signal_record.encode(key, name, 0, unread.content_type, unread.data, signal.name, unread.number)
 
 
@@ -106,7 +111,11 @@ class SignalSource:
         self._claimed: int | None = None
 
     def peek(self, wait_s: float) -> Effects[int | None]:
-        """Return the log time of the oldest signal that no branch has claimed, or None if none arrives in time."""
+        """Return the log time of the oldest signal that no branch has reserved, or None if none arrives in time.
+
+        The signal stays in the mailbox, and is kept in ``_found`` with its decoded value. Signals that cannot be
+        decoded are discarded on the way.
+        """
         after = 0
         while (unread := (yield from self._fetch(after, round(wait_s * 1000)))) is not None:
             after = unread.number
@@ -137,6 +146,10 @@ class SignalSource:
             self._step_log.waits.claimed_signals.discard(self._claimed)
 
     def _finish(self, winner: int | None) -> Effects[_Arrival | None]:
+        """Reserve and return the signal that ended the wait, or return None if another branch reserved it first.
+
+        ``winner`` is None if the deadline came first, which raises ``WaitTimeout``.
+        """
         yield from ()
         if winner is None:
             raise WaitTimeout(
@@ -157,6 +170,7 @@ class SignalSource:
         return is_free
 
     def _fetch(self, after: int, wait_ms: int) -> Effects[UnreadSignal | None]:
+        """Return the first unread signal numbered above ``after``, or None if none arrives within ``wait_ms``."""
         id, fence = self._context.id_bytes, self._context.fence
         try:
             unread: UnreadSignal | None = yield client_call(
@@ -174,6 +188,7 @@ class SignalSource:
         return value
 
     def _discard(self, unread: UnreadSignal, error: Exception) -> None:
+        """Remove a signal of the wrong type from the mailbox, keep its value in the step history, and log a warning."""
         from tq.worker.log import warn_invalid_signal  # Submit-only installations lack structlog.
 
         if self._claim(unread.number):

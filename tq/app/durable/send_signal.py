@@ -21,7 +21,12 @@ Receiver = TaskId | Unique | TaskSpec
 
 
 def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | None) -> Effects[str]:
-    """Send a signal unless an earlier run of the calling task did, and return the receiver's ID."""
+    """Send a signal unless an earlier run of the calling task did, and return the receiver's ID.
+
+    Outside a task or inside a step, nothing is recorded. A task without a step history only notes the call in memory.
+    Otherwise the call is recorded, and its step ID is the default idempotency key, which covers a crash between sending
+    and recording.
+    """
     signal.check_raw(value)
     content_type, data = signal.app.codec.encode(value, signal.hint)
 
@@ -55,6 +60,7 @@ def send(signal: Signal[Any], to: Receiver, value: Any, idempotency_key: str | N
 
 
 def _receiver_key(to: Receiver) -> bytes:
+    """Return the bytes that identify a signal's receiver (a call, a unique key or a task ID) across replays."""
     if isinstance(to, TaskSpec):
         return task_key(to.type, to.payload)
     return digest(to.key.encode()) if isinstance(to, Unique) else to_bytes("to", to)

@@ -106,7 +106,10 @@ class NotStoredError(AttributeError):
 
 
 def pack_error(codec: Codec, error: BaseException) -> list[Any]:
-    """Serialize an exception as ``[class path, arguments, attributes]``."""
+    """Serialize an exception as ``[class path, arguments, attributes]``.
+
+    A value that cannot be serialized is stored as text. Such attributes are listed under ``_NOT_STORED``.
+    """
     args, attributes = _args_and_attributes(error)
     packed, missing = {}, []
     for name, value in attributes.items():
@@ -136,9 +139,10 @@ def restore_error(codec: Codec, record: StepRecord) -> BaseException:
 
 
 def _unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
-    """Rebuild an exception from ``pack_error``, or return None if its class cannot be found.
+    """Rebuild an exception from its stored class path, arguments and attributes, or return None without its class.
 
-    The class's own ``__init__`` is bypassed, because its parameters may differ from the stored ``args``.
+    The class's own ``__init__`` is bypassed, because its parameters may differ from the stored ``args``. Attributes
+    that were stored only as text become ``NotStored`` placeholders.
     """
     class_path, values, attributes = packed
     cls = _find_local_error_class(class_path) if "<locals>" in class_path else find_class(class_path)

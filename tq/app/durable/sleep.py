@@ -65,7 +65,11 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
 
 
 def _sleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> Effects[None]:
-    """Match the sleep to its record, which may have another duration or predecessor, and wait unless it has ended."""
+    """Sleep inside a task, unless the step history shows that this sleep has already ended.
+
+    If the code has changed, the sleep can still match a record with another duration at the same place, or one with the
+    same duration after another step. A recorded error is raised again.
+    """
     previous_key = DurableOperation.previous_key()
     operation = DurableOperation(
         context,
@@ -114,6 +118,7 @@ def wait_until(operation: DurableOperation, wake_ms: int) -> Effects[None]:
 
 
 def _do_nothing(_winner: int | None) -> Effects[None]:
+    """Serve as the completion callback of a wait that has no value."""
     yield from ()
 
 

@@ -57,7 +57,11 @@ class TaskSource:
         self.info: TaskInfo | None = None
 
     def peek(self, wait_s: float) -> Effects[int | None]:
-        """Return the log time at which the task finished. A task that does not exist is ready, to report that."""
+        """Return the log time at which the task finished, or None if it is still unfinished after ``wait_s``.
+
+        A task that was replaced through debouncing is followed to its replacement. A task that does not exist counts as
+        finished at time 0, so that the wait ends and reports the error.
+        """
         try:
             if wait_s:
                 with suppress(WaitTimeout):

@@ -101,6 +101,7 @@ class _BaseStep(Generic[P, R]):
         return None
 
     def _call_async(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, R]:
+        """Return the coroutine for an async step call, and warn if the calling task discards it without ``await``."""
         if (context := CURRENT.get(None)) is not None:
             check_awaited(context, self.identity.name, sys._getframe(2))
             # Register the caller's branch now, so that an asyncio or trio task created from this coroutine finds its
@@ -109,7 +110,11 @@ class _BaseStep(Generic[P, R]):
         return self._run(args, kwargs)
 
     async def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
-        """Replay the recorded outcome if there is one. Otherwise await the function and record its result."""
+        """Return an async step's recorded outcome, or else await its function and record the result or error.
+
+        All earlier records, including the step's compensation, are stored before the function starts. The outcome is
+        then *delivered*: it waits for its turn among concurrent branches, so that a replay sees the same order.
+        """
         context = self._recording_context()
         if context is None:
             with standalone_context(self.identity.name):
@@ -170,6 +175,11 @@ class Step(_BaseStep[P, R]):
     """A step that wraps a ``def`` function. Call it with the function's arguments."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Return the step's recorded outcome, or else call its function and record the result or error.
+
+        All earlier records, including the step's compensation, are stored before the function starts. Outside a worker
+        or inside another step, this is an ordinary call.
+        """
         # The task started this thread without passing on its context.
         if self._creator_variables is not None and CURRENT.get(None) is None:
             return self._creator_variables.copy().run(self._call_from_thread, *args, **kwargs)

@@ -128,12 +128,13 @@ class DurableOperation(Call):
     # ---- Replay --------------------------------------------------------------------------------------
 
     def begin(self, *, is_step: bool = True) -> Effects[bool]:
-        """Match the operation, wait until it may continue, and return whether an earlier run performed it.
+        """Look the operation up in the history, wait until it may continue, and return whether an earlier run did it.
 
-        A recorded outcome waits for its turn, and a recorded cancellation is repeated. Under the durable rules, any
-        other operation is held until the replay has ended.
+        A recorded outcome waits for its turn in the recorded order, and a recorded cancellation is repeated. In an
+        ``@app.durable_task``, a new operation waits until the whole history has been replayed. Step errors that this
+        branch has caught become final, because it is continuing past them.
 
-        With ``is_step``, this key also becomes the previous key for the next step. A plain submission must not do that,
+        With ``is_step``, the next step records this operation as its predecessor. A plain submission must not do that,
         because it can happen before the task is known to be durable.
         """
         if not self._is_matched:
@@ -151,7 +152,10 @@ class DurableOperation(Call):
         return self.entry is not None and self.entry.step.kind is not Kind.BEGUN
 
     def begin_immediately(self) -> bool:
-        """Match a step, and return whether it is new and can start without ``begin``. This is the common case."""
+        """Look a step up in the history, and return whether it can start now. Otherwise the caller must run ``begin``.
+
+        This is the fast path for a new step when there are no unhandled step errors and no replay is in progress.
+        """
         self._match(is_step=True)
         if self.entry is not None or self._errors.pending or self._sequencer.is_holding:
             return False
@@ -159,6 +163,10 @@ class DurableOperation(Call):
         return True
 
     def _match(self, *, is_step: bool) -> None:
+        """Bind this operation to its history entry, if it has one, and with ``is_step`` make it the branch's last step.
+
+        If another call has already taken the entry with this key, the key of the next equal call is tried.
+        """
         self._is_matched = True
         step_log = self.step_log
         step_log.check_open()
@@ -170,7 +178,11 @@ class DurableOperation(Call):
             PREVIOUS_STEP_KEY.set(self.key)
 
     def _await_start(self, *, is_step: bool) -> Effects[None]:
-        """Wait for the turn of the recorded outcome, or else until the operation may start."""
+        """Wait until the operation's recorded outcome is due, or until the operation may start if it has none.
+
+        A recorded cancellation (``CUT``) that does not recur is dropped in favour of the entry before it. A call that
+        is held back during the replay may be bound to an entry meanwhile, so the checks are repeated.
+        """
         while True:
             entry = self.entry
             if entry is not None and entry.order is not None:
@@ -193,7 +205,11 @@ class DurableOperation(Call):
                 PREVIOUS_STEP_KEY.set(self.key)
 
     def _cancel_start(self, error: BaseException) -> Effects[None]:
-        """Handle a cancellation that arrived before the operation started."""
+        """Handle a cancellation that arrived while the operation was waiting to start.
+
+        If an earlier run was cancelled here too (``CUT``), the cancellation waits for its recorded turn. Any other
+        cancellation during a replay is not recorded. One that arrives after the replay is recorded as a new outcome.
+        """
         entry = self.entry
         if entry is not None and entry.step.kind is Kind.CUT:
             if self._is_recording:
@@ -209,6 +225,7 @@ class DurableOperation(Call):
             yield from self.deliver_error(error)
 
     def _wait(self, ticket: Ticket | None) -> Effects[None]:
+        """Wait until the sequencer serves the ticket, and withdraw it if interrupted. None means no wait is needed."""
         if ticket is not None:
             sequencer = self._sequencer
             try:
@@ -217,12 +234,13 @@ class DurableOperation(Call):
                 sequencer.withdraw(ticket)
 
     def _wait_cancelled(self, ticket: Ticket | None) -> Effects[None]:
-        """Wait for the turn of a cancellation. A second cancellation ends the wait."""
+        """Delay a cancellation until its turn in the order of outcomes. A second cancellation ends the wait."""
         if ticket is not None:
             ticket.is_cancelled = True
             yield from self._wait(ticket)
 
     def _check_open(self) -> None:
+        """Raise if the run is stopping, or if it only checked the code against a failed attempt and is done."""
         if self._sequencer.is_check and self._sequencer.is_stopped and not self.step_log.is_stopping:
             raise create_stop_error()
         self.step_log.check_open()
@@ -274,7 +292,11 @@ class DurableOperation(Call):
         return self.record.ends_ms(self.recorded_ms)
 
     def replay(self) -> Any:
-        """Return the recorded result, or raise the recorded error."""
+        """Return the recorded result, or raise the recorded error.
+
+        A durable task's error stays pending, so that the next attempt retries the step unless the function handles the
+        error. An error that was handled before is final.
+        """
         assert self.entry is not None
         record = self.entry.step
         if record.kind is Kind.RESULT:
@@ -295,7 +317,11 @@ class DurableOperation(Call):
     # ---- New outcomes --------------------------------------------------------------------------------
 
     def perform(self, effects: Effects[T]) -> Effects[T]:
-        """Run the operation, record its error if it raises one, and deliver its outcome in order."""
+        """Run the operation, record its error if it raises one, and return its value when its turn comes.
+
+        Concurrent branches receive outcomes in recorded order, so that a replay sees the same order. A sleep has no row
+        for its end, so the end is listed in the next row.
+        """
         self._started_ms = self.step_log.now_ms
         try:
             value = yield from effects
@@ -313,6 +339,11 @@ class DurableOperation(Call):
         self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
 
     def _extras(self) -> dict[str, Any]:
+        """Return the optional fields of this operation's records, which help a replay to match and order it.
+
+        They include the previous step's key, the call's number in the run, an operator's permission to run it as new,
+        and which enclosing timeout cancelled it. ``is_late`` marks a failure that follows an already recorded end.
+        """
         extras: dict[str, Any] = {}
         if self.step_log.is_durable:
             extras = {"after": self.after, "ordinal": self.ordinal}
@@ -334,7 +365,11 @@ class DurableOperation(Call):
         return self._sequencer.is_unopposed()
 
     def deliver(self) -> Effects[None]:
-        """Wait for the turn of the outcome that was just recorded."""
+        """Wait until the function may receive the outcome that was just recorded.
+
+        Concurrent branches receive outcomes one at a time, in recorded order. A cancellation during this wait is
+        recorded in place of the outcome.
+        """
         try:
             yield from self._wait(self._sequencer.await_new(self))
         except BaseException as error:
@@ -345,7 +380,11 @@ class DurableOperation(Call):
             raise
 
     def deliver_error(self, error: BaseException) -> Effects[BaseException]:
-        """Record an error or cancellation, wait for its turn, and return the exception to raise."""
+        """Record an error or cancellation, wait for its turn among concurrent outcomes, and return what to raise.
+
+        In a durable task, a step's error is replaced with its deserialized copy, as on a replay. The error then stays
+        pending until the function handles it, and only then does a plain task store it.
+        """
         record = self._failure or self._record_failure(error)
         if record is None:
             self._sequencer.abandon(self)
@@ -363,11 +402,16 @@ class DurableOperation(Call):
 
     @property
     def _is_recording(self) -> bool:
-        """Whether failures are outcomes. They are not while the run unwinds."""
+        """Whether errors should be recorded. They are not while the run is being cancelled, suspended or paused."""
         return not (self._context.cancelled or self._sequencer.is_stopped or self.step_log.is_stopping)
 
     def _record_failure(self, error: BaseException) -> bytes | None:
-        """Give a failure its place in the order, and return its record. Return None if it is not an outcome."""
+        """Encode the record of an error or cancellation, fix its place in the order of outcomes, and return it.
+
+        A durable task stores the record now. A plain task stores it only if the function handles the error. Return None
+        for an exception that is not the operation's own outcome, such as the worker stopping the task or a failed write
+        to the history.
+        """
         step_log = self.step_log
         if not self._is_recording or error is step_log.writer.failure:
             return None
@@ -392,7 +436,10 @@ class DurableOperation(Call):
         return record
 
     def _add_pending(self, error: BaseException, record: bytes) -> None:
-        """Track an error until the function handles it, which writes ``record`` unless that is empty."""
+        """Track a raised error until the function handles it by continuing to another operation.
+
+        ``record`` is then appended to the history. It is empty if there is nothing more to store.
+        """
         with self.step_log.writer.lock:
             errors = self._errors
             errors.pending.append(
@@ -480,7 +527,10 @@ class StepCall(DurableOperation):
         self._tracked_call = self.step_log.ambiguous_calls.record_call(key, self._branch)
 
     def _check_owner(self, identity: StepIdentity) -> None:
-        """Reject a method without arguments that is called on a second object. A plain task only logs a warning."""
+        """Reject a step method without arguments that is called on a second object. A plain task only logs a warning.
+
+        Nothing but their order tells such calls apart, so a replay could swap their results.
+        """
         if not self.step_log.has_other_owner(identity.name.encode(), identity.owner):
             return
         if self.step_log.is_durable:

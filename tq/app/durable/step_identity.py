@@ -78,7 +78,14 @@ class StepIdentity:
         return hint
 
     def keys_for(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], previous_key: bytes) -> CallKeys:
-        """Return the keys of one call. Raises ``InvalidRequest`` if the arguments are invalid or not serializable."""
+        """Return the hashes that identify one call of this step in the task's history.
+
+        The main key covers the step's name and its explicit ``key`` or its arguments. A call without either (a *bare*
+        call) uses the previous step's key instead. The second key omits fields that equal their defaults, so that a
+        call still matches after a class has gained fields.
+
+        Raises ``InvalidRequest`` if the arguments are invalid or not serializable.
+        """
         if self._key is not None:
             key = (
                 self.definition.parameters.call_with_arguments(self._key, args, kwargs)
@@ -98,7 +105,8 @@ class StepIdentity:
     def _encode_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, bytes]:
         """Serialize the arguments as canonical JSON, leaving out those that equal their defaults.
 
-        Returns that JSON, and the same without the fields that equal their defaults.
+        Return two versions: that JSON, and one that also omits default-valued fields inside the arguments. The second
+        version still matches after an argument's class has gained a field.
         """
         definition = self.definition
         try:
@@ -150,6 +158,7 @@ def _any_arguments(*args, **kwargs):  # type: ignore[no-untyped-def]  # Annotati
 
 
 def _reduce(value: object, data: bytes) -> bytes:
+    """Return ``data``, the JSON form of ``value``, as canonical JSON without the fields that equal their defaults."""
     return dump_canonical_json(without_default_fields(value, json.loads(data)))
 
 

@@ -1,12 +1,12 @@
-"""The tries of a step that has a ``retry`` policy or a ``timeout``.
+"""Retries and timeouts for a single step, where each call of the step's function is a *try*.
 
-Invariants:
+A failed try is stored before its backoff begins. Its record has the number of failed tries and the backoff, so a later
+run continues both. A try that a crash interrupts has no record and does not count.
 
-- A failed try is stored before its backoff begins. Its record has the number of failed tries and the backoff, so a
-  later run continues both. A try that a crash interrupts has no record and does not count.
-- The task function sees only the last try's outcome. Until then the call is open, like a step that is running.
-- A failed try is not progress. Otherwise it would reset the task's attempt count, and the task could retry forever.
-- After the last try, a record resets the count, so that the task's next attempt has all tries again.
+The task function sees only the last try's outcome. Until then the call is open, like a step that is running.
+
+A failed try is not progress. Otherwise it would reset the task's attempt count, and the task could retry forever. After
+the last try, a record resets the count of tries, so that the task's next attempt has all of them again.
 """
 
 from __future__ import annotations
@@ -62,7 +62,11 @@ class TryPolicy:
 
 
 def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) -> Effects[Any]:
-    """Call the function until it returns, and record its result. Raises the error of the last try."""
+    """Call a step's function until it succeeds, and record and return its result. Raises the last try's error.
+
+    Each failed try is stored before its backoff, so a later run resumes with the same count and wake-up time. The task
+    may be suspended during a backoff.
+    """
     step_log = call.step_log
     one_try = Effect(function, function)
     if policy.timeout_ms is not None:
@@ -92,7 +96,10 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
 
 
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:
-    """Record a failed try, and return the backoff in milliseconds. Return None if there is no further try."""
+    """Record a step's failed try, and return the backoff in milliseconds, or None if no further try follows.
+
+    After the last of several tries, the stored count is reset, so that the task's next attempt has all tries again.
+    """
     context = call.step_log.context
     if context.cancelled:
         return None

@@ -81,6 +81,7 @@ class _StepThread(threading.Thread):
         self._has_returned = False
 
     def run(self) -> None:
+        """Call the function and signal its end, even if ``abandon`` raises ``Stopped`` in this thread at any point."""
         with suppress(Stopped):  # The interrupt arrives at most once, but at any point.
             self._call()
             self._finish()

@@ -86,7 +86,11 @@ def submit_to_await(context: Context, workflow: Workflow[Any]) -> Effects[Any]:
 def _submit_durably(
     context: Context, workflow: Workflow[Any], by: AttemptRef | None, *, outlasts_outages: bool = False
 ) -> Effects[Any]:
-    """Submit a workflow unless an earlier run did, and return its handle."""
+    """Submit a workflow from a task with a step history, unless an earlier run did, and return its handle.
+
+    A submission into a transactional outbox is written again on every replay, because its transaction may have been
+    rolled back. With ``outlasts_outages``, the request is repeated until a broker responds.
+    """
     operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
     step_log = operation.step_log
     is_recorded = yield from begin_submission(operation, workflow, is_step=False)
@@ -104,6 +108,7 @@ def _submit_durably(
 def _write_to_outbox(
     operation: DurableOperation, workflow: Workflow[Any], by: AttemptRef | None, *, is_recorded: bool
 ) -> Effects[Any]:
+    """Write a workflow to the active transactional outbox under IDs that every replay reuses, and return its handle."""
     ids = _stored_ids(operation, workflow) if is_recorded else _derive_ids(operation, workflow)
     yield flush_step_log(operation.step_log)
     operation.step_log.check_open()
@@ -124,7 +129,10 @@ def begin_submission(operation: DurableOperation, workflow: Workflow[Any], *, is
 
 
 def _perform_submission(operation: DurableOperation, effects: Effects[T]) -> Effects[T]:
-    """Perform a new submission and deliver its outcome in order. Only the durable rules record its errors."""
+    """Run a new submission without letting the task be suspended, and return its value when its turn comes.
+
+    Concurrent branches receive outcomes in recorded order. Only an ``@app.durable_task`` records a submission's errors.
+    """
 
     def work() -> Effects[T]:
         with operation.step_log.waits.working():
@@ -188,7 +196,9 @@ def _was_submitted_before(
 ) -> Effects[bool]:
     """Return whether a conflict only means that an earlier run submitted this workflow, perhaps with other headers.
 
-    The conflict is real if a different task has the idempotency key or the ID that the user chose.
+    A conflict on an ID that tq derived, or on a promise, always does. For an ID that the user chose, the existing
+    task's type and payload are compared. A conflict that names no task does if the batch's first new group has existed.
+    A conflict with any other task, as through an idempotency key, is real.
     """
     existing_id = conflict.detail.get("id")
     if existing_id is None:
@@ -269,9 +279,10 @@ def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[st
 
 
 def _random_member_ids(workflow: Workflow[Any], ids: list[str]) -> list[bytes]:
-    """Return the IDs of group members that a replay needs in order to write the same outbox row.
+    """Return the IDs of a workflow's group members if a replay needs them to write the same outbox row again.
 
-    A workflow of several rows would not fit into the history. Its repeated rows are rejected and reported instead.
+    The list is empty without an outbox. It is also empty for a workflow that takes several rows, whose IDs would not
+    fit into the history. Its repeated rows are rejected and reported instead.
     """
     if current_outbox() is None or len(ids) > limits.BATCH_TASKS_MAX:
         return []
@@ -372,7 +383,11 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
 def _send_and_record_batch(
     app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool
 ) -> Effects[list[Submitted]]:
-    """Submit a new batch. A record without IDs only marks its place in a durable history, and a replay resubmits it."""
+    """Submit a new batch of tasks, and record their IDs if all were accepted and no outbox is involved.
+
+    Otherwise a durable task stores a record without IDs, which only marks the call's place in the history. A replay
+    then submits the batch again.
+    """
     outcomes = yield from _send_batch(app, operation, specs, atomic, ())
     is_complete = current_outbox() is None and _are_all_accepted(outcomes)
     if is_complete or operation.step_log.is_durable:
@@ -384,7 +399,11 @@ def _send_and_record_batch(
 def _send_batch(
     app: App, operation: DurableOperation, specs: list[TaskSpec], atomic: bool, stored_ids: Sequence[bytes]
 ) -> Effects[list[Submitted]]:
-    """Submit a batch under the stored or derived IDs, and report the tasks of earlier runs as duplicates."""
+    """Submit a batch under IDs that are the same on every replay, and return each task's outcome.
+
+    Tasks that an earlier run has already submitted are reported as duplicates. If only such tasks caused an atomic
+    batch to be rejected, its other tasks (``not_done``) are submitted again without them.
+    """
     explicit_ids = {spec.id for spec in specs}
     ids = map(to_text, stored_ids) if stored_ids else (_derive_id(operation, index) for index in range(len(specs)))
     specs = [_as_child(spec, id, operation.step_log.context.id) for spec, id in zip(specs, ids, strict=True)]

@@ -42,7 +42,11 @@ def is_undo(context: Context) -> bool:
 
 
 def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]:
-    """Return a list with the step that the running task compensates, or an empty list if that step has no result."""
+    """Return a list with the step that the running task compensates, or an empty list if that step has no result.
+
+    The step is read from the parent task's history. A long history is cached briefly, because each of its compensations
+    would otherwise read all of it.
+    """
     assert context.inputs is not None
     _parameter, parent_id, *_ = context.inputs.rows[0]
     undo_ids = yield from _find_undo_ids(app, context)

@@ -100,7 +100,10 @@ class _Wait:
 
 
 class _Watcher:
-    """The waits of one event loop or thread. Only that thread uses it."""
+    """Polls the broker for all durable waits on one event loop or thread, and ends them in the order of log time.
+
+    Only that thread uses it.
+    """
 
     def __init__(self, step_log: StepLog) -> None:
         self._step_log = step_log
@@ -124,6 +127,7 @@ class _Watcher:
         return not self._waits
 
     def add(self, wait: _Wait) -> None:
+        """Register a wait and its deadline, and make sure that the polling wait notices it."""
         self._waits[wait] = None
         self._order[wait] = next(self._numbers)
         if wait.sources:
@@ -136,7 +140,7 @@ class _Watcher:
             self._poller.alarm.ring()
 
     def remove(self, wait: _Wait) -> None:
-        """Unregister a wait that has ended or was interrupted, and pass on its roles."""
+        """Unregister a wait that has ended or was interrupted, and wake another one if nothing is polling now."""
         for waits in (self._waits, self._unresolved, self._unread):
             waits.pop(wait, None)
         del self._order[wait]
@@ -148,7 +152,11 @@ class _Watcher:
             next(reversed(self._waits)).alarm.ring()
 
     def take_turn(self, wait: _Wait) -> Effects[None]:
-        """Return when this wait is released. Raises ``Stopped`` if the task is suspended."""
+        """Return when this wait may end. Raises ``Stopped`` if the task is suspended.
+
+        One wait at a time polls the broker for all, while the others sleep. Retryable errors, such as an outage, only
+        pause the polling.
+        """
         while True:
             check_not_dropped(self._step_log.context, wait.operation.name)
             self._step_log.check_open()
@@ -169,7 +177,12 @@ class _Watcher:
     # ---- The poller -----------------------------------------------------------------------------------
 
     def _poll(self, poller: _Wait) -> Effects[None]:
-        """Release the earliest wait if possible. Otherwise suspend the task, read the sources or sleep."""
+        """Do one round of polling on behalf of all waits, once the function has nothing else to run.
+
+        The earliest wait is ended if it is ready. Otherwise the task may be suspended, but only after every awaited
+        task or signal (*source*) has been read once, or during an outage. If it is not suspended, the round sleeps when
+        only timers remain, long-polls a single source, or reads many sources in bulk at a limited rate.
+        """
         yield from poller.operation.until_blocked()
         if self._step_log.is_closed or self._step_log.is_stopping:
             return
@@ -204,7 +217,11 @@ class _Watcher:
         return None
 
     def _release_earliest(self) -> Effects[bool]:
-        """Release the earliest wait if nothing can precede it any more. Return False if nothing has changed."""
+        """End the wait with the earliest ready source or deadline, and return False if nothing has changed.
+
+        A deadline counts only after all sources have been read up to its time, because one of them may have been ready
+        before it. A signal is checked again, because another branch may have received it.
+        """
         if self._earliest_ms() is None:
             return False
         time_ms, is_deadline, _order, index, wait = self._ready[0]
@@ -246,7 +263,11 @@ class _Watcher:
         self._mark_read([wait])
 
     def _scan(self, *, is_fresh: bool) -> Effects[None]:
-        """Read all pending sources. With ``is_fresh``, the reads reflect everything up to the current log time."""
+        """Ask the broker about every task and signal that is still awaited.
+
+        With ``is_fresh``, a linearizable read comes first, so that the answers reflect everything up to the current log
+        time. That is required before a deadline may end a wait.
+        """
         started_ms, waits = self._step_log.log_ms, list(self._unresolved)
         if is_fresh:
             for app in {id(source.app): source.app for wait in waits for source in wait.sources}.values():
@@ -267,7 +288,10 @@ class _Watcher:
         self._mark_read(waits)
 
     def _note(self, wait: _Wait, index: int, ready_ms: int | None) -> None:
-        """Note the result of reading one source."""
+        """Store the result of checking a wait's awaited task or signal: the log time at which it became ready, or None.
+
+        An unfinished task may have been replaced through debouncing, so the awaited IDs are then refreshed.
+        """
         if ready_ms is None:
             wait.update_ids()
         elif wait in self._waits and index in wait.pending:
@@ -278,6 +302,7 @@ class _Watcher:
             heapq.heappush(self._ready, (ready_ms, False, self._order[wait], index, wait))
 
     def _mark_read(self, waits: Iterable[_Wait]) -> None:
+        """Note that the broker has responded about these waits, which allows ending one or suspending the task."""
         for wait in waits:
             self._unread.pop(wait, None)
         self._has_just_read, self._is_offline = True, False

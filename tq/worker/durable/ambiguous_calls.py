@@ -34,7 +34,11 @@ class AmbiguousCallDetector:
         self._last_calls: dict[bytes, TrackedCall] = {}
 
     def record_call(self, key: bytes, branch: Branch) -> TrackedCall:
-        """Track a new call. ``key`` is the step key that all equal calls share."""
+        """Track a new step call. ``key`` identifies the step and its arguments, so equal calls share it.
+
+        If the previous equal call is still running or belongs to a concurrent branch, a replay could swap the two. They
+        then share one set of result hashes, which reveals whether their results differ.
+        """
         previous = self._last_calls.get(key)
         is_ambiguous = previous is not None and (previous.is_running or is_concurrent(previous.branch, branch))
         call = self._last_calls[key] = TrackedCall(
@@ -49,7 +53,10 @@ class AmbiguousCallDetector:
         return is_new
 
     def record_result(self, call: TrackedCall, name: str, result: bytes | None) -> bool:
-        """Record a call's result, and return whether it shows for the first time that the step is ambiguous."""
+        """Record a call's result, and return whether the user should now be warned about this step.
+
+        That is the case the first time that equal, concurrent calls of the step return different results.
+        """
         call.result_hashes.add(hash(result))
         if len(call.result_hashes) == 1 or name in self.step_names:
             return False

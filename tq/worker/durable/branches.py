@@ -168,13 +168,22 @@ def _current_frames() -> Iterator[FrameType]:
 
 
 def errors_seen_by(branch: Branch, pending: list[PendingError]) -> list[PendingError]:
-    """Return the pending errors to record because this branch continues. A seen cancellation implies all of them."""
+    """Return the step errors that this branch has observed, and therefore handles by continuing.
+
+    If it has observed a cancellation, all pending errors are returned, because any of them may have caused it.
+    """
     seen = [error for error in pending if _has_seen(branch, error)]
     return list(pending) if any(error.is_cancelled for error in seen) else seen
 
 
 def _has_seen(branch: Branch, pending: PendingError) -> bool:
-    """Return whether the branch has seen the error. The module docstring gives the rules for each kind of branch."""
+    """Return whether a step's error has reached the code that runs in ``branch`` (a trio task, asyncio task or thread).
+
+    The error's *holder* is the branch in which it was raised, or the ancestor to which it has since propagated. The
+    holder has seen the error, and so have the branches that the holder started afterwards. Trio's task tree shows the
+    holder directly. For asyncio tasks and threads, it is inferred from which tasks have finished and from the frames in
+    the error's traceback.
+    """
     origin = pending.branch
     if origin is branch:
         return True
@@ -234,7 +243,10 @@ def _ancestry(branch: Branch | None) -> Iterator[Branch]:
 
 
 def _find_trio_holder(task: Any) -> Any:
-    """Return the trio task that now holds this task's error, or None while its nursery is waiting for other tasks."""
+    """Return the trio task to which this task's error has propagated, which is the task itself while it is running.
+
+    Return None while the error is held back by a nursery that is still waiting for its other tasks.
+    """
     while _has_finished(task):
         nursery = task.parent_nursery
         if nursery is None or nursery in nursery.parent_task.child_nurseries:

@@ -1,4 +1,4 @@
-"""Finds the branches of a task function that are doing something other than a durable wait.
+"""Finds the concurrent branches of a durable task that are working, as opposed to waiting in one of tq's waits.
 
 Suspending a task interrupts such a branch, and nothing would resume it until one of the durable waits ends. A branch
 that only waits for other branches, as in ``gather`` or at the end of a nursery, is not busy. Anything that this module
@@ -55,6 +55,7 @@ def is_handler_thread() -> bool:
 
 
 def _trio_tasks(context: Context) -> Iterator[Any]:
+    """Yield the trio tasks that run this attempt's function: the outermost one and all of its descendants."""
     root = current_loop_task()
     while root.parent_nursery is not None and run_of(root.parent_nursery.parent_task.context) is context:
         root = root.parent_nursery.parent_task
@@ -66,6 +67,7 @@ def _trio_tasks(context: Context) -> Iterator[Any]:
 
 
 def _asyncio_tasks(context: Context) -> Iterator[Any]:
+    """Yield the current asyncio task, and every task whose context variables show that it belongs to this attempt."""
     yield current_loop_task()
     for task in sys.modules["asyncio"].all_tasks():
         if hasattr(task, "get_context"):
@@ -99,6 +101,7 @@ def _frames(coroutine: Any) -> Iterator[FrameType]:
 
 
 def _is_joining(frame: FrameType) -> bool:
+    """Return whether the frame is the exit of a nursery or task group, which only waits for its child tasks."""
     return _module(frame).startswith(_JOINING_FUNCTIONS.get(frame.f_code.co_qualname, ()))
 
 

@@ -161,7 +161,11 @@ def replay_history(
 def _run_on_thread(
     loaded: LoadedApp, handler: Handler, payload: bytes, step_log: StepLog, timeout_s: float
 ) -> AttemptOutcome | None:
-    """Return the handler's outcome, or None after the timeout. A function that does not stop is abandoned."""
+    """Replay a handler on a background thread, and return its outcome, or None after the timeout.
+
+    Once the replay has matched the history or diverged from it, the function gets about one more second to unwind. It
+    then counts as stopped, and its thread is abandoned.
+    """
     future: Future[AttemptOutcome] = Future()
 
     def run() -> None:
@@ -222,6 +226,11 @@ def _build_report(history: ExportedHistory, step_log: StepLog, outcome: AttemptO
 
 
 def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutcome | None) -> tuple[ReplayStatus, str]:
+    """Return the verdict of a dry run, with the reason if it is not OK.
+
+    ``outcome`` is None if the replay timed out. A failure is acceptable if the dry run itself stopped the function, or
+    if the original task failed too.
+    """
     if step_log.divergence is not None:
         message = Divergence(*step_log.divergence.to_body()).describe()
         if not step_log.is_durable:

@@ -42,11 +42,11 @@ def expired_timeout_depth() -> int | None:
 
 
 def expire_timeout(task: Any, run: object, cut: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
-    """Expire the timeout around a trio or asyncio task that is waiting to be cancelled as ``cut`` records.
+    """Make the timeout around a waiting trio or asyncio task expire now, because it cancelled this call earlier.
 
-    Args:
-        run: The context of the run.
-        ended_s: Returns the log time at which the step with a given key ended, in seconds.
+    ``cut`` is the record of that cancellation, and ``run`` is the attempt's context. ``ended_s`` returns the log time,
+    in seconds, at which the step with a given key ended. The result tells whether a timeout was expired, no longer
+    exists, or could not be identified.
     """
     if cut.timeout_depth == NOT_A_TIMEOUT:
         return Expiry.UNKNOWN
@@ -69,6 +69,11 @@ def _trio_timeouts(task: Any) -> list[Any] | None:
 
 
 def _expire_on_trio(task: Any, depth: int | None) -> Expiry:
+    """Expire the trio cancel scope that cancelled this task's call in an earlier run.
+
+    ``depth`` is its recorded position among the enclosing timeouts, counted from the innermost. If that position is
+    unknown or no longer exists, the scope with the earliest deadline is expired.
+    """
     scopes = _trio_timeouts(task)
     if not scopes:
         return Expiry.UNKNOWN if scopes is None or depth is None else Expiry.REMOVED
@@ -79,6 +84,12 @@ def _expire_on_trio(task: Any, depth: int | None) -> Expiry:
 
 
 def _expire_on_asyncio(task: Any, run: object, cut: StepRecord, ended_s: Callable[[bytes], float]) -> Expiry:
+    """Fire the asyncio timeout that most likely cancelled this task's call in an earlier run.
+
+    Asyncio does not list a task's timeouts, so the loop's timers are searched for those that would interrupt the task,
+    and the one that originally expired first is fired. ``cut.ms`` is how long the call ran before it was cancelled.
+    Nothing is fired if an ordinary sleep followed by ``cancel()`` explains that duration better.
+    """
     loop = task.get_loop()
     scheduled = getattr(loop, "_scheduled", None)
     if scheduled is None:
@@ -105,6 +116,7 @@ def _expire_on_asyncio(task: Any, run: object, cut: StepRecord, ended_s: Callabl
 
 
 def _is_sleep(timer: Any) -> bool:
+    """Return whether an asyncio timer belongs to ``asyncio.sleep``, judging by its private callback's name."""
     return getattr(timer._callback, "__name__", "") == "_set_result_unless_cancelled"
 
 

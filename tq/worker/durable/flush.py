@@ -21,7 +21,10 @@ BASIC_FAILURE_FIELDS: Final = 3  # The length of a FAIL body without its optiona
 
 
 def wait_until(step_log: StepLog, condition: Condition) -> None:
-    """Block until the condition holds. It is checked whenever the step writer notifies its waiters."""
+    """Block until the condition holds, while still letting the worker stop this handler.
+
+    The condition is checked again whenever a step ends or a batch of step records is acknowledged.
+    """
     if condition():
         return
     waits = step_log.context.side_state.blocked_waits
@@ -35,7 +38,10 @@ def wait_until(step_log: StepLog, condition: Condition) -> None:
 
 
 async def await_until(step_log: StepLog, condition: Condition) -> None:
-    """The async variant of ``wait_until``."""
+    """Wait on trio or asyncio until the condition holds.
+
+    The condition is checked again whenever a step ends or a batch of step records is acknowledged.
+    """
     if condition():
         return
     event, post = create_loop_event()
@@ -89,6 +95,10 @@ def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
 
 
 async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Close the step history after an ``async def`` function has finished, and return the attempt's final outcome.
+
+    First waits for the steps that are still running, and for their records to be stored.
+    """
     _close(step_log, outcome)
     await await_until(step_log, step_log.is_idle)
     _record_end(step_log, outcome)
@@ -97,20 +107,28 @@ async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutc
 
 
 def stopping_outcome(step_log: StepLog) -> AttemptOutcome:
-    """Return the outcome of a run that has diverged or is suspended."""
+    """Return PAUSE if the task's code no longer matches its step history, and otherwise WAIT for a suspended task."""
     if step_log.divergence is not None:
         return (PAUSE, step_log.divergence.to_body())
     return (WAIT, step_log.waits.suspension)
 
 
 def _close(step_log: StepLog, outcome: AttemptOutcome) -> None:
+    """Prevent further steps after the task function has ended.
+
+    If it returned normally, a concurrent branch that still needs a step or wait is reported with a warning.
+    """
     kind, _body = outcome
     step_log.waits.reports_dropped_branch = kind in (COMPLETE, FOLLOW) and not step_log.is_stopping
     step_log.close()
 
 
 def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
-    """Record what later runs and operators need to know about the end of this run."""
+    """Append the final records of a run to the task's step history.
+
+    These list the stored steps that the run did not replay and, if the attempt failed, the step errors that the
+    function did not handle. A worker also recommends ``@app.durable_task`` for a plain task that uses steps.
+    """
     kind, body = outcome
     context = step_log.context
     if context.codec is None:  # The function was not called.

@@ -127,17 +127,25 @@ class History:
         return [timeline for index, timeline in enumerate(self.timelines) if index in attempts]
 
     def use_release(self, number: int) -> StepRecord | None:
-        """Mark the "run as new" resolution in this row as used, and return it."""
+        """Consume an operator's permission to run a call as new, and return its record, or None if there is none.
+
+        ``number`` is the row in which that permission is stored.
+        """
         if number in self.releases:
             self._used_releases[number] = self.releases.pop(number)
         return self._used_releases.get(number)
 
     def _next_event(self) -> int:
+        """Return the next position in the order in which operations started and ended."""
         self._events += 1
         return self._events
 
     def _add_end(self, key: bytes, *, has_failed: bool) -> None:
-        """Place an outcome that has no row at this position: a sleep's end, a reused outcome or a pending failure."""
+        """Record where an operation's end falls in the order of events, when that end has no row of its own.
+
+        This applies to the end of a sleep, to an outcome that was reused from a failed attempt, and to a failure whose
+        row is written later. A reused outcome becomes one that replays must match.
+        """
         timeline = self.timelines[-1]
         if has_failed:
             self._failure_orders[key] = self._next_event()
@@ -145,6 +153,11 @@ class History:
             timeline.required[key] = entry._replace(order=self._next_event(), attempt=None)
 
     def _add_operation(self, number: int, time_ms: int, step: StepRecord) -> None:
+        """Merge a row about a step, sleep, wait or submission into that operation's entry in the current attempt.
+
+        If the operation already has an entry, it keeps its first row's number and start position. A failure remembers
+        the entry before it, which applies again if the failure is retried.
+        """
         timeline, key, event = self.timelines[-1], step.key, self._next_event()
         old = timeline.spare.pop(key, None) or timeline.required.get(key)
         entry = Entry(step, time_ms, number, event, event if step.is_end else None, step)
@@ -166,7 +179,11 @@ class History:
             timeline.required[key] = entry
 
     def _insert_released(self, entry: Entry, resolution: int) -> bool:
-        """Place a call that ran as new just before the entry that held it. Return False if there is no such entry."""
+        """Insert a call that an operator allowed to run as new, just before the entry at which the task had paused.
+
+        ``resolution`` is the row number of the operator's decision. A fractional position keeps the other entries in
+        place. Return whether the call was inserted into the current attempt's timeline.
+        """
         release = self.use_release(resolution)
         if release is None:
             return False
@@ -182,6 +199,7 @@ class History:
         return is_placed
 
     def _add_resolution(self, number: int, step: StepRecord) -> None:
+        """Store an operator's decision about a paused task: skip an entry, bind a call to it, or run a call as new."""
         if step.action == Action.SKIP:
             self.skipped.add(step.position)
         elif step.action == Action.USE_RECORDED:
@@ -190,7 +208,12 @@ class History:
             self.releases[number] = step
 
     def _begin_retry(self, step: StepRecord) -> None:
-        """Start the timeline of the attempt that retries the failures in ``step.keys``."""
+        """Start the timeline of a new attempt, which retries the failed operations listed in ``step.keys``.
+
+        Entries from before the first of those failures must still be replayed. Later entries become *spare*: the retry
+        reuses them if it makes the same calls, but it may take another path. Failures that are not retried become
+        final.
+        """
         failed, attempt = self.timelines[-1], len(self.timelines) - 1
         retried = {key: failed.required[key] for key in step.keys if key in failed.required}
         if not retried:

@@ -97,5 +97,6 @@ class _TrackedTimeouts:
 
 
 def _is_timeout(callback: Any) -> bool:
+    """Return whether a timer's callback is one that asyncio uses for a timeout."""
     # `asyncio.wait` uses `_release_waiter`, and so does `wait_for` on Python 3.11.
     return getattr(callback, "__name__", "") in ("_release_waiter", "_on_timeout")

@@ -94,6 +94,7 @@ class _AsyncioLoop:
         return self._asyncio._get_running_loop() is self._loop
 
     def is_alone(self) -> bool:
+        """Return whether no other branch of this task function is ready to run. False if the loop hides its queue."""
         ready = getattr(self._loop, "_ready", None)
         if ready is None:
             return False
@@ -108,10 +109,12 @@ class _AsyncioLoop:
         return event
 
     def when_blocked(self, callback: Callback) -> None:
+        """Call ``callback`` once no branch of the task function is ready to run, or after a limited number of turns."""
         turns = BUSY_TURNS_MAX if hasattr(self._loop, "_ready") else OPAQUE_TURNS
         self._loop.call_soon(self._check, callback, turns, context=self._variables)
 
     def _check(self, callback: Callback, turns_left: int) -> None:
+        """Call ``callback`` if the function is blocked or no turns are left, and otherwise check again next turn."""
         if turns_left <= 1 or self.is_alone():
             callback()
         else:
@@ -168,6 +171,7 @@ class _TrioLoop:
             return False
 
     def is_alone(self) -> bool:
+        """Return whether the caller is the function's only branch, with no nursery around it or inside it."""
         task = self._trio.lowlevel.current_task()
         parent = task.parent_nursery.parent_task
         return not task.child_nurseries and parent.context.get(self._current) is not self._context
@@ -180,7 +184,10 @@ class _TrioLoop:
         self._trio.lowlevel.spawn_system_task(self._wait_until_blocked, callback, self._watch())
 
     def _watch(self) -> bool:
-        """Start tracking this run's ready tasks, and return whether they were not tracked before."""
+        """Install the trio instrument that tracks which of this function's tasks are ready to run.
+
+        All functions on one loop share the instrument. Return False if this function was already being tracked.
+        """
         if self._instrument is not None:
             return False
         if getattr(_trio_threads, "token", None) is not self._token:
@@ -191,6 +198,7 @@ class _TrioLoop:
         return True
 
     async def _wait_until_blocked(self, callback: Callback, is_newly_watched: bool) -> None:
+        """Yield until none of the function's tasks is ready to run, up to a limit, and then call ``callback``."""
         if is_newly_watched:  # Tasks that were ready before the instrument was installed run first.
             await self._trio.lowlevel.checkpoint()
         for _ in range(BUSY_TURNS_MAX):
@@ -214,6 +222,7 @@ class _TrioLoop:
         self._token.run_sync_soon(callback)
 
     def close(self) -> None:
+        """Cancel the timer and stop tracking this function. The instrument is removed when nothing else uses it."""
         if self._timer is not None:
             self._timer.cancel()
         instrument, self._instrument = self._instrument, None

@@ -71,6 +71,11 @@ class Matcher:
         )
 
     def _needs_match(self, entry: Entry) -> bool:
+        """Return whether a replay is expected to make the call that this history entry records.
+
+        An operator can exempt an entry of a durable task. For a plain task, cancelled calls and entries that an earlier
+        run has already skipped are exempt.
+        """
         if self._history.is_durable:
             return entry.number not in self._history.skipped
         # A plain task does not record every error, so its replay may never reach a cancelled step.
@@ -91,7 +96,12 @@ class Matcher:
         return key in self._matched
 
     def match(self, call: Call) -> None:
-        """Bind the call to the entry that has one of its keys, if there is one."""
+        """Bind the call to an unused history entry with the same identity, if there is one.
+
+        The call's own key is tried first, then a key that it was matched to earlier in this run. The *second keys* of
+        entries and of the call come last. They identify a call whose main key has changed, for example because an
+        argument's class has gained a field with a default.
+        """
         if not self._entries:
             return
         keys = [call.key, self._history.aliases.get(call.key), self._second_keys.get(call.key)]
@@ -103,6 +113,7 @@ class Matcher:
                 return
 
     def _bind(self, call: Call, key: bytes) -> None:
+        """Assign the history entry with this key to the call, which adopts that key. A differing key is remembered."""
         if key != call.key:
             self._history.aliases[call.key] = key
         call.key, call.entry = key, self.take(key)
@@ -110,7 +121,10 @@ class Matcher:
     # ---- Looser matches ------------------------------------------------------------------------------
 
     def match_same_place(self, call: Call) -> bool:
-        """Bind the call to an entry that was made at the same place, and return whether there was one."""
+        """Bind the call to an unused entry that was recorded at the same place in the code with other arguments.
+
+        An example is a sleep whose duration has changed. Return whether there was such an entry.
+        """
         if call.same_place is None or call.entry is not None:
             return False
         for entries in (self.unmatched, self.unused_spare):
@@ -121,7 +135,11 @@ class Matcher:
         return False
 
     def match_same_call(self, held: Collection[Call]) -> Call | None:
-        """Bind the next entry to a held call that differs only in its predecessor, and return that call."""
+        """Bind the oldest unmatched entry to an equal call that now follows a different step, and return that call.
+
+        ``held`` lists the calls that are waiting because they matched nothing exactly. Return None unless exactly one
+        of them has the entry's name and is equal to it.
+        """
         key, entry = next(iter(self.unmatched.items()))
         calls = [call for call in held if call.name == entry.first.name and call.entry is None]
         if len(calls) != 1 or not _is_same_call(calls[0], entry.first):
@@ -130,7 +148,11 @@ class Matcher:
         return calls[0]
 
     def apply_resolution(self, held: Collection[Call]) -> Call | None:
-        """Apply an operator's resolution for the next entry, and return the held call that it binds or releases."""
+        """Apply an operator's decision about the entry at which the task paused, and return the affected call or None.
+
+        ``held`` lists the calls that are waiting because they match no entry. A *release* lets the named call run as
+        new. A *binding* gives it the entry's recorded outcome.
+        """
         history = self._history
         if not history.bindings and not history.releases:
             return None
@@ -155,19 +177,22 @@ class Matcher:
     # ---- Queries -------------------------------------------------------------------------------------
 
     def is_spare(self, entry: Entry) -> bool:
-        """Return whether the entry has no fixed place in this timeline's order."""
+        """Return whether a replay may use the entry at any point, or not at all.
+
+        That applies to entries left over from a failed attempt, and to those that an operator has skipped.
+        """
         return entry.attempt is not None or entry.number in self._history.skipped
 
     @property
     def first_uncalled_order(self) -> float:
-        """The position of the earliest outcome that has not been called, or infinity."""
+        """The position of the earliest recorded outcome whose call the replay has not made yet, or infinity."""
         orders = self._orders
         while orders and orders[-1][1] not in self.unmatched:
             orders.pop()
         return orders[-1][0] if orders else math.inf
 
     def unused_records(self) -> list[StepRecord]:
-        """Return the records of work that this pass has not matched, including those that earlier runs passed."""
+        """Return the records that this replay has not used, except cancellations and those an operator skipped."""
         return [
             entry.step
             for key, entry in self._timeline.required.items()
@@ -177,7 +202,11 @@ class Matcher:
         ]
 
     def find_resembled(self, call: Call) -> Entry | None:
-        """Return an unused result of a failed attempt that this new call may be about to repeat."""
+        """Return a failed attempt's unused result that this new call may be about to repeat, or None.
+
+        Such a result has the call's name. It was also either the only operation after the same previous step, or, like
+        the call, a step without arguments. It is ignored if an operator has allowed the call to run as new.
+        """
         if call.entry is not None or call.key in self._timeline.retried:
             return None
         candidates = [self._only_successors.get(call.after), *(self._bare_results if call.is_bare else ())]
@@ -190,7 +219,7 @@ class Matcher:
 
     @cached_property
     def _only_successors(self) -> dict[bytes, Entry]:
-        """The spare results that were the only successor of a step, by that step's key."""
+        """The failed attempts' results that were the only operation after some step, by that step's key."""
         afters = self._timeline.retried | {key: entry.first.after for key, entry in self._entries.items()}
         counts = Counter(afters.values())
         spare = self._timeline.spare.values()
@@ -198,8 +227,10 @@ class Matcher:
 
     @cached_property
     def _bare_results(self) -> list[Entry]:
+        """The failed attempts' results of steps without arguments."""
         return [entry for entry in self._timeline.spare.values() if entry.has_effect and entry.first.is_bare]
 
 
 def _is_same_call(call: Call, record: StepRecord) -> bool:
+    """Return whether a call equals the recorded one of the same name, apart from the step that precedes it."""
     return (call.is_bare and record.is_bare) or (call.same_call is not None and call.same_call(record))

@@ -24,7 +24,11 @@ CHECK: Final[ContextVar[Sequencer | None]] = ContextVar("tq_check", default=None
 
 
 def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> None:
-    """Replay each failed attempt that has unused results. Raises ``Stopped`` if the code has diverged."""
+    """Before a retry, check that the code still matches each failed attempt whose results have not been reused.
+
+    The function is replayed once for each such attempt, without starting new work. Raises ``Stopped`` if the code no
+    longer matches, which pauses the task.
+    """
 
     def run(sequencer: Sequencer) -> None:
         CHECK.set(sequencer)
@@ -41,7 +45,11 @@ def check_failed_attempts(step_log: StepLog, function: Callable[[], object]) -> 
 
 
 async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Awaitable[object]]) -> None:
-    """The async variant of ``check_failed_attempts``. Each check has its own task, which is cancelled at the end."""
+    """Before a retry, check that an ``async def`` function still matches each failed attempt with unused results.
+
+    Each check replays the function in its own trio or asyncio task, which is cancelled once every record is matched.
+    Raises ``Stopped`` if the code no longer matches, which pauses the task.
+    """
 
     async def run(sequencer: Sequencer) -> None:
         enter_function()
@@ -68,6 +76,7 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
 
 
 def _begin_retry(step_log: StepLog) -> None:
+    """Reset the replay state after checking a failed attempt, or raise ``Stopped`` if the run must not continue."""
     if step_log.is_stopping or step_log.context.cancelled:
         raise Stopped
     step_log.begin_pass()

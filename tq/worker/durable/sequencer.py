@@ -71,7 +71,7 @@ _Heap = list[tuple[float, int, Ticket]]
 
 
 class Sequencer:
-    """The tickets of one pass of the task function.
+    """Orders the concurrent calls in one pass of a task function, by making each wait on a ``Ticket``.
 
     Attributes:
         is_check: Whether this pass only checks that the code matches a failed attempt.
@@ -103,7 +103,12 @@ class Sequencer:
     # ---- Taking tickets. Each method returns None if the call may continue immediately. ----------------
 
     def await_recorded(self, call: Call) -> Ticket | None:
-        """Wait for the turn of the call's recorded outcome."""
+        """Return a ticket to wait on until the call's recorded outcome is due, or None if it can be delivered now.
+
+        Outcomes are replayed in their recorded order. No ticket is needed in a thread, or if the outcome is next in
+        that order and no other branch could run first. A recorded cancellation (``CUT``) on an event loop always waits.
+        *Spare* outcomes, which are left over from a failed attempt, queue behind the others.
+        """
         entry = call.entry
         assert entry is not None
         assert entry.order is not None
@@ -120,7 +125,10 @@ class Sequencer:
             return ticket
 
     def await_new(self, call: Call) -> Ticket | None:
-        """Wait for the turn of an outcome that the call has just recorded."""
+        """Return a ticket to wait on before a newly recorded outcome is delivered, or None if no wait is needed.
+
+        Concurrent branches receive outcomes one at a time and in recorded order, as they will on a replay.
+        """
         with self._lock:
             self.released.discard(call)
             loop = None if self.is_stopped else self._own_loop()
@@ -131,7 +139,12 @@ class Sequencer:
             return ticket
 
     def hold(self, call: Call) -> Ticket | None:
-        """Wait until the call may start, or until it is bound to an entry."""
+        """Return a ticket that delays a call without a recorded outcome, or None if the call may start now.
+
+        A durable task starts no new work until it has replayed its history, so that changed code cannot repeat a step.
+        The wait also ends if the call is matched to an entry after all. A call that an operator has allowed to run as
+        new is not delayed.
+        """
         if not self._log.is_strict:
             return None
         with self._lock:
@@ -145,7 +158,10 @@ class Sequencer:
             return ticket
 
     def await_blocked(self, call: Call) -> Ticket | None:
-        """Wait until the function is blocked and nothing can be delivered."""
+        """Return a ticket that is served once no other branch can run and no outcome is left to deliver.
+
+        Return None if that is already the case, or if the caller is not on the function's event loop.
+        """
         with self._lock:
             loop = None if self.is_stopped else self._own_loop()
             if loop is None or self._is_unopposed(loop):
@@ -162,7 +178,10 @@ class Sequencer:
                 self._arm()
 
     def abandon(self, call: Call) -> None:
-        """Note that a call has ended without an outcome."""
+        """Note that a call has ended without an outcome, so that other calls no longer wait for it.
+
+        They wait only for calls that an operator has allowed to run as new.
+        """
         with self._lock:
             if call in self.released:
                 self.released.remove(call)
@@ -180,7 +199,7 @@ class Sequencer:
             idle_polls = idle_polls + 1 if len(unmatched) == count_before else 0
 
     def note_match(self) -> None:
-        """Restart the timers, and continue the calls that were waiting for this match."""
+        """Handle a call that has matched a history entry: reset the stall timer, and let waiting calls proceed."""
         self._stalled_since_ms = None
         if self._loop_tickets:
             self._arm()
@@ -194,12 +213,12 @@ class Sequencer:
 
     @property
     def is_holding(self) -> bool:
-        """Whether a new call has to wait."""
+        """Whether new work must wait, because the history has not been fully replayed or this is a dry run."""
         log = self._log
         return log.is_strict and bool(self.is_replaying or self.matcher.unused_spare or self._held or log.is_dry_run)
 
     def is_unopposed(self) -> bool:
-        """Return whether the caller can receive a new outcome without a ticket."""
+        """Return whether the caller can receive a new outcome immediately, because nothing else has to go first."""
         with self._lock:
             loop = self._own_loop()
             return not self.released and (loop is None or self._is_unopposed(loop))
@@ -225,6 +244,7 @@ class Sequencer:
                 self._wake_all()
 
     def _wake_all(self) -> None:
+        """Wake every waiting call after the pass has stopped. Coroutines can only be woken from their own loop."""
         with self._lock:
             is_on_loop = self._loop is not None and self._loop.is_current()
             heaps = [ticket for _order, _number, ticket in (*self._recorded, *self._spare)]
@@ -238,7 +258,11 @@ class Sequencer:
     # ---- Waiting -------------------------------------------------------------------------------------
 
     def wait(self, ticket: Ticket) -> None:
-        """Block the calling thread until the ticket is served."""
+        """Block the calling thread until the ticket is served, the pass stops or the task is cancelled.
+
+        ``polls`` counts consecutive polls in which neither the clock nor the replay advanced. It stands in for elapsed
+        time when a test's virtual clock is standing still.
+        """
         polls, state = 0, None
         while self._poll(ticket, polls):
             previous, state = state, (self._log.now_ms, len(self.matcher.unmatched), len(self.released))
@@ -254,7 +278,11 @@ class Sequencer:
             await sys.modules[current_loop_library() or "asyncio"].sleep(POLL_S)
 
     def _poll(self, ticket: Ticket, frozen_polls: int) -> bool:
-        """Do the sequencer's work if no event loop does it, and return whether the ticket is still waiting."""
+        """Serve tickets from a polling caller, and return whether that caller's ticket is still waiting.
+
+        The event loop does this instead while it has tickets of its own. ``frozen_polls`` counts polls during which the
+        clock stood still, which are treated as elapsed time.
+        """
         with self._lock:
             while ticket.is_open and not self._loop_tickets and not self.is_stopped:
                 if not self._advance(frozen_polls * self._log.patience_ms // FROZEN_POLLS):
@@ -264,7 +292,10 @@ class Sequencer:
     # ---- Tickets and the loop ------------------------------------------------------------------------
 
     def _own_loop(self) -> Loop | None:
-        """Return the loop on which outcomes are ordered, or None if the caller is not running on it."""
+        """Return the event loop on which outcomes are ordered, or None if the caller is not running on it.
+
+        The caller's loop takes over that role if no ticket is waiting on the previous one.
+        """
         loop = self._loop
         if loop is not None and loop.is_current():
             return loop
@@ -275,9 +306,11 @@ class Sequencer:
         return self._loop
 
     def _is_unopposed(self, loop: Loop) -> bool:
+        """Return whether no ticket is waiting on the loop and no other branch is ready, so that order cannot matter."""
         return not self._loop_tickets and loop.is_alone()
 
     def _issue(self, call: Call, loop: Loop | None) -> Ticket:
+        """Create a ticket for a call that waits on ``loop``, or that polls if ``loop`` is None."""
         if loop is None:
             ticket = Ticket(call, threading.Event(), None)
         else:
@@ -287,6 +320,7 @@ class Sequencer:
         return ticket
 
     def _close(self, ticket: Ticket) -> None:
+        """Stop tracking a ticket that was served or withdrawn. This counts as progress, so the stall timer resets."""
         ticket.is_open = False
         self._loop_tickets -= ticket.task is not None
         self._held.pop(ticket.call, None)
@@ -297,7 +331,7 @@ class Sequencer:
         ticket.event.set()
 
     def _arm(self) -> None:
-        """Have ``_on_blocked`` called when the function next blocks."""
+        """Arrange for the next ticket to be served as soon as none of the function's branches is ready to run."""
         with self._lock:
             if self._is_armed or not self._loop_tickets or self._loop is None or self.is_stopped:
                 return
@@ -317,6 +351,7 @@ class Sequencer:
         return True
 
     def _on_blocked(self) -> None:
+        """Serve the next ticket now that no branch can run, and repeat this when the function blocks again."""
         with self._lock:
             self._is_armed = False
             if not self.is_stopped and self._advance():
@@ -325,7 +360,13 @@ class Sequencer:
     # ---- Decisions -----------------------------------------------------------------------------------
 
     def _advance(self, waited_ms: int = 0) -> bool:
-        """Serve the next ticket, and return whether anything changed. The function must be blocked."""
+        """Let the next waiting call continue, and return whether anything changed. No branch may be ready to run.
+
+        Recorded outcomes go first, in recorded order, followed by new outcomes. While history entries are still
+        unmatched, a durable task then tries looser matches or waits for the missing call. After that come the outcomes
+        left over from a failed attempt (*spare*), the new calls that were held back during the replay, and the callers
+        that only waited for the function to be idle.
+        """
         matcher, is_strict = self.matcher, self._log.is_strict
         if self.is_check and not matcher.unmatched:
             self._end_check()
@@ -351,6 +392,12 @@ class Sequencer:
         return bool(idle)
 
     def _deliver_recorded(self, ticket: Ticket) -> bool:
+        """Let a call receive its recorded outcome, and return whether anything changed.
+
+        If an earlier run cancelled the call (``CUT``), the responsible timeout is made to expire now, so that the call
+        is cancelled again. If no cancellation arrives in time, or the timeout no longer exists, the call continues
+        without one.
+        """
         entry = ticket.call.entry
         assert entry is not None
         if entry.step.kind is Kind.CUT and not ticket.is_cancelled:
@@ -368,11 +415,16 @@ class Sequencer:
         return True
 
     def _list_reuse(self, call: Call) -> None:
+        """Note in the history when a result from a failed attempt is reused, so that replays keep that order."""
         if not self.is_check and call.entry is not None and call.entry.attempt is not None:
             self._log.list_end(call.key)
 
     def _match_held(self) -> bool:
-        """Bind or release one held call by a looser rule, and return whether there was one."""
+        """Try to resume one call that matched no history entry exactly, and return whether one was resumed.
+
+        An operator's decision applies first. Otherwise the call may match an entry that was recorded at the same place
+        in the code with other arguments.
+        """
         call = self.matcher.apply_resolution(self._held)
         call = call or next((call for call in self._held if self.matcher.match_same_place(call)), None)
         if call is None:
@@ -386,7 +438,12 @@ class Sequencer:
         return True
 
     def _handle_stall(self, ticket: Ticket | None, waited_ms: int) -> bool:
-        """Wait for the next entry to be called. If it is not, let the order yield, and finally diverge."""
+        """Handle a replay that is blocked without having made the next recorded call. Return whether it advanced.
+
+        After waiting for ``patience_ms``, the recorded order is relaxed: an equal call that follows a different step
+        may match, or a later outcome (``ticket``) is delivered early. If neither is possible within twice that time,
+        the code no longer matches the history, and the task pauses.
+        """
         spare = _peek(self._spare)
         if ticket is None and spare is None and not self._held:
             return False  # Nothing is waiting, so the function may take as long as it needs.
@@ -406,7 +463,10 @@ class Sequencer:
         return False
 
     def _has_waited(self, limit_ms: int, waited_ms: int = 0) -> bool:
-        """Return whether nothing has happened for this long. If not, look again when that time is up."""
+        """Return whether the replay has made no progress for ``limit_ms``. If not, set a timer to check again then.
+
+        ``waited_ms`` is a lower bound on the elapsed time, for when a test's virtual clock is standing still.
+        """
         now_ms = self._log.now_ms
         if self._stalled_since_ms is None:
             self._stalled_since_ms = now_ms
@@ -416,7 +476,10 @@ class Sequencer:
         return left_ms <= 0
 
     def _release_held(self) -> bool:
-        """Start all held calls, unless one of them may repeat the work of a failed attempt."""
+        """Start the new calls that were held back during the replay, and return whether they were started.
+
+        The task pauses instead if one of them may repeat a failed attempt's work. A dry run ends here.
+        """
         for call in self._held if self.matcher.unused_spare else ():
             entry = self.matcher.find_resembled(call)
             if entry is not None:
@@ -430,6 +493,7 @@ class Sequencer:
         return True
 
     def _end_check(self) -> None:
+        """End a replay that only checked the code against a failed attempt, and cancel its coroutine if it has one."""
         self.stop()
         if self.on_stop is not None and self._loop is not None and self._loop.is_current():
             self.on_stop()

@@ -28,7 +28,10 @@ class StepErrors:
         self._tasks: frozenset[Any] = frozenset()
 
     def snapshot_tasks(self) -> frozenset[Any]:
-        """Return the asyncio tasks that exist now, for a new pending error."""
+        """Return the asyncio tasks that exist now, to tell later which of them started after a step's error.
+
+        With many pending errors, the list is refreshed only when their count is a power of two, to limit the cost.
+        """
         count = len(self.pending)
         if count < EXACT_SNAPSHOTS or count.bit_count() == 1:
             self._tasks = current_asyncio_tasks()

@@ -152,7 +152,11 @@ class StepLog:
         return self._main_branch == (threading.get_ident(), current_loop_task())
 
     def begin_pass(self, failed_attempt: Timeline | None = None) -> Sequencer:
-        """Start to match calls from the beginning: against a failed attempt in a check, or else the current one."""
+        """Reset the replay state for a new call of the task function, and return the sequencer that orders its calls.
+
+        Calls are matched against the current attempt's history. With ``failed_attempt``, they are matched against that
+        attempt instead, only to check that the code still fits it.
+        """
         timeline = failed_attempt or self.history.timelines[-1]
         self.sequencer = Sequencer(self, Matcher(self.history, timeline), is_check=failed_attempt is not None)
         self.errors = StepErrors()
@@ -168,7 +172,7 @@ class StepLog:
 
     @contextmanager
     def checking_end(self) -> Iterator[None]:
-        """Run one pass of the function in the block. The run has diverged if the pass leaves records unmatched."""
+        """Wrap one call of the task function, and pause the task if it ends before replaying its whole history."""
         try:
             yield
         except BaseException as error:
@@ -177,6 +181,10 @@ class StepLog:
         self._end_pass(Cause.RETURNED)
 
     def _end_pass(self, cause: Cause, detail: str = "") -> None:
+        """Pause a durable task whose function returned or raised while recorded steps were still unmatched.
+
+        That means that its code has changed, unless the function was interrupted or never called.
+        """
         with self._lock:
             sequencer, context = self.sequencer, self.context
             unmatched = sequencer.matcher.unmatched
@@ -188,7 +196,10 @@ class StepLog:
                 sequencer.stop()
 
     def diverge(self, cause: Cause, entry: Entry, detail: str = "") -> None:
-        """Stop the run, so that the task pauses at this entry. The caller must hold the lock."""
+        """Stop the run because its code no longer matches this history entry, so that the task pauses there.
+
+        The calls that were waiting to start are kept for the report. The caller must hold the lock.
+        """
         calls, matcher = self.sequencer.held_calls, self.sequencer.matcher
         self.held_calls = [(call.name, *call.arguments) for call in calls]
         name = f"patched({entry.first.name})" if entry.first.kind is Kind.PATCH else entry.first.name
@@ -212,11 +223,15 @@ class StepLog:
             return count
 
     def has_other_owner(self, key: bytes, owner: object) -> bool:
-        """Return whether another function or bound object has used this key before."""
+        """Return whether another function or bound object has used this key. The first ``owner`` is remembered."""
         return self._owners.setdefault(key, owner) is not owner
 
     def match(self, call: Call) -> None:
-        """Number a call, and bind it to its entry if the history has one."""
+        """Number a call, and bind it to its entry if the history has one.
+
+        In a plain task's main branch, a call may also match an entry that was recorded at the same place with other
+        arguments.
+        """
         with self._lock:
             call.ordinal = self._call_total
             self._call_total += 1
@@ -236,7 +251,11 @@ class StepLog:
             return entry
 
     def ended_s(self, key: bytes) -> float:
-        """Return the log time, in seconds, at which the operation with this key ended, or the history began."""
+        """Return the log time, in seconds, at which the operation with this key ended.
+
+        A sleep ends at its wake-up time. For an unknown key, return when the first operation started, or 0 if there is
+        none.
+        """
         entries = self.history.timelines[-1].required
         entry = entries.get(key)
         if entry is None:
@@ -263,7 +282,7 @@ class StepLog:
 
     @property
     def log_ms(self) -> int:
-        """An estimate of the current log time."""
+        """An estimate of the cluster's clock: its last known value plus the local time that has elapsed since."""
         return self._log_ms + self.now_ms - self._synced_at_ms
 
     def _on_stored(self, log_ms: int) -> None:
@@ -273,9 +292,12 @@ class StepLog:
     # ---- new records ----------------------------------------------------------------------------------
 
     def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
-        """Queue a record, and optionally its compensation task, without waiting for it to be stored.
+        """Queue a step record, and optionally its compensation task, without waiting for it to be stored.
 
-        ``continues`` is False for records that do not count as progress, such as those written as the run fails.
+        A durable task's first record is preceded by a START row. Ends of operations that have no row of their own are
+        attached to this one, as are ``extras``. The first record after a complete replay is flagged as progress, which
+        resets the task's attempt count. ``continues`` is False for records that do not count as progress, such as those
+        written as the run fails.
         """
         with self._lock:
             if self.is_dry_run:
@@ -296,7 +318,10 @@ class StepLog:
             self.writer.write(record, undo, has_progressed=is_first_progress)
 
     def list_end(self, key: bytes, *, has_failed: bool = False) -> None:
-        """Give an outcome that has no row its place in the recorded order, by listing it in the next row."""
+        """Note that an operation has ended without a row of its own, such as a sleep.
+
+        The next row lists it, which fixes its place in the order that replays follow.
+        """
         with self._lock:
             self._ended.append([key, has_failed])
 
@@ -345,7 +370,10 @@ class StepLog:
             raise create_stop_error() if self.sequencer.is_check else Stopped
 
     def has_seen_errors(self, branch: Branch) -> bool:
-        """Return whether a branch that is starting a step or wait has seen errors that are not marked as handled."""
+        """Return whether a branch that is starting a step or wait has caught step errors that are still unhandled.
+
+        If so, the caller must call ``record_seen_errors``. Otherwise the branch is marked as having called a step.
+        """
         has_seen = bool(self.errors.pending and errors_seen_by(branch, self.errors.pending))
         branch.has_called_step |= not has_seen
         return has_seen
@@ -373,8 +401,9 @@ class StepLog:
             self.sequencer.stop()
 
     def record_skipped_steps(self, *, is_complete: bool = False) -> None:
-        """Record the steps that a plain task's run did not replay, and those among them that it seems to have repeated.
+        """Record which stored steps a plain task's run did not replay, so that later runs need not match them.
 
+        A step is also listed as repeated if its stored result went unused while a step of the same name ran again.
         After a run that completes the task, only the repeats matter.
         """
         with self._lock:
@@ -393,7 +422,11 @@ class StepLog:
             self.append(step_record.encode_passed(skipped))
 
     def record_failed_attempt(self, *, is_last: bool) -> None:
-        """Record the errors that the function did not handle. ``is_last`` is whether they have failed the task."""
+        """Record the step errors that the function did not handle. ``is_last`` is whether the task has now failed.
+
+        A durable task lists them, so that its next attempt retries those steps. A plain task has not stored them, and
+        writes notes about them only after its last attempt.
+        """
         with self._lock:
             keys, pending = list(self.errors.unhandled_keys), self.errors.pending
         if self.is_durable:
@@ -407,10 +440,11 @@ class StepLog:
 
 
 def patience_doublings(tries: int) -> int:
-    """Return how often the timers are doubled after this many runs have diverged.
+    """Return how many times to double a replay's wait for the next recorded call, after ``tries`` runs have diverged.
 
-    Once the longest wait has not helped, the code has almost certainly changed. Only some of the later tries wait that
-    long, so that many paused tasks do not occupy all slots.
+    A replay may only have been slow, so each try waits longer. Once the longest wait has not helped, the code has
+    almost certainly changed. Only some of the later tries wait that long, so that many paused tasks do not occupy all
+    slots.
     """
     if tries <= PATIENCE_DOUBLINGS_MAX:
         return tries

@@ -167,7 +167,10 @@ class WaitTracker:
         return min([interval_ms, *[ms for ms in due_in_ms if ms > 0]])  # An overdue suspension was not possible.
 
     def suspend_if_idle(self) -> None:
-        """Suspend the task if the rules in the module docstring allow it. Raises like ``StepLog.check_open``."""
+        """Suspend the task, which frees its slot, if it is only waiting and the wait is long or costly enough.
+
+        Raises ``Stopped`` or a cancellation if the task is now suspended, or its run has ended for another reason.
+        """
         step_log, channel = self._step_log, self._step_log.context.channel
         with self._lock:
             if channel is not None and self._is_only_waiting() and self._should_suspend(channel):
@@ -176,12 +179,18 @@ class WaitTracker:
         step_log.check_open()
 
     def _is_only_waiting(self) -> bool:
+        """Return whether the run is active but has no work in progress and no unstored records."""
         step_log = self._step_log
         is_open = not step_log.is_closed and not step_log.is_stopping
         return is_open and not self._working and step_log.can_suspend and step_log.writer.is_flushed()
 
     def _should_suspend(self, channel: Channel) -> bool:
-        """Decide whether to suspend a task that is only waiting, and log what makes that harmful or impossible."""
+        """Return whether to suspend a task that is only waiting, and log what makes that harmful or impossible.
+
+        A task inside an event loop timeout is never suspended. Otherwise a task that has been idle for
+        ``suspend_after_ms`` always is, even if that interrupts a branch. It is suspended earlier only if that is useful
+        and no other branch or thread is still working.
+        """
         context, is_overdue = self._step_log.context, self.idle_ms >= channel.suspend_after_ms
         if not is_overdue and not self._gains_from_early_suspension(channel):
             return False
@@ -204,6 +213,12 @@ class WaitTracker:
         return is_handler_thread() and not any(thread.is_alive() for thread in self._threads - waiting)
 
     def _gains_from_early_suspension(self, channel: Channel) -> bool:
+        """Return whether it is worth suspending the task before the usual idle period has elapsed.
+
+        It is if waiting would use too much of the attempt's timeout, or if the task is only sleeping and will be for
+        long. It is also worth it if other tasks are queued for the slot, the wait is not about to end, and the wait
+        costs more than a replay would.
+        """
         now_ms = self._step_log.log_ms
         left_ms = min(
             (wait.until_ms - now_ms for wait in self._active if wait.until_ms is not None),
@@ -217,6 +232,7 @@ class WaitTracker:
         return left_ms > IMMINENT_MS and has_outwaited_replay and channel.has_backlog()
 
     def _replay_ms(self) -> int:
+        """Estimate how long resuming the task would take, from the number of records to replay."""
         return REPLAY_MS_MIN + REPLAY_MS_PER_RECORD * self._step_log.writer.next_number
 
     def _timeout_left_ms(self) -> int:
@@ -274,10 +290,11 @@ class WaitTracker:
 def _suspension_body(
     ids: dict[bytes, bool], until_ms: int | None, signals: list[str], *, has_progressed: bool
 ) -> list[Any]:
-    """Build the body of a WAIT outcome.
+    """Build the WAIT outcome's body, which tells the broker what should wake a suspended task.
 
-    IDs beyond ``AWAITED_MAX`` cannot wake the task. Children among them are listed separately, so that they are still
-    cancelled with it.
+    ``ids`` maps each awaited task to whether it is this task's own child. IDs beyond ``AWAITED_MAX`` cannot wake the
+    task. Children among them are listed separately, so that they are still cancelled with it. Empty trailing fields are
+    omitted.
     """
     awaited = list(ids.items())
     extra_children = [id for id, is_own in awaited[limits.AWAITED_MAX :] if is_own]

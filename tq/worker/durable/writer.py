@@ -148,6 +148,10 @@ class StepWriter:
             channel.append_steps(self._context, number, rows, self._on_reply)
 
     def _on_reply(self, result: WriteResult) -> None:
+        """Handle the broker's response to a batch, send the next one, and wake the waiting callers.
+
+        After a failure, the records that are still queued are discarded.
+        """
         with self.lock:
             if isinstance(result, TqError):
                 self._fail(_translate_rejection(result))
