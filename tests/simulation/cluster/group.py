@@ -153,8 +153,8 @@ class SimGroup(EventLoop):
         self.keep_bytes = 0
         self.old: list[Member] = []
         self._founders = list(self.members)
-        seats = {name: MemberRecord(member.incarnation, 0) for name, member in self.members.items()}
-        self._formed = MembershipList(0, tuple(self._founders), seats)
+        records = {name: MemberRecord(member.incarnation, 0) for name, member in self.members.items()}
+        self._formed = MembershipList(0, tuple(self._founders), records)
         for member in self.members.values():
             member.told = {other.name: other.incarnation for other in self.members.values()}
         self.installations = 0
@@ -223,13 +223,13 @@ class SimGroup(EventLoop):
         if leader is None or self.members[leader].paused:
             return False
         node = self.node(leader)
-        seat = node.membership.records.get(name)
-        if seat is None:
+        record = node.membership.records.get(name)
+        if record is None:
             return not node.has_pending_membership and node.membership.list_index <= node.commit_queue.commit_index
         left = [voter for voter in node.membership.voters if voter != name]
         here = [voter for voter in left if voter in self.members and self.members[voter].node is not None]
         # A broker would reject the removal otherwise
-        if seat.state is not MemberState.LEAVING and len(here) > len(left) // 2:
+        if record.state is not MemberState.LEAVING and len(here) > len(left) // 2:
             self._ask(leader, lambda node: node.remove_member(name))
         return False
 
@@ -239,11 +239,11 @@ class SimGroup(EventLoop):
         if leader is None or self.members[leader].paused:
             return False
         node = self.node(leader)
-        seat = node.membership.records.get(name)
-        if seat is not None and seat.state is MemberState.LEAVING:
+        record = node.membership.records.get(name)
+        if record is not None and record.state is MemberState.LEAVING:
             self._ask(leader, lambda node: node.cancel_removal(name))
         is_decided = not node.has_pending_membership and node.membership.list_index <= node.commit_queue.commit_index
-        return seat is None and is_decided and since is not None and node.commit_queue.commit_index >= since
+        return record is None and is_decided and since is not None and node.commit_queue.commit_index >= since
 
     def move(self, name: str, address: str) -> None:
         """Ask the leader to record a new address for ``name``."""
@@ -305,17 +305,17 @@ class SimGroup(EventLoop):
         if leader is None or leader == name or self.members[leader].paused:
             return False
         node = self.node(leader)
-        seat = node.membership.records.get(name)
-        if seat is None or seat.incarnation != member.incarnation:
+        record = node.membership.records.get(name)
+        if record is None or record.incarnation != member.incarnation:
             if name in node.membership.members:
                 self._ask(leader, lambda node: node.replace_voter(name, member.incarnation))
             else:
                 self._ask(leader, lambda node: node.add_member(name, member.incarnation, (member.label,)))
             return False
-        if node.commit_queue.commit_index < seat.index:
+        if node.commit_queue.commit_index < record.index:
             return False
-        member.admitted_index = seat.index
-        member.told = {other: known.incarnation for other, known in node.membership.records.items()}
+        member.admitted_index = record.index
+        member.told = {other: other_record.incarnation for other, other_record in node.membership.records.items()}
         self.start(name)
         return True
 

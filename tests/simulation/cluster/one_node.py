@@ -144,8 +144,8 @@ class World:
             return None
 
     def committed(self, entry: Entry) -> None:
-        known = self.entries.setdefault(entry.index, (entry.term, entry.data))
-        assert known == (entry.term, entry.data), "what was committed changed"
+        recorded = self.entries.setdefault(entry.index, (entry.term, entry.data))
+        assert recorded == (entry.term, entry.data), "what was committed changed"
 
     def leads(self, term: int) -> None:
         assert all(term > led for led in self.led), "a term is led twice"
@@ -405,8 +405,8 @@ class Life:
                 self._refused(key, reply)
                 return
             item = reply.items[0]
-            said = ReportOutcome(item if isinstance(item, int) else item[0]).name.lower()
-            world.answered(key, index=reply.index, answers=[said])
+            outcome_name = ReportOutcome(item if isinstance(item, int) else item[0]).name.lower()
+            world.answered(key, index=reply.index, answers=[outcome_name])
             if world.held.get(id) == fence:
                 del world.held[id]
             world.old.append((id, fence))
@@ -439,17 +439,17 @@ class Life:
             return
         id = parse(world.specs[self.random.below(len(world.specs))]).id
         key = world.call("client", "read", id=id.hex(), min_index=world.seen_index)
-        heard: list[m.Message] = []
+        replies: list[m.Message] = []
 
         def on_reply(reply: m.Message) -> None:
-            heard.append(reply)
+            replies.append(reply)
             if isinstance(reply, m.GetReply):
                 world.answered(key, index=reply.index, state=reply.task["state"], fence=reply.task["fence"])
             else:
                 self._refused(key, reply)
 
         self.peer.ask(lambda rid: m.GetTask(rid, id, 0, world.seen_index), on_reply)
-        assert heard, f"index {world.seen_index} was told, and this node has applied {self.broker.applied_index}"
+        assert replies, f"index {world.seen_index} was told, and this node has applied {self.broker.applied_index}"
 
     def _heartbeat(self) -> None:
         world = self.world

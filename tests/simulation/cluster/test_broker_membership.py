@@ -40,8 +40,8 @@ def newcomers(cluster: SimCluster) -> list[str]:
     leader = cluster.leader()
     if leader is None:
         return []
-    room = cluster.broker(leader).leadership.membership.join_requests
-    return sorted(entry.id for entry in room.entries if room.find_unreachable_from(entry.id) is None)
+    join_requests = cluster.broker(leader).leadership.membership.join_requests
+    return sorted(entry.id for entry in join_requests.entries if join_requests.find_unreachable_from(entry.id) is None)
 
 
 def add(cluster: SimCluster, *names: str) -> None:

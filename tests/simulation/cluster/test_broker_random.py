@@ -190,7 +190,7 @@ class Run:
     def _stop(self) -> None:
         """Simulate SIGTERM: respond to in-flight requests, then write a checkpoint and exit."""
         world = self.world
-        asked = {actor.by: set(actor._waiting) for actor in self.actors if actor.peer and actor.peer.reads}
+        pending_requests = {actor.by: set(actor._waiting) for actor in self.actors if actor.peer and actor.peer.reads}
         world.settle()
         world.broker.stop()
         for _ in range(200):
@@ -199,8 +199,13 @@ class Run:
             if world.broker.is_idle:
                 break
         for actor in self.actors:
-            if actor.by in asked and actor.peer is not None and not actor.peer.is_closed and actor.peer.reads:
-                unanswered = asked[actor.by] - set(actor.peer.answers)
+            if (
+                actor.by in pending_requests
+                and actor.peer is not None
+                and not actor.peer.is_closed
+                and actor.peer.reads
+            ):
+                unanswered = pending_requests[actor.by] - set(actor.peer.answers)
                 assert not unanswered, f"{actor.by}: stopped without answers to {unanswered}"
                 actor.process_replies()
         world.broker.replica.checkpoint()
@@ -226,8 +231,8 @@ class Run:
                 raise AssertionError(f"a claim sleeps, and tasks are ready in {waiting.queues} for {waiting.types}")
         for peer in self.world.peers:
             if peer.reads and not peer.is_closed and not peer.socket.to_broker:
-                known = peer.connection.protocol.in_flight
-                assert known == peer.protocol.in_flight, "an answer is on no way"
+                in_flight = peer.connection.protocol.in_flight
+                assert in_flight == peer.protocol.in_flight, "an answer is on no way"
 
     # ---- the end -----------------------------------------------------------------------------------
 

@@ -206,8 +206,8 @@ def test_request_without_leader_is_held_then_processed(seed):
     talks = [Talk(cluster, near), Talk(cluster, other)]
     cluster.kill(leader)
     cluster.run_until(lambda: cluster.broker(near).node.leader_id is None, 1_000, "it knows that nobody leads")
-    asked = [talk.ask(m.SubmitTask, [task(number)]) for number, talk in enumerate(talks)]
-    for talk, rid in zip(talks, asked, strict=True):
+    request_ids = [talk.ask(m.SubmitTask, [task(number)]) for number, talk in enumerate(talks)]
+    for talk, rid in zip(talks, request_ids, strict=True):
         assert talk.answer(rid, ELECTION_MS[0]).items == [0]
     equal_at_the_end(cluster)
 
@@ -251,11 +251,11 @@ def test_stopping_follower_relays_pending_responses(seed):
     talk, worker = Talk(cluster, near), Talk(cluster, near)
     parked = worker.ask_claim(worker.register(), wait_ms=30_000)
     cluster.streams.delay_ms = (20, 60)
-    asked = [talk.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
+    request_ids = [talk.ask(m.SubmitTask, [task(number, queue="other")]) for number in range(20)]
     cluster.run(5)
     began_ms = cluster.now_ms
     cluster.stop(near)
-    assert [talk.client.answers[rid].TYPE for rid in asked] == [m.SubmitReply.TYPE] * 20
+    assert [talk.client.answers[rid].TYPE for rid in request_ids] == [m.SubmitReply.TYPE] * 20
     assert cluster.now_ms - began_ms < 1_000, "it does not wait for the claim that is parked"
     assert not worker.has(parked)
     equal_at_the_end(cluster)
@@ -534,8 +534,8 @@ def test_subscription_resumes_on_lagging_node():
     cluster.streams.isolate(near, cluster.hosts)
     for number in range(5):
         first.submit(number)
-    heard = [row for push in first.client.pushes for row in push.events]  # type: ignore[attr-defined]
-    assert second.call(m.Subscribe, None, heard[-1][:2]).complete
+    received = [row for push in first.client.pushes for row in push.events]  # type: ignore[attr-defined]
+    assert second.call(m.Subscribe, None, received[-1][:2]).complete
     cluster.streams.heal()
     first.submit(5)
     cluster.run(500)
@@ -594,8 +594,8 @@ def test_subscriber_on_catching_up_node_receives_new_events():
     listener.call(m.Subscribe)
     index = writer.submit(30).index
     listener.call(m.GetTask, task_id(30), 0, index)
-    heard = {bytes(row[3]) for push in listener.client.pushes for row in push.events}
-    assert heard == {task_id(30)}
+    received = {bytes(row[3]) for push in listener.client.pushes for row in push.events}
+    assert received == {task_id(30)}
 
 
 def test_node_is_ready_after_catching_up():
@@ -748,8 +748,8 @@ def test_checkpoint_survives_leader_change(how):
     assert worker.call(m.Checkpoint, session, [[task_id(1), fence, 1, b"one"]]).items == [1]
     cluster.run_until(lambda: worker.state(1) == "pending", 2 * LEASES.lease_ms + 5_000, "the lease has run out")
     session = worker.register(2)
-    ((*_rest, kept),) = worker.claim(session)
-    assert kept == b"two"
+    ((*_rest, checkpoint),) = worker.claim(session)
+    assert checkpoint == b"two"
     assert worker.call(m.Checkpoint, session, [[task_id(1), fence, 3, b"stale"]]).items == [[2, 3]]
     cluster.start(leader)
     equal_at_the_end(cluster)
@@ -789,14 +789,14 @@ def test_every_node_reports_worker_availability():
     talks = [worker, Talk(cluster, other), Talk(cluster, leader)]
     worker.submit(1)
     for talk in talks:
-        told = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
-        assert "no connected worker" in told.why
-        assert told.facts["has_worker"] is False
+        explanation = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
+        assert "no connected worker" in explanation.why
+        assert explanation.facts["has_worker"] is False
     worker.register()
     for talk in talks:
-        told = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
-        assert "the next task" in told.why
-        assert told.facts["has_worker"] is True
+        explanation = talk.call(m.ExplainTask, task_id(1), min_index=worker.last_index)
+        assert "the next task" in explanation.why
+        assert explanation.facts["has_worker"] is True
 
 
 def test_cancellation_survives_leader_change():
@@ -1020,13 +1020,13 @@ def test_leadership_transfer_loses_no_request():
     cluster = started()
     leader, near, _other = leader_and_followers(cluster)
     talk = Talk(cluster, near)
-    asked = [talk.ask(m.SubmitTask, [task(number)]) for number in range(20)]
+    request_ids = [talk.ask(m.SubmitTask, [task(number)]) for number in range(20)]
     cluster.run(2)
     assert cluster.broker(leader).leadership.transfer.try_start("a test asks for it")
-    asked += [talk.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
+    request_ids += [talk.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
     took_ms = cluster.run_until(lambda: cluster.leader() not in (None, leader), 2_000, "another one leads")
     assert took_ms < 50
-    for rid in asked:  # Every request receives a prompt response
+    for rid in request_ids:  # Every request receives a prompt response
         with suppress(NotLeader, BrokerUnavailable):
             talk.answer(rid, 100)
     cluster.elect()

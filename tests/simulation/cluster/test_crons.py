@@ -51,9 +51,9 @@ def test_schedule_runs_once_per_time_across_leader_changes(seed: int) -> None:
         cluster.start(leader)
     cluster.run(SECONDS * PERIOD_MS)
     equal_at_the_end(cluster)
-    found = times(cluster)
-    assert len(found) >= 10 * SECONDS // 2
-    assert found == list(range(found[0], found[-1] + 1, PERIOD_MS)), "a time was left out, or ran twice"
+    run_times = times(cluster)
+    assert len(run_times) >= 10 * SECONDS // 2
+    assert run_times == list(range(run_times[0], run_times[-1] + 1, PERIOD_MS)), "a time was left out, or ran twice"
     one = crons.find(cluster.broker(cluster.elect()).txn, "beat")
     assert one is not None
-    assert (one.runs, one.missed) == (len(found), 0)
+    assert (one.runs, one.missed) == (len(run_times), 0)

@@ -16,8 +16,8 @@ TOTAL = 9_999
 
 
 def members(talk: Talk) -> dict[str, int]:
-    found: dict[str, int] = talk.call(m.GetTask, GROUP, linearizable=True).task["members"]
-    return found
+    counts: dict[str, int] = talk.call(m.GetTask, GROUP, linearizable=True).task["members"]
+    return counts
 
 
 def counted(cluster: SimCluster) -> None:

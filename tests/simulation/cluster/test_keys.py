@@ -32,8 +32,8 @@ class Guest(Talk):
 
     def make_key(self, name: str, *permissions: str, **more: Any) -> ApiKey:
         key = api_keys.new(self.cluster.random)
-        asked = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": list(permissions), **more}
-        self.call(m.Keys, "create", asked)
+        request = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": list(permissions), **more}
+        self.call(m.Keys, "create", request)
         return key
 
 

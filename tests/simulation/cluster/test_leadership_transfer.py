@@ -25,9 +25,9 @@ def cluster(request: pytest.FixtureRequest) -> SimCluster:
 
 
 def leader(cluster: SimCluster) -> str:
-    found = cluster.leader()
-    assert found is not None
-    return found
+    name = cluster.leader()
+    assert name is not None
+    return name
 
 
 def test_transfer_does_not_wait_for_election_timeout(cluster: SimCluster) -> None:

@@ -48,8 +48,8 @@ class Witness:
         for entry in entries:
             assert entry.index == self.applied + 1, "lost or twice"
             self.applied = entry.index
-            known = self.promised.setdefault(entry.index, (entry.term, entry.data))
-            assert known == (entry.term, entry.data), "what was promised changed"
+            recorded = self.promised.setdefault(entry.index, (entry.term, entry.data))
+            assert recorded == (entry.term, entry.data), "what was promised changed"
             if entry.data:
                 assert self.proposed[entry.term, entry.index] == entry.data, "nobody proposed this"
 
@@ -110,11 +110,11 @@ class Life:
 def play(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
     random = SeededRandom(seed)
     for _ in range(4):
-        life = Life(disk, witness, random, late=late)
+        process = Life(disk, witness, random, late=late)
         for _ in range(14):
-            life.step()
+            process.step()
         if random.below(2):
-            life.node.close()
+            process.node.close()
         disk.crash()
 
 
@@ -128,30 +128,30 @@ def recover(disk: SimDisk, witness: Witness, seed: int, *, late: bool) -> None:
     except PowerLoss:
         disk.power_loss(random)
     disk.stop_at(None)
-    life = Life(disk, witness, random, late=late)
-    life.until_leader()
+    process = Life(disk, witness, random, late=late)
+    process.until_leader()
     for _ in range(4):
-        life.step()
+        process.step()
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["inline", "thread"])
 @pytest.mark.parametrize("seed", range(RUNS))
 def test_power_loss_at_every_step(seed, late):
-    whole = SimDisk()
+    reference_disk = SimDisk()
     witness = Witness()
-    play(whole, witness, seed, late=late)
+    play(reference_disk, witness, seed, late=late)
     assert len(witness.promised) > 30
-    assert whole.steps > 100
-    compacted = "00000000000000000001.seg" not in whole.list("raft")
+    assert reference_disk.steps > 100
+    compacted = "00000000000000000001.seg" not in reference_disk.list("raft")
     assert compacted or seed > 1, "the run is to exercise compaction"
     at_every_step(seed, late=late, every=EVERY)
 
 
 def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
     """Cut the power at one in ``every`` disk operations, and return the number of runs."""
-    whole = SimDisk()
-    play(whole, Witness(), seed, late=late)
-    steps = range(1, whole.steps + 1, every)
+    reference_disk = SimDisk()
+    play(reference_disk, Witness(), seed, late=late)
+    steps = range(1, reference_disk.steps + 1, every)
     for step in steps:
         disk, witness = SimDisk(), Witness()
         disk.stop_at(step)

@@ -44,12 +44,12 @@ def _quiet() -> Iterator[None]:
 
 def play(world: World) -> None:
     for _ in range(LIVES):
-        life = Life(world)
+        process = Life(world)
         for _ in range(STEPS_OF_A_LIFE):
-            life.step()
+            process.step()
         if world.random.below(2):
-            life.stop()
-        world.replays += life.broker.replica.applier.statistics().replays
+            process.stop()
+        world.replays += process.broker.replica.applier.statistics().replays
         world.stop_dead()
 
 
@@ -59,15 +59,15 @@ def recover(world: World, seed: int) -> None:
     world.lose_power(random)
     world.disk.stop_at(world.disk.steps + 1 + random.below(40))
     try:
-        life = Life(world)
+        process = Life(world)
         for _ in range(6):
-            life.step()
+            process.step()
         world.stop_dead()
     except PowerLoss:
         world.lose_power(random)
     world.disk.stop_at(None)
-    life = Life(world)
-    life.drain()
+    process = Life(world)
+    process.drain()
     judge(world)
 
 
@@ -85,9 +85,9 @@ def test_power_loss_at_every_step(seed: int, late: bool) -> None:
 
 def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
     """Cut the power at one in ``every`` disk operations, and return the number of runs."""
-    whole = whole_run(seed, late=late).disk.steps
-    assert whole > 100
-    steps = range(1, whole + 1, every)
+    total_steps = whole_run(seed, late=late).disk.steps
+    assert total_steps > 100
+    steps = range(1, total_steps + 1, every)
     for step in steps:
         world = World(seed, late=late)
         world.disk.stop_at(step)
@@ -104,14 +104,14 @@ def at_every_step(seed: int, *, late: bool, every: int = 1) -> int:
 
 def test_store_map_fills_during_checkpoint() -> None:
     world = World(3, late=False)
-    life = Life(world)
+    process = Life(world)
     for _ in range(20):
-        life.step()
+        process.step()
     world.store.full_after(0)
     world.clock.advance_ms(1_000)
-    life.broker.tick()
-    assert life.broker.replica.applier.statistics().replays > 0
-    assert world.store.checkpointed_index == life.broker.applied_index
+    process.broker.tick()
+    assert process.broker.replica.applier.statistics().replays > 0
+    assert world.store.checkpointed_index == process.broker.applied_index
     world.stop_dead()
     Life(world).drain()
     judge(world)

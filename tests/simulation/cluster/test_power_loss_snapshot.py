@@ -92,8 +92,8 @@ def test_lagging_member_receives_snapshot(late: bool) -> None:
     brokers.run_until(lambda: installed(brokers, behind) == 1, "installed")
     assert leader.broker is not None
     check(brokers)
-    made = leader.broker.replica.snapshots.statistics()
-    assert (made["made"], made["given_up"]) == (1, 0)
+    statistics = leader.broker.replica.snapshots.statistics()
+    assert (statistics["made"], statistics["given_up"]) == (1, 0)
     assert any(name.endswith(".copy") for name in leader.disk.list(DIRECTORY))
     brokers.run_until(lambda: leader.disk.list(DIRECTORY) == [], "nobody needs it any more", within_ms=40_000)
     check(brokers)

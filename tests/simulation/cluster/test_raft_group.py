@@ -324,7 +324,7 @@ def test_skipped_syncs_are_detected_or_harmless(seed):
     group.elect()
     group.trusted = False
     liar.disk.skip_syncs_when(lambda: chance.below(100) < 80)
-    found = 0
+    detections = 0
     for number in range(6):
         for at in range(6):
             group.commit(b"%d %d" % (number, at))
@@ -334,13 +334,13 @@ def test_skipped_syncs_are_detected_or_harmless(seed):
             if liar.node is None:
                 group.start("n1")
         except DataDamaged:
-            found += 1
+            detections += 1
             break
         group.run(500)
         if liar.failures:
-            found += 1
+            detections += 1
             break
-    assert found or len(liar.applied) >= 36
+    assert detections or len(liar.applied) >= 36
     # The two reliable disks form a quorum and have every entry.
     liar.disk.skip_syncs_when(None)
     if liar.node is not None:
@@ -430,8 +430,8 @@ def test_snapshot_transfer_resumes_after_receiver_restart(monkeypatch):
     assert name.endswith(".part")
     group.power_loss(late)
     group.start(late)
-    kept = disk.open(f"snapshot/{name}").size()
-    assert kept >= size
+    received_bytes = disk.open(f"snapshot/{name}").size()
+    assert received_bytes >= size
     group.finish()
     assert group.installations == 1
 
@@ -457,15 +457,15 @@ def test_interrupted_installation_is_completed_from_any_step():
         disk = group.members[late].disk
         group.run_until(lambda disk=disk: any(disk.list("snapshot")), 2_000, "a part")  # type: ignore[misc]
         disk.stop_at(disk.steps + step)
-        life = group.members[late].lives
+        starts = group.members[late].lives
         group.run(200)
-        went_out = group.members[late].node is None
-        seen |= {name.rpartition(".")[2] for name in disk.list("snapshot")} if went_out else set()
-        if went_out:
+        lost_power = group.members[late].node is None
+        seen |= {name.rpartition(".")[2] for name in disk.list("snapshot")} if lost_power else set()
+        if lost_power:
             group.start(late)
         group.run(300)
         group.finish()
-        assert group.members[late].lives == life + went_out
+        assert group.members[late].lives == starts + lost_power
     assert seen == {"part", "whole"}
 
 

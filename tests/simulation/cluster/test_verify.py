@@ -17,9 +17,9 @@ LYING_SEED = 1  # This scenario violates a guarantee if the disk skips syncs
 def verified(*args: str, code: int = 0) -> dict[str, Any]:
     result = run(FakeClient(), "verify", "--output", "json", *args)
     assert result.exit_code == code, result.stdout
-    found: dict[str, Any] = json.loads(result.stdout)
-    del found["wall_s"]
-    return found
+    report: dict[str, Any] = json.loads(result.stdout)
+    del report["wall_s"]
+    return report
 
 
 def test_same_seed_gives_same_report() -> None:
@@ -33,8 +33,8 @@ def test_same_seed_gives_same_report() -> None:
 
 
 def test_more_nodes() -> None:
-    found = verified("--seed", "4", "--runs", "1", "--nodes", "5")
-    assert (found["verdict"], found["nodes"]) == ("kept", 5)
+    report = verified("--seed", "4", "--runs", "1", "--nodes", "5")
+    assert (report["verdict"], report["nodes"]) == ("kept", 5)
 
 
 def test_acknowledgement_before_sync_is_detected_reproducibly(

@@ -148,19 +148,19 @@ class Weather:
 
     def _operate(self) -> bool:
         """Take one step toward the target membership, and return whether it has been reached."""
-        group, wanted = self.group, self._wanted
-        if wanted is None:
+        group, target = self.group, self._wanted
+        if target is None:
             return True
         if self._is_blowing and self.random.below(15) == 0:
-            self._change_mind(wanted)
-        seats = group.seats()
-        here = [name for name in wanted if name in group.members and group.members[name].admitted_index is not None]
+            self._change_mind(target)
+        records = group.seats()
+        here = [name for name in target if name in group.members and group.members[name].admitted_index is not None]
         for name in here:
             if group.keep(name):
                 group.scrap(name)  # The removal has already finished, so the node rejoins with an empty disk
-        new = sorted((name for name in wanted if name not in here), key=lambda name: name not in seats)
-        gone = sorted({*group.members, *seats} - {*wanted})
-        has_room = len(seats) < limits.RAFT_MEMBERS_MAX or (bool(new) and new[0] in seats)
+        new = sorted((name for name in target if name not in here), key=lambda name: name not in records)
+        gone = sorted({*group.members, *records} - {*target})
+        has_room = len(records) < limits.RAFT_MEMBERS_MAX or (bool(new) and new[0] in records)
         if new and (not gone or (has_room and (not self._is_blowing or self.random.below(3)))):
             if new[0] not in group.members:
                 group.arrive(new[0])
@@ -169,31 +169,31 @@ class Weather:
         for name in gone:
             if group.remove(name) and name in group.members:
                 group.scrap(name)
-        is_kept = all(seat.state is not MemberState.LEAVING for seat in seats.values())
-        return not gone and set(seats) == set(wanted) and is_kept
+        is_kept = all(record.state is not MemberState.LEAVING for record in records.values())
+        return not gone and set(records) == set(target) and is_kept
 
     def _change_mind(self, wanted: list[str]) -> None:
         """Choose a new target membership from current, new and previously removed members."""
         group = self.group
         size = self._one_of((1, 3, 3, 4, 5, 7))
         retained = sorted(wanted, key=lambda _: self.random.below(100))[: max(2, size - self.random.below(2))]
-        known = {*group.members, *(old.name for old in group.old)}
+        used_names = {*group.members, *(old.name for old in group.old)}
         lost = {name for name, member in group.members.items() if member.is_lost}
-        again = sorted(known - {*wanted, *lost})
+        again = sorted(used_names - {*wanted, *lost})
         if again and self.random.below(2):
             retained.append(self._one_of(again))
-        newest = max(int(name[1:]) for name in {*known, *wanted})
+        newest = max(int(name[1:]) for name in {*used_names, *wanted})
         wanted[:] = [*retained, *(f"n{newest + number}" for number in range(1, 1 + max(3, size) - len(retained)))]
         self._note(f"wanted: {wanted}")
 
     def _take_back(self) -> None:
         """Cancel a pending removal."""
-        wanted = self._wanted
-        if wanted is not None and len(wanted) < limits.RAFT_VOTERS_MAX:
-            going = [name for name, member in self.group.members.items() if name not in wanted and not member.is_lost]
+        target = self._wanted
+        if target is not None and len(target) < limits.RAFT_VOTERS_MAX:
+            going = [name for name, member in self.group.members.items() if name not in target and not member.is_lost]
             if going:
-                wanted.append(self._one_of(going))
-                self._note(f"wanted after all: {wanted[-1]}")
+                target.append(self._one_of(going))
+                self._note(f"wanted after all: {target[-1]}")
 
     def _move(self) -> None:
         """Change a member's address."""
@@ -245,7 +245,7 @@ class Weather:
         )
         if not is_latest or not is_settled or is_one_lost or len(node.membership.voters) < 3:
             return []
-        going = {id for id, seat in node.membership.records.items() if seat.state is MemberState.LEAVING}
+        going = {id for id, record in node.membership.records.items() if record.state is MemberState.LEAVING}
         return [
             id for id in node.membership.peers if len(node.membership.voters) > 3 or not going - {id}
         ]  # Two voters need each other for a quorum

@@ -121,12 +121,12 @@ class Harness:
         """Check that each jittered backoff is within its bounds, and copy it to the model."""
         for id, task in self.model.tasks.items():
             if task.due_bounds is not None:
-                least, most = task.due_bounds
+                earliest, latest = task.due_bounds
                 seen = indexes.read_task(self.store.txn, id)
                 assert seen is not None
                 due = seen["due_ms"]
                 assert due is not None, f"{id!r} does not wait"
-                assert least <= due <= most, f"{id!r} waits until {due}, not {least} to {most}"
+                assert earliest <= due <= latest, f"{id!r} waits until {due}, not {earliest} to {latest}"
                 self.model.adopt_due_time(id, due)
 
     def _finish_jobs(self, commands: Sequence[c.Command], answers: list[Any]) -> None:

@@ -102,11 +102,11 @@ def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
         i for i, k in tasks.items() if k.state is State.COMPLETED
     }
     assert {key[:16] for key, _ in read_table(txn, Table.HISTORY)} <= ids
-    kept = {key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.checkpoint(key[:16])}
+    checkpointed_ids = {key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.checkpoint(key[:16])}
     remember = {id for id, task in tasks.items() if step_log.count_records(txn, task)}
     assert remember == {key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.step_log_head(key[:16])}
-    assert kept | remember == {id for id, task in tasks.items() if task.flags & t.HAS_CHECKPOINT}
-    assert not any(tasks[id].state in FINAL_STATES for id in kept), "a checkpoint outlived its task"
+    assert checkpointed_ids | remember == {id for id, task in tasks.items() if task.flags & t.HAS_CHECKPOINT}
+    assert not any(tasks[id].state in FINAL_STATES for id in checkpointed_ids), "a checkpoint outlived its task"
     _check_counts(txn, tasks)
     _check_names(txn, tasks)
 
@@ -119,7 +119,7 @@ def read_names(txn: ReadTxn) -> list[tuple[str, str]]:
 
 def _check_names(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
     """Check that names and numbers map to each other, and that every number in use has a name."""
-    found = {
+    names_by_number = {
         (key[:1], keys.unpack_name_number(key)): name for key, name in read_table(txn, Table.NAMES) if key[:1] in b"qt"
     }
     back = {
@@ -127,12 +127,14 @@ def _check_names(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
         for key, raw in read_table(txn, Table.NAMES)
         if key[:1] in b"QT"
     }
-    assert back == {(kind, number): keys.number_by_name(kind, name.decode()) for (kind, number), name in found.items()}
+    assert back == {
+        (kind, number): keys.number_by_name(kind, name.decode()) for (kind, number), name in names_by_number.items()
+    }
     used = {(keys.KIND_QUEUE, task.queue) for task in tasks.values()} | {
         (keys.KIND_TYPE, task.type) for task in tasks.values()
     }
     used |= {(keys.KIND_QUEUE, number) for number in queue_settings.read_all(txn)}
-    assert used <= found.keys(), "a name was forgotten that something has"
+    assert used <= names_by_number.keys(), "a name was forgotten that something has"
 
 
 def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
@@ -154,13 +156,13 @@ def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
 
 
 def check_sessions(txn: ReadTxn, model: Model) -> None:
-    found = {key: cbor.loads(value) for key, value in read_table(txn, Table.SESSIONS) if len(key) == 16}
-    assert {key[:16] for key, _ in read_table(txn, Table.SESSIONS)} == set(found), "a row of a session that is over"
+    stored = {key: cbor.loads(value) for key, value in read_table(txn, Table.SESSIONS) if len(key) == 16}
+    assert {key[:16] for key, _ in read_table(txn, Table.SESSIONS)} == set(stored), "a row of a session that is over"
     expected = {
         id: [s.name, list(s.types), list(s.queues), *([] if s.key is None else [s.key])]
         for id, s in model.sessions.items()
     }  # fmt: skip
-    assert found == expected
+    assert stored == expected
 
 
 def check_order(txn: ReadTxn, model: Model) -> None:
@@ -172,8 +174,8 @@ def check_order(txn: ReadTxn, model: Model) -> None:
     uniques = {key[1 + keys.HASH_BYTES :] for key, _ in read_table(txn, Table.KEYS) if key[:1] == b"u"}
     named = {task.spec.unique[0] for task in model.tasks.values() if task.spec.unique is not None}
     assert uniques == {id for key in named for id in model.holders(key)}, "unique keys"
-    known = {key: id for key, id in read_table(txn, Table.KEYS) if key[:1] == b"i"}
-    assert known == {keys.idempotency(key): id for key, id in model.idempotency.items()}, "idempotency keys"
+    idempotency_keys = {key: id for key, id in read_table(txn, Table.KEYS) if key[:1] == b"i"}
+    assert idempotency_keys == {keys.idempotency(key): id for key, id in model.idempotency.items()}, "idempotency keys"
 
     by_line: dict[bytes, list[bytes]] = {}
     for key, id in read_table(txn, Table.READY):

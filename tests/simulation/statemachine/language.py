@@ -285,10 +285,10 @@ class ScriptParser:
                 return c.CronTick(*of, name_id(words.take("id")))
             case "declare":
                 task = task_spec.encode(task_spec.Spec(name_id(""), TYPE_DEFAULT, b""))
-                said: list[list[object]] = [
+                declarations: list[list[object]] = [
                     [name, {"expression": words.take(name), "task": task}] for name in list(words.pairs)
                 ]
-                return c.CronsDeclare(ids[0], said)
+                return c.CronsDeclare(ids[0], declarations)
             case "note":
                 return c.AuditNote(words.take("by", "ana"), "127.0.0.1:5", names[0], [], "")
             case "form":
@@ -398,11 +398,11 @@ class ScriptParser:
 
     def settle(self, words: Arguments) -> c.Settle:
         error, by = words.take("error"), words.take("by", "ana")
-        said = [1, ["Error", error, ""]] if error else [0, ["text/plain", words.take("result", "yes").encode()]]
+        outcome = [1, ["Error", error, ""]] if error else [0, ["text/plain", words.take("result", "yes").encode()]]
         if words.take_flag("new"):
             words.names.append("promise")
-            return c.Settle(self.spec(words), said, by)
-        return c.Settle(name_id(words.names[0]), said, by)
+            return c.Settle(self.spec(words), outcome, by)
+        return c.Settle(name_id(words.names[0]), outcome, by)
 
     def checkpoint(self, words: Arguments) -> list[object]:
         is_none = words.take_flag("none")
@@ -468,7 +468,7 @@ class ScriptParser:
         from tests.simulation.statemachine.harness import job_filter  # Filters use the state machine's encoding
 
         before = words.take_ms("before")
-        found = {
+        filter_fields = {
             "state": words.take("state"),
             "type": words.take("type"),
             "queue": words.take("queue"),
@@ -479,7 +479,7 @@ class ScriptParser:
         return c.JobStart(
             name_id(names[1]),
             JOB_OPERATIONS.index(names[0]),
-            job_filter({key: value for key, value in found.items() if value is not None}),
+            job_filter({key: value for key, value in filter_fields.items() if value is not None}),
             None if limit is None else int(limit),
             words.take_ms("delay", 0),
         )

@@ -378,13 +378,15 @@ class Model:
             self.inputs.inherit(successor, former)
             self.to_final(self.tasks[former], State.CANCELLED, "replaced")
         self.replaced.clear()
-        made = [id for id in self.tasks if id not in before]
-        for id in made:
+        created = [id for id in self.tasks if id not in before]
+        for id in created:
             if self.tasks[id].spec.depends_on:
                 self.edges.apply_replacements(self.tasks[id], with_inputs=True)
                 self.inputs.register(self.tasks[id])
                 self.edges.wait(self.tasks[id])
-        return [[item[0], self.tasks[item[2]].state, *item[2:]] if item and item[2] in made else item for item in items]
+        return [
+            [item[0], self.tasks[item[2]].state, *item[2:]] if item and item[2] in created else item for item in items
+        ]
 
     def read_spec(self, raw: bytes) -> Spec | None:
         read = _parse_or_reject(raw)
@@ -393,12 +395,12 @@ class Model:
     def _submit_one(self, spec: Spec, raw: bytes, refused: bool) -> Any:
         if spec.id in self.groups.groups:
             return [SubmitOutcome.CONFLICT, self.groups.groups[spec.id].state, spec.id, Conflict("")]
-        known = self.tasks.get(spec.id) or self.tombstones.get(spec.id)
+        existing = self.tasks.get(spec.id) or self.tombstones.get(spec.id)
         keyed = None if spec.idempotency_key is None else self.idempotency.get(spec.idempotency_key)
-        if known is not None:
-            if keyed not in (None, spec.id) or (known.spec != spec and not is_same_promise(known.spec, spec)):
-                return [SubmitOutcome.CONFLICT, known.state, spec.id, Conflict("")]
-            return [SubmitOutcome.DUPLICATE, known.state, spec.id, None]
+        if existing is not None:
+            if keyed not in (None, spec.id) or (existing.spec != spec and not is_same_promise(existing.spec, spec)):
+                return [SubmitOutcome.CONFLICT, existing.state, spec.id, Conflict("")]
+            return [SubmitOutcome.DUPLICATE, existing.state, spec.id, None]
         if keyed is not None:
             first = self.tasks.get(keyed) or self.tombstones[keyed]
             if first.spec._replace(id=b"") != spec._replace(id=b"") and not is_same_promise(first.spec, spec):
@@ -406,8 +408,8 @@ class Model:
             return [SubmitOutcome.DUPLICATE, first.state, keyed, None]
         if spec.unique is not None:
             first = self.key_limits.timed_unique_holder(spec.unique[0])
-            if known := first and (self.tasks.get(first) or self.tombstones.get(first)):
-                return [SubmitOutcome.DUPLICATE, known.state, first, None]
+            if existing := first and (self.tasks.get(first) or self.tombstones.get(first)):
+                return [SubmitOutcome.DUPLICATE, existing.state, first, None]
             for id in self.holders(spec.unique[0]):
                 return [SubmitOutcome.DUPLICATE, self.tasks[id].state, id, None]
         if refused:
@@ -465,15 +467,15 @@ class Model:
 
     def _with_queue_defaults(self, spec: Spec, raw: bytes) -> Spec:
         settings, fields = self.settings(spec.queue), cbor2.loads(raw)
-        said = fields[5] if len(fields) == 6 else {}
-        given = {
+        explicit = fields[5] if len(fields) == 6 else {}
+        defaults = {
             name: settings[name]
             for option, name in QUEUE_DEFAULT_OPTIONS.items()
-            if option not in said and name in settings
+            if option not in explicit and name in settings
         }
-        if "retry" in given:
-            given["retry"] = Retry(*given["retry"])
-        return spec._replace(**given)
+        if "retry" in defaults:
+            defaults["retry"] = Retry(*defaults["retry"])
+        return spec._replace(**defaults)
 
     def _begin(self, task: Task, due: int) -> None:
         """Start a new or retried task's lifecycle, converting its relative times to log time."""
@@ -533,12 +535,12 @@ class Model:
     # ---- sessions and claims -----------------------------------------------------------------------
 
     def session_open(self, command: c.SessionOpen | c.KeySessionOpen, key: str | None = None) -> Any:
-        wanted = (command.name, tuple(command.types), tuple(command.queues), key)
-        known = self.sessions.get(command.session)
-        if known is None:
-            self.sessions[command.session] = Session(*wanted)
+        registration = (command.name, tuple(command.types), tuple(command.queues), key)
+        existing = self.sessions.get(command.session)
+        if existing is None:
+            self.sessions[command.session] = Session(*registration)
             return None
-        return None if (known.name, known.types, known.queues, known.key) == wanted else Conflict("")
+        return None if (existing.name, existing.types, existing.queues, existing.key) == registration else Conflict("")
 
     def session_close(self, command: c.SessionClose) -> None:
         self.session_end(command.session, self.release)
@@ -564,10 +566,10 @@ class Model:
             return [self.grant(task) for task in held]
         queues = list(command.queues) or list(session.queues)
         holding = sum(1 for t in self.tasks.values() if t.session == command.session)
-        room = min(command.max_n, limits.SESSION_TASKS_MAX - holding, limits.ENTRY_GRANTS_MAX - self.grants)
+        capacity = min(command.max_n, limits.SESSION_TASKS_MAX - holding, limits.ENTRY_GRANTS_MAX - self.grants)
         slots = command.slots if isinstance(command, c.ClaimAhead) else command.max_n
         granted: list[tuple[bytes, int]] = []
-        while len(granted) < room:
+        while len(granted) < capacity:
             passed = dict(self.fairness.grants_while_overdue)
             task = self._next_task(session, queues)
             if task is None or (len(granted) >= slots and not self.is_prefetchable(task)):
@@ -628,10 +630,10 @@ class Model:
 
     def grant(self, task: Task) -> list[Any]:
         spec = task.options
-        kept = [] if task.checkpoint is None or task.checkpoint[2] is None else [task.checkpoint[2]]
-        more = [*(kept or [None]), task.spec.inputs] if task.spec.inputs else kept
+        checkpoint = [] if task.checkpoint is None or task.checkpoint[2] is None else [task.checkpoint[2]]
+        more = [*(checkpoint or [None]), task.spec.inputs] if task.spec.inputs else checkpoint
         if task.step_log:
-            more = [*(kept or [None]), task.spec.inputs or None, self.time]
+            more = [*(checkpoint or [None]), task.spec.inputs or None, self.time]
         return [
             task.raw,
             task.attempt,
@@ -702,8 +704,8 @@ class Model:
             self.complete(task, body)
         elif outcome is Outcome.FAIL:
             _error, permanent, retry_after, *unmet = body
-            why = {(): "permanent", (True,): "unmet", (False,): "futile"}[tuple(unmet)] if permanent else None
-            self.fail(task, "failed", permanent=why, retry_after=retry_after)
+            reason = {(): "permanent", (True,): "unmet", (False,): "futile"}[tuple(unmet)] if permanent else None
+            self.fail(task, "failed", permanent=reason, retry_after=retry_after)
         elif outcome is Outcome.SNOOZE:
             self.snooze(task, body)
         elif outcome is Outcome.WAIT:
@@ -732,9 +734,11 @@ class Model:
         elif retry_after is not None:
             self.to_scheduled(task, self.time + retry_after)
         else:
-            least, most = backoff_bounds(task.options, task.attempt)
-            known = self.time + least if least == most else None
-            self.to_scheduled(task, known, None if known is not None else (self.time + least, self.time + most))
+            min_backoff, max_backoff = backoff_bounds(task.options, task.attempt)
+            exact_due = self.time + min_backoff if min_backoff == max_backoff else None
+            self.to_scheduled(
+                task, exact_due, None if exact_due is not None else (self.time + min_backoff, self.time + max_backoff)
+            )
 
     def release(self, task: Task, what: str = "released", *, keeps_position: bool = False) -> None:
         """Release a task without counting the attempt."""
@@ -906,11 +910,11 @@ class Model:
 
     def run_once(self, operation: bytes, kind: str, do: Callable[[], Any]) -> Any:
         """Run an operation idempotently. Reusing its ID for another kind of request is a conflict."""
-        known = self._saved_response(operation, kind)
-        if known is None:
-            known = do()
-            self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, kind, known)
-        return known
+        response = self._saved_response(operation, kind)
+        if response is None:
+            response = do()
+            self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, kind, response)
+        return response
 
     def _saved_response(self, operation: bytes, kind: str) -> Any:
         if operation in self.jobs:
@@ -976,16 +980,16 @@ class Model:
 
     def queue_set(self, command: c.QueueSet) -> Any:
         """Update queue settings. A null value removes a setting, and a rejected operation is not recorded."""
-        known = self._saved_response(command.operation, "queue")
-        if known is not None:
-            return known
+        saved = self._saved_response(command.operation, "queue")
+        if saved is not None:
+            return saved
         now = dict(self.settings(command.queue))
         changes = dict(command.changes)  # type: ignore[arg-type]
         for name, value in changes.items():
             if name not in (*SETTINGS, *FORMAT_3_SETTINGS, "paused", "reason"):
                 return Unsupported("")
-            least = {"max_length": 0, "concurrency": 1, "key_concurrency": 1}.get(name)  # type: ignore[call-overload]
-            if least is not None and value is not None and value < least:  # type: ignore[operator]
+            minimum = {"max_length": 0, "concurrency": 1, "key_concurrency": 1}.get(name)  # type: ignore[call-overload]
+            if minimum is not None and value is not None and value < minimum:  # type: ignore[operator]
                 return InvalidRequest("")
         if changes.get("reason") is not None and not changes.get("paused"):
             return InvalidRequest("")
@@ -993,11 +997,11 @@ class Model:
             if name in changes:
                 now[name] = changes[name]
         if "paused" in changes:
-            told = {"by": command.by, "since_ms": self.time, "reason": changes.get("reason")}
+            pause = {"by": command.by, "since_ms": self.time, "reason": changes.get("reason")}
             was = now.get("paused") or {}
-            if (was.get("by"), was.get("reason")) == (told["by"], told["reason"]):
-                told = was
-            now["paused"] = told if changes["paused"] else None
+            if (was.get("by"), was.get("reason")) == (pause["by"], pause["reason"]):
+                pause = was
+            now["paused"] = pause if changes["paused"] else None
         if now.get("wait_max_ms") is None:
             self.fairness.grants_while_overdue.pop(command.queue, None)
         if self.settings(command.queue).get("rate") != now.get("rate"):
@@ -1021,9 +1025,9 @@ class Model:
         possible = [end for end in sorted(FINAL_STATES) if command.verb == PURGE or end is not State.COMPLETED]
         if command.verb == CANCEL:
             possible = [one for one in State if one not in FINAL_STATES]
-        known = self._saved_response(command.operation, "job")
-        if known is not None:
-            return known
+        saved = self._saved_response(command.operation, "job")
+        if saved is not None:
+            return saved
         if state is not None and state not in possible:
             return InvalidState("")
 

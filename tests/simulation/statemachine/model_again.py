@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 def run_again(model: Model, command: c.RunAgain) -> Any:
-    known = model._saved_response(command.id, "again")
-    if known is not None:
-        return known
+    saved = model._saved_response(command.id, "again")
+    if saved is not None:
+        return saved
     old = model.tasks.get(command.task)
     if old is None:
         return model._not_found(command.task)

@@ -27,15 +27,15 @@ class Retention:
 
     def _direct_referrers(self, id: bytes) -> set[bytes]:
         model = self.model
-        found = {t.spec.id for t in model.tasks.values() if any(id == parent for parent, _ in t.spec.depends_on)}
-        found |= {t.spec.id for t in model.tasks.values() if id in t.retained_ids}
-        found |= {kept_for for kept_for in [self.kept_for(id)] if kept_for is not None}
-        found |= {former for former, heir in model.inputs.replacements.items() if heir == id}
+        referrers = {t.spec.id for t in model.tasks.values() if any(id == parent for parent, _ in t.spec.depends_on)}
+        referrers |= {t.spec.id for t in model.tasks.values() if id in t.retained_ids}
+        referrers |= {kept_for for kept_for in [self.kept_for(id)] if kept_for is not None}
+        referrers |= {former for former, successor in model.inputs.replacements.items() if successor == id}
         home, task = model.groups.group_of(id), model.tasks.get(id)
-        found |= {home.id} if home else set()
+        referrers |= {home.id} if home else set()
         if task is not None and task.state is State.SKIPPED and task.reason == "unmet" and task.skip_cause:
-            found.add(task.skip_cause)
-        return {asker for asker in found if model.edges.item(asker) is not None}
+            referrers.add(task.skip_cause)
+        return {asker for asker in referrers if model.edges.item(asker) is not None}
 
     def kept_for(self, id: bytes) -> bytes | None:
         """Return the task that an item is retained for. A group uses its first member's value."""

@@ -34,8 +34,8 @@ class Crons:
         self.declaration_count = 0
 
     def timers(self) -> list[tuple[int | None, bytes]]:
-        found = [(cron["next"], name) for name, cron in self.crons.items() if not cron["paused"]]
-        return [(next_, blake2b(name.encode(), digest_size=16).digest()) for next_, name in found]
+        entries = [(cron["next"], name) for name, cron in self.crons.items() if not cron["paused"]]
+        return [(next_, blake2b(name.encode(), digest_size=16).digest()) for next_, name in entries]
 
     # ---- changes -----------------------------------------------------------------------------------
 
@@ -47,30 +47,30 @@ class Crons:
 
     def change(self, name: str, plan: dict[str, Any], by_hand: bool) -> None:
         now, index = self.model.time, self.model.index
-        known = self.crons.get(name)
-        if known is None:
+        existing = self.crons.get(name)
+        if existing is None:
             self.crons[name] = {
                 "plan": plan, "by_hand": by_hand, "revision": index, "next": now, "aimed": False, "paused": None, "last": None, "live": [],
                 "was_refused": False, "last_ms": None, "runs": 0, "skipped": 0, "missed": 0,
             }  # fmt: skip
-        elif (known["plan"], known["by_hand"]) != (plan, by_hand):
-            from_ = now if known["next"] is None else min(now, known["next"] - known["aimed"])
-            known |= {"plan": plan, "by_hand": by_hand, "revision": index, "next": from_, "aimed": False}
+        elif (existing["plan"], existing["by_hand"]) != (plan, by_hand):
+            from_ = now if existing["next"] is None else min(now, existing["next"] - existing["aimed"])
+            existing |= {"plan": plan, "by_hand": by_hand, "revision": index, "next": from_, "aimed": False}
 
     def set(self, command: c.CronSet) -> Any:
         plan = DEFAULTS | command.plan
-        known = self.model._saved_response(command.operation, "cron set")
-        if known is not None:
-            return known
+        saved = self.model._saved_response(command.operation, "cron set")
+        if saved is not None:
+            return saved
         if self._is_invalid(command.name, plan):
             return InvalidRequest("")
         self.change(command.name, plan, True)
         return self.model.run_once(command.operation, "cron set", lambda: True)
 
     def update_once(self, operation: bytes, kind: str, name: str, do: Any) -> Any:
-        known = self.model._saved_response(operation, kind)
-        if known is not None:
-            return known
+        saved = self.model._saved_response(operation, kind)
+        if saved is not None:
+            return saved
         answer = do(self.crons[name]) if name in self.crons else NotFound("")
         return answer if isinstance(answer, TqError) else self.model.run_once(operation, kind, lambda: True)
 
@@ -164,41 +164,41 @@ class Crons:
         if command.session not in self.model.sessions:
             return SessionLost("")
         answers: list[Any] = []
-        said: dict[str, str] = {}
+        declared: dict[str, str] = {}
         for name, fields in command.crons:
             plan = DEFAULTS | fields  # type: ignore[operator]
-            if self._is_invalid(name, plan) or name in said:
+            if self._is_invalid(name, plan) or name in declared:
                 answers.append(InvalidRequest(""))
                 continue
             answers.append(None)
-            text = said[name] = json.dumps(plan, default=bytes.hex)  # type: ignore[index, arg-type]
+            text = declared[name] = json.dumps(plan, default=bytes.hex)  # type: ignore[index, arg-type]
             if (name, text) not in self.declaration_order:
                 self.declaration_count += 1
                 self.declaration_order[name, text] = self.declaration_count  # type: ignore[index]
-        before, self.declarations[command.session] = self.declarations.get(command.session, {}), said
+        before, self.declarations[command.session] = self.declarations.get(command.session, {}), declared
         self._activate_newest(before, may_create=False)
-        self._activate_newest(said, may_create=True)
+        self._activate_newest(declared, may_create=True)
         return answers
 
     def on_session_end(self, session: bytes) -> None:
         self._activate_newest(self.declarations.pop(session, {}), may_create=False)
 
     def _activate_newest(self, names: dict[str, str], *, may_create: bool) -> None:
-        alive = {(name, plan) for said in self.declarations.values() for name, plan in said.items()}
+        alive = {(name, plan) for declared in self.declarations.values() for name, plan in declared.items()}
         self.declaration_order = {key: place for key, place in self.declaration_order.items() if key in alive}
         for name in names:
             plans = [(place, plan) for (one, plan), place in self.declaration_order.items() if one == name]
-            known = self.crons.get(name)
-            if plans and (may_create if known is None else not known["by_hand"]):
+            existing = self.crons.get(name)
+            if plans and (may_create if existing is None else not existing["by_hand"]):
                 plan = json.loads(max(plans)[1])
                 self.change(name, plan | {"task": bytes.fromhex(plan["task"])}, False)
 
 
 def check(txn: ReadTxn, model: Model) -> None:
-    found = {cron.name: crons.to_view(txn, cron) for cron in crons.iter_all(txn)}
-    assert found.keys() == model.crons.crons.keys()
+    views = {cron.name: crons.to_view(txn, cron) for cron in crons.iter_all(txn)}
+    assert views.keys() == model.crons.crons.keys()
     for name, cron in model.crons.crons.items():
-        shown = found[name]
+        shown = views[name]
         assert {field: shown[field] for field in cron["plan"]} == cron["plan"]
         assert shown["next_ms"] == (cron["next"] if cron["aimed"] and not cron["paused"] else None)
         for field in ("by_hand", "last_ms", "runs", "skipped", "missed"):

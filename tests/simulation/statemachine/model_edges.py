@@ -83,17 +83,17 @@ class Edges:
 
     @staticmethod
     def _ancestors(named: dict[bytes, list[bytes]], id: bytes) -> set[bytes]:
-        found: set[bytes] = set()
+        ancestors: set[bytes] = set()
         new = set(named[id])
         while new:
-            found |= new
-            new = {there for here in new for there in named.get(here, ())} - found
-        return found
+            ancestors |= new
+            new = {there for here in new for there in named.get(here, ())} - ancestors
+        return ancestors
 
     def has_unknown_parent(self, spec: Spec) -> bool:
         model = self.model
-        known = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys() | model.groups.new
-        return any(parent not in known for parent, _ in spec.depends_on)
+        existing_ids = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys() | model.groups.new
+        return any(parent not in existing_ids for parent, _ in spec.depends_on)
 
     def item(self, id: bytes | None) -> Any:
         """Return an existing task or group."""
@@ -106,24 +106,24 @@ class Edges:
         left = []
         successor = self.model.key_limits.find_replacement
         for parent, on in sorted({(successor(parent), on) for parent, on in task.spec.depends_on}):
-            known = self.item(parent) or self.model.tombstones.get(parent)
-            if known is None:
+            parent_item = self.item(parent) or self.model.tombstones.get(parent)
+            if parent_item is None:
                 return None, "unmet"
-            if known.state not in FINAL_STATES:
+            if parent_item.state not in FINAL_STATES:
                 left.append((parent, on))
-            elif why := skip_reason(on, known.state, known.reason):
-                return parent, why
+            elif skip_cause := skip_reason(on, parent_item.state, parent_item.reason):
+                return parent, skip_cause
         return left
 
     def wait(self, task: Task, delay: int | None = None) -> None:
         self.apply_replacements(task)
-        found = self.evaluate(task)
+        evaluation = self.evaluate(task)
         task.wait_order = self.next_position()
-        if isinstance(found, tuple):
-            self.skip(task, *found)
-        elif found:
-            task.state, task.unresolved_edges = State.WAITING, set(found)
-            for parent, _ in found:
+        if isinstance(evaluation, tuple):
+            self.skip(task, *evaluation)
+        elif evaluation:
+            task.state, task.unresolved_edges = State.WAITING, set(evaluation)
+            for parent, _ in evaluation:
                 self.item(parent).has_children = True
         else:
             self.release(task, delay)
@@ -177,8 +177,8 @@ class Edges:
                     self.follow_replacement(
                         task, edge, self.model.key_limits.find_replacement(self.model.inputs.replacements[parent])
                     )
-                elif why := skip_reason(edge[1], state, reason):
-                    self.skip(task, parent, why)
+                elif skip_cause := skip_reason(edge[1], state, reason):
+                    self.skip(task, parent, skip_cause)
                 elif not task.unresolved_edges:
                     self.release(task)
         if reason == "replaced":
@@ -194,12 +194,12 @@ class Edges:
         if taken != before.spec.inputs:
             self.model.inputs.release_all(before)
             self.model.inputs.register(task)
-        known = self.model.tasks[successor]
-        if not is_double and known.state not in FINAL_STATES:
+        replacement = self.model.tasks[successor]
+        if not is_double and replacement.state not in FINAL_STATES:
             task.unresolved_edges.add((successor, edge[1]))
-            known.has_children = True
-        elif not is_double and (why := skip_reason(edge[1], known.state, known.reason)):
-            self.skip(task, successor, why)
+            replacement.has_children = True
+        elif not is_double and (skip_cause := skip_reason(edge[1], replacement.state, replacement.reason)):
+            self.skip(task, successor, skip_cause)
         elif not task.unresolved_edges:
             self.release(task)
 
@@ -212,14 +212,14 @@ class Edges:
         )
 
     def restore_skipped(self, task: Task) -> None:
-        found = self.evaluate(task)
-        if not isinstance(found, tuple):
+        evaluation = self.evaluate(task)
+        if not isinstance(evaluation, tuple):
             self.model.restart_task(task, None)
-        elif found[0] is None:
+        elif evaluation[0] is None:
             task.skip_cause = None
         else:
-            task.reason = found[1]
-            self.record_skip_cause(task, found[0])
+            task.reason = evaluation[1]
+            self.record_skip_cause(task, evaluation[0])
 
 
 def skip_reason(on: int, state: State, reason: str | None) -> str | None:

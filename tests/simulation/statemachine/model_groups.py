@@ -67,8 +67,8 @@ class Groups:
         self.new: set[bytes] = set()  # IDs in the submission being validated
 
     def group_of(self, id: bytes) -> Group | None:
-        found = [group for group in self.groups.values() if any(member.id == id for member in group.rows)]
-        return found[0] if found else None
+        matches = [group for group in self.groups.values() if any(member.id == id for member in group.rows)]
+        return matches[0] if matches else None
 
     def state_of(self, member: Member) -> tuple[State, str | None]:
         if member.purged_as is not None:
@@ -82,7 +82,8 @@ class Groups:
     def has_failed(self, group: Group) -> bool:
         fates = [self.state_of(member) for member in group.members if not member.is_step]
         return any(
-            state in FINAL_STATES and state is not State.COMPLETED and why not in NO_FAILURE for state, why in fates
+            state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE
+            for state, reason in fates
         )
 
     def replace_member(self, former: bytes, successor: bytes) -> None:

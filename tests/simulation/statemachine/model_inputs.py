@@ -43,8 +43,8 @@ class Inputs:
 
     def has_missing_input(self, spec: Spec) -> bool:
         """Return whether one of the task's inputs no longer exists."""
-        known = [self.model.tasks.get(parent) for parent, _ in spec.inputs]
-        return any(task is None or (task.state is State.COMPLETED and task.result is None) for task in known)
+        parents = [self.model.tasks.get(parent) for parent, _ in spec.inputs]
+        return any(task is None or (task.state is State.COMPLETED and task.result is None) for task in parents)
 
     def register(self, task: Task) -> None:
         """Record the inputs of a submitted task."""

@@ -38,20 +38,22 @@ class Keys:
             return InvalidRequest("")
         if command.queues and "admin" in command.permissions:
             return InvalidRequest("")
-        wanted = {
+        requested = {
             "id": command.key, "name": command.name, "permissions": command.permissions, "queues": command.queues,
             "rate": command.rate, "by": command.by, "created_ms": now, "ended_ms": None, "revoked": False,
             "expires_ms": None if command.expires_in_ms is None else now + command.expires_in_ms,
             "secrets": [(command.secret, None)],
         }  # fmt: skip
-        known = self.keys.get(command.key)
-        if known is not None:
-            if known["ended_ms"] is not None:
+        existing = self.keys.get(command.key)
+        if existing is not None:
+            if existing["ended_ms"] is not None:
                 return InvalidState("")
-            lasts = known["expires_ms"] and known["expires_ms"] - known["created_ms"]
-            asked = ("name", "permissions", "queues", "rate")
-            is_same = lasts == command.expires_in_ms and all(known[name] == wanted[name] for name in asked)
-            if not is_same or command.secret not in [secret for secret, _ in known["secrets"]]:
+            lasts = existing["expires_ms"] and existing["expires_ms"] - existing["created_ms"]
+            compared_fields = ("name", "permissions", "queues", "rate")
+            is_same = lasts == command.expires_in_ms and all(
+                existing[name] == requested[name] for name in compared_fields
+            )
+            if not is_same or command.secret not in [secret for secret, _ in existing["secrets"]]:
                 return Conflict("")
             return self.view(command.key)
         if any(key["name"] == command.name and key["ended_ms"] is None for key in self.keys.values()):
@@ -61,7 +63,7 @@ class Keys:
             if not ended:
                 return Backpressure("")
             del self.keys[min(ended)[1]]
-        self.keys[command.key] = wanted
+        self.keys[command.key] = requested
         return self.view(command.key)
 
     def find(self, key: str) -> str | None:
@@ -92,12 +94,12 @@ class Keys:
         return self.view(id)
 
     def timers(self) -> list[tuple[int, bytes]]:
-        found = []
+        entries = []
         for id, key in self.keys.items():
             times = [key["expires_ms"], *(until for _, until in key["secrets"])]
             if key["ended_ms"] is None and any(times):
-                found.append((min(time for time in times if time), id.encode().ljust(16, b"\0")))
-        return found
+                entries.append((min(time for time in times if time), id.encode().ljust(16, b"\0")))
+        return entries
 
     def fire_timer(self, now: int, id: bytes) -> None:
         key = self.keys[id.rstrip(b"\0").decode()]

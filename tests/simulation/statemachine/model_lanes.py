@@ -177,12 +177,12 @@ class KeyLimits:
 
 
 def limits_of(spec: Spec) -> list[tuple[Key, int | str]]:
-    found: list[tuple[Key, int | str]] = []
+    key_limits: list[tuple[Key, int | str]] = []
     if spec.concurrency_key is not None:
-        found.append((("slots", spec.queue, spec.concurrency_key[0]), spec.concurrency_key[1]))
+        key_limits.append((("slots", spec.queue, spec.concurrency_key[0]), spec.concurrency_key[1]))
     if spec.rate_key is not None:
-        found.append((("rate", spec.queue, spec.rate_key[0]), spec.rate_key[1]))
-    return found
+        key_limits.append((("rate", spec.queue, spec.rate_key[0]), spec.rate_key[1]))
+    return key_limits
 
 
 def keys_of(spec: Spec) -> tuple[Key, ...]:

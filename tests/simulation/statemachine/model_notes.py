@@ -23,25 +23,25 @@ class Notes:
 
     def change(self, what: int, key: str, body: Any, ttl: int, rank: int | None = None) -> int:
         end, index = self.model.time + ttl, self.model.index
-        known = self.notes.get(key)
+        existing = self.notes.get(key)
         if what == NoteAction.SET:
-            if known and rank is not None and self.ranks.get(key, 0) > rank:
+            if existing and rank is not None and self.ranks.get(key, 0) > rank:
                 return 2
             self.notes[key] = (end, index, body)
             self.ranks[key] = rank or 0
         elif what == NoteAction.REMOVE:
             self.notes.pop(key, None)
-        elif what == NoteAction.KEEP and known:
-            self.notes[key] = (end, index, known[2])
+        elif what == NoteAction.KEEP and existing:
+            self.notes[key] = (end, index, existing[2])
         elif what == NoteAction.COUNT:
             if (key, body) in self.places:
-                return self.places[key, body][1] if known else 0
-            place = 1 + (known[2] if known and isinstance(known[2], int) else 0)
+                return self.places[key, body][1] if existing else 0
+            place = 1 + (existing[2] if existing and isinstance(existing[2], int) else 0)
             self.notes[key] = (end, index, place)
             self.ranks[key] = 0
             self.places[key, body] = (end, place)
             return place
-        return 1 if known else 0
+        return 1 if existing else 0
 
     def expire(self, limit: int) -> int:
         """Remove up to ``limit`` expired notes. Ties are broken in the state machine's order."""
@@ -61,10 +61,10 @@ def _name(key: str | tuple[str, str]) -> bytes:
 
 def check(txn: ReadTxn, model: Model) -> None:
     """Check that the state machine has the same notes, each with an expiry time."""
-    known = {
+    expected = {
         key: (row[1], row[2] if isinstance(row[2], bytes) else b"%d" % row[2]) for key, row in model.notes.notes.items()
     }
-    assert {key: key_values.read(txn, key) for key in known} == known
-    count = len(known) + len(model.notes.places)
+    assert {key: key_values.read(txn, key) for key in expected} == expected
+    count = len(expected) + len(model.notes.places)
     for prefix in (keys.KEY_VALUES, keys.KEY_VALUE_EXPIRIES):
         assert len(txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), count + 1)) == count

@@ -21,8 +21,10 @@ class Undos:
     def spec(self, undo: Spec, id: bytes, before: bytes | None) -> Spec:
         """Return the compensation task as it is submitted."""
         model = self.model
-        known = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys()
-        after = {id, *[other for other, _on in undo.depends_on if other in known]} | ({before} if before else set())
+        existing_ids = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys()
+        after = {id, *[other for other, _on in undo.depends_on if other in existing_ids]} | (
+            {before} if before else set()
+        )
         return undo._replace(depends_on=tuple((one, ON_DONE) for one in sorted(after)), inputs=((id, ""),))
 
     def schedule(self, task: Task, *, was_interrupted: bool) -> None:

@@ -49,14 +49,14 @@ class Waits:
         task.attempt -= is_further
         task.awaited = (task.fence, body)
         task.wait_order = model.edges.next_position()
-        known = [id for id, _is_own in items if model.edges.item(id) is not None]
-        gone = len(known) < len(items)
-        task.retained_ids = {id for id, _is_own in items if id in task.retained_ids or id in known}
-        for id in known:
+        existing_ids = [id for id, _is_own in items if model.edges.item(id) is not None]
+        gone = len(existing_ids) < len(items)
+        task.retained_ids = {id for id, _is_own in items if id in task.retained_ids or id in existing_ids}
+        for id in existing_ids:
             model.edges.item(id).has_children = True
-        task.wake_ids = {id for id in known if model.edges.item(id).state not in FINAL_STATES}
+        task.wake_ids = {id for id in existing_ids if model.edges.item(id).state not in FINAL_STATES}
         task.state, task.reason, task.due = State.WAITING, "asleep", until
-        if gone or len(task.wake_ids) < len(set(known)) or (until is not None and until <= model.time):
+        if gone or len(task.wake_ids) < len(set(existing_ids)) or (until is not None and until <= model.time):
             self.wake(task)
 
     def wake(self, task: Task) -> None:
@@ -109,10 +109,10 @@ class Waits:
             id = spec.id
             if not spec.promise:
                 return InvalidRequest("")
-            known = model.tasks.get(id)
-            if known is not None and (known.spec.type, known.spec.queue) != (spec.type, spec.queue):
+            existing = model.tasks.get(id)
+            if existing is not None and (existing.spec.type, existing.spec.queue) != (spec.type, spec.queue):
                 return Conflict("")
-            if known is None and id not in model.tombstones:
+            if existing is None and id not in model.tombstones:
                 item = model.submit(c.Submit([promise]))[0]
                 if item[0] != SubmitOutcome.CREATED:
                     return item[3] or Conflict("")

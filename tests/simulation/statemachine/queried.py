@@ -42,9 +42,9 @@ def _check_keys(txn: ReadTxn, model: Model) -> None:
         id: model.keys.view(id) for id in model.keys.keys
     }
     rows, _ = audit.read_page(txn, model.time)
-    found = [(row["time_ms"], row["by"], row["address"], row["what"], row["outcome"]) for row in rows]
+    actual = [(row["time_ms"], row["by"], row["address"], row["what"], row["outcome"]) for row in rows]
     expected = [note for note in model.keys.audit_log if note[0] + limits.AUDIT_KEEP_MS > model.time]
-    assert found == expected[::-1][: limits.AUDIT_PAGE_MAX]
+    assert actual == expected[::-1][: limits.AUDIT_PAGE_MAX]
 
 
 def _check_task(shown: dict[str, Any], task: Task) -> None:
@@ -58,8 +58,8 @@ def _check_task(shown: dict[str, Any], task: Task) -> None:
     result = None if shown["result"] is None else (shown["result_content_type"], shown["result"])
     assert result == task.result
     assert (shown["worker"] is not None) == (task.state in (State.RUNNING, State.COMPLETED))
-    kept = None if task.checkpoint is None else task.checkpoint[2]
-    assert shown["checkpoint_bytes"] == (None if kept is None else len(kept))
+    checkpoint = None if task.checkpoint is None else task.checkpoint[2]
+    assert shown["checkpoint_bytes"] == (None if checkpoint is None else len(checkpoint))
     past = [(row["fence"], row["attempt"], row["outcome"]) for row in shown["history"] if row["outcome"] != "stale"]
     assert past == task.history
 

@@ -126,20 +126,20 @@ class Printer:
             return f"{id_name(task_spec.parse(raw).id)} created pending"
         outcome, state, id, error = item
         name = "?" if id is None else id_name(id)
-        said = SubmitOutcome(outcome).name.lower()
+        outcome_name = SubmitOutcome(outcome).name.lower()
         shown = "" if state is None else " " + state_text(state)
-        return f"{name} {said}{shown}" + self.error(error)
+        return f"{name} {outcome_name}{shown}" + self.error(error)
 
     def grant(self, grant: list[Any]) -> str:
         raw, attempt, crashes, fence, _lease_ms, timeout_ms, deadline_ms, *more = grant
-        kept, taken, since_ms = [*more, None, None, None][:3]
+        checkpoint, taken, since_ms = [*more, None, None, None][:3]
         line = f"{id_name(task_spec.parse(raw).id)} attempt={attempt} crashes={crashes} fence={fence_text(fence)}"
         if timeout_ms is not None:
             line += f" timeout={duration_text(timeout_ms)}"
         if deadline_ms is not None:
             line += f" deadline={format_time(deadline_ms)}"
-        if kept is not None:
-            line += f" checkpoint={kept.decode()}"
+        if checkpoint is not None:
+            line += f" checkpoint={checkpoint.decode()}"
         if taken:
             line += " takes=" + ",".join(f"{id_name(id)}:{to}" if to else id_name(id) for id, to in taken)
         if since_ms is not None:
@@ -221,16 +221,16 @@ class Printer:
 
     def cron(self, cron: crons.Schedule) -> str:
         plan, by = cron.plan, "" if cron.is_manual else f" declared by {cron.by}"
-        told = f"{cron.name} {plan.expression!r} rev={cron.revision}{by}"
+        text = f"{cron.name} {plan.expression!r} rev={cron.revision}{by}"
         if cron.paused:
-            told += f" paused by {cron.paused.by}"
+            text += f" paused by {cron.paused.by}"
         elif cron.next_ms is None:
-            told += " over"
+            text += " over"
         else:
-            told += f" {'next' if cron.is_next_known else 'look from'} {format_time(cron.next_ms)}"
-        told += "" if cron.last_id is None else f" last={id_name(cron.last_id)}"
-        told += f" error={cron.last_error}" if cron.last_error else ""
-        return f"{told} runs={cron.runs} skipped={cron.skipped} missed={cron.missed}"
+            text += f" {'next' if cron.is_next_known else 'look from'} {format_time(cron.next_ms)}"
+        text += "" if cron.last_id is None else f" last={id_name(cron.last_id)}"
+        text += f" error={cron.last_error}" if cron.last_error else ""
+        return f"{text} runs={cron.runs} skipped={cron.skipped} missed={cron.missed}"
 
     def show_group(self, name: str, group: Group) -> str:
         columns = [*[state.name.lower() for state in State], "unneeded", "steps", "steps_ended"]
@@ -243,8 +243,10 @@ class Printer:
         txn, id = self.harness.store.txn, name_id(name)
         lines = []
         for what, fence, attempt, _started, _ended, worker, outcome, error, times in indexes.read_history(txn, id):
-            said = "" if outcome is None else f" said={Outcome(outcome).name.lower()}"
-            told = "" if error is None else f" {error[0]}: {error[1]}"
+            outcome_text = "" if outcome is None else f" said={Outcome(outcome).name.lower()}"
+            error_text = "" if error is None else f" {error[0]}: {error[1]}"
             often = "" if times == 1 else f" ×{times}"
-            lines.append(f"{fence_text(fence)} {what} attempt={attempt} by={worker or '-'}{said}{told}{often}")
+            lines.append(
+                f"{fence_text(fence)} {what} attempt={attempt} by={worker or '-'}{outcome_text}{error_text}{often}"
+            )
         return lines or ["none"]

@@ -195,11 +195,11 @@ def test_long_error_is_truncated_with_marker() -> None:
     error = ["E", "é" * limits.ERROR_TEXT_BYTES_MAX, "t" * limits.ERROR_TEXT_BYTES_MAX]
     pair.apply([c.Report(W1, [[id, fence, int(Outcome.FAIL), [error, True, None]]], 0)])
     (row,) = read_history(pair.store.txn, id)
-    kept = row[7]
-    assert sum(len(text.encode()) for text in kept) <= limits.ERROR_TEXT_BYTES_MAX
-    assert kept[1] != error[1]
-    assert "[cut]" in kept[1]
-    assert "[cut]" in kept[2]
+    stored_error = row[7]
+    assert sum(len(text.encode()) for text in stored_error) <= limits.ERROR_TEXT_BYTES_MAX
+    assert stored_error[1] != error[1]
+    assert "[cut]" in stored_error[1]
+    assert "[cut]" in stored_error[2]
 
 
 def test_retention_keeps_latest_finished_tasks() -> None:

@@ -108,15 +108,15 @@ class Twins:
         txn = self.txn
         for id, raw in indexes.read_table(txn, Table.TASKS):
             task = t.unpack(id, raw)
-            known = step_log.read_header(txn, task)
-            if not known.undo_count or known.has_successor:
+            header = step_log.read_header(txn, task)
+            if not header.undo_count or header.has_successor:
                 continue
-            undos = [parse(spec).id for _row, spec in step_log.iter_undos_reversed(txn, id, known.record_count)]
+            undos = [parse(spec).id for _row, spec in step_log.iter_undos_reversed(txn, id, header.record_count)]
             if task.state is State.COMPLETED:
                 assert self.created.isdisjoint(undos), "what completed was undone"
                 continue
             assert self.created.issuperset(undos), "a step was not undone"
-            assert (known.is_undone, known.undos_pending_below) == (True, 0)
+            assert (header.is_undone, header.undos_pending_below) == (True, 0)
             for before, after in pairwise(undos):
                 parents = dict(dependency_edges.read_edges(txn, after))
                 # Otherwise its key resolved to another task
@@ -153,8 +153,8 @@ class Chance:
         self.nodes.apply(self.now_ms, [c.SessionOpen(session, "w", types, QUEUES) for session in sessions])
 
     def tasks(self, *states: State) -> list[t.Task]:
-        found = [t.unpack(id, raw) for id, raw in indexes.read_table(self.nodes.txn, Table.TASKS)]
-        return [task for task in found if not states or task.state in states]
+        tasks = [t.unpack(id, raw) for id, raw in indexes.read_table(self.nodes.txn, Table.TASKS)]
+        return [task for task in tasks if not states or task.state in states]
 
     def groups(self) -> list[bytes]:
         return [key[1:] for key, _ in indexes.read_table(self.nodes.txn, Table.KEYS) if key[:1] == keys.group(b"")]
@@ -256,8 +256,8 @@ class Chance:
     def claim(self) -> c.Command:
         session = self.pick(*SESSIONS)
         self.seqs[session] += 1
-        most = self.pick(1, 5, 30)
-        return c.ClaimAhead(session, self.seqs[session], [], most, self.random.randint(0, most))
+        max_tasks = self.pick(1, 5, 30)
+        return c.ClaimAhead(session, self.seqs[session], [], max_tasks, self.random.randint(0, max_tasks))
 
     def report(self) -> c.Command:
         items: list[list[Any]] = []
@@ -294,19 +294,19 @@ class Chance:
 
     def due(self, most: int, *, is_all: bool) -> list[c.Command]:
         txn, settings = self.nodes.txn, self.nodes.machines[0].settings
-        found: list[c.Command] = [
+        commands: list[c.Command] = [
             c.Advance(int(kind), most, self.random.getrandbits(32))
             for kind in Timer
             if kind is not Timer.CRON and (queries.next_due_ms(txn, kind, settings) or self.now_ms + 1) <= self.now_ms
         ]
-        found += [c.JobStep(operation, most) for operation in queries.list_unfinished_jobs(txn)]
-        found += [c.DependentsStep()] if queries.has_workflow_work(txn) else []
+        commands += [c.JobStep(operation, most) for operation in queries.list_unfinished_jobs(txn)]
+        commands += [c.DependentsStep()] if queries.has_workflow_work(txn) else []
         for cron in crons.list_due(txn, self.now_ms, 9):
             assert cron.next_ms is not None
             then = max(cron.next_ms, self.now_ms) + 5_000
             at = (cron.name, cron.revision, cron.next_ms, then)
-            found.append(c.CronTick(*at, self.new_id()) if cron.is_next_known else c.CronMove(*at, 0))
-        return [command for command in found if is_all or not self.one_in(3)]
+            commands.append(c.CronTick(*at, self.new_id()) if cron.is_next_known else c.CronMove(*at, 0))
+        return [command for command in commands if is_all or not self.one_in(3)]
 
     # ---- a life ------------------------------------------------------------------------------------
 
@@ -340,8 +340,8 @@ class Chance:
             self.now_ms += 1
             self.seqs[LAST] += 1
             commands = self.due(500, is_all=True)
-            asked = [task.id for task in self.tasks(State.WAITING) if task.reason == Reason.UNANSWERED]
-            commands += [c.Settle(id, [0, ["t", b"yes"]], "ana") for id in asked]
+            open_promises = [task.id for task in self.tasks(State.WAITING) if task.reason == Reason.UNANSWERED]
+            commands += [c.Settle(id, [0, ["t", b"yes"]], "ana") for id in open_promises]
             self.nodes.apply(self.now_ms, [*commands, c.Claim(LAST, self.seqs[LAST], [], 100)])
             items = [[task.id, task.fence, int(Outcome.COMPLETE), ["t", b"r"]] for task in self.tasks(State.RUNNING)]
             self.nodes.apply(self.now_ms, [c.Report(LAST, items, 0)])

@@ -111,8 +111,8 @@ def blank(raw: bytes) -> bytes:
         task = task_spec.parse(raw)
     except InvalidRequest:
         return task_spec.encode(task_spec.Spec(bytes(16), "echo", b""))
-    kept = task if task.payload else task._replace(not_before_ms=None, idempotency_key=None, depends_on=())
-    return task_spec.encode(kept._replace(id=bytes(16)))
+    template = task if task.payload else task._replace(not_before_ms=None, idempotency_key=None, depends_on=())
+    return task_spec.encode(template._replace(id=bytes(16)))
 
 
 def written_out(task: task_spec.Spec) -> bytes:
@@ -337,8 +337,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for back, step, row, undo, further in rows:
             id, fence = self.grant(back)[:2]
             task = self.pair.model.tasks.get(id)
-            known = 0 if task is None else len(task.step_log)
-            items.append([id, fence, max(0, known + step), row, undo, further])
+            step_count = 0 if task is None else len(task.step_log)
+            items.append([id, fence, max(0, step_count + step), row, undo, further])
         self.issue(c.Remember(items), alone)
 
     @precondition(lambda self: self.granted)
@@ -535,9 +535,9 @@ class MachineAgainstModel(RuleBasedStateMachine):
         ttl=st.sampled_from([0, 1_000, 60_000]), rank=st.sampled_from([None, 0, 1, 2]), alone=st.booleans(),
     )  # fmt: skip
     def notes_change(self, what: c.NoteAction, key: str, body: str, ttl: int, rank: int | None, alone: bool) -> None:
-        said = {c.NoteAction.SET: body.encode(), c.NoteAction.COUNT: body}.get(what)
+        value = {c.NoteAction.SET: body.encode(), c.NoteAction.COUNT: body}.get(what)
         ranked = [rank] if what is c.NoteAction.SET and rank is not None else []
-        self.issue(c.NotesChange([[int(what), key, said, ttl, *ranked]]), alone)
+        self.issue(c.NotesChange([[int(what), key, value, ttl, *ranked]]), alone)
 
     @rule(limit=st.sampled_from([1, 500]), alone=st.booleans())
     def notes_expire(self, limit: int, alone: bool) -> None:
@@ -561,8 +561,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def key_create(
         self, key: str, name: str, secret: int, can: list[str], queues: list[str], expires: int | None, alone: bool
     ) -> None:
-        made = c.KeyCreate(key, name, ["sha256", bytes(31) + bytes((secret,))], can, queues, expires, None, "eve")
-        self.issue(made if alone else c.Audited("eve", "here", to_array(made)), alone)
+        command = c.KeyCreate(key, name, ["sha256", bytes(31) + bytes((secret,))], can, queues, expires, None, "eve")
+        self.issue(command if alone else c.Audited("eve", "here", to_array(command)), alone)
 
     @rule(key=st.sampled_from([*KEYS, "ana", "ben"]), secret=st.sampled_from([1, 2]), keep=st.sampled_from([0, 5_000]))
     def key_rotate(self, key: str, secret: int, keep: int) -> None:
@@ -581,8 +581,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
         """Submit new tasks that depend on existing tasks and on each other."""
         self.made += size
         new = [b"n%d" % n for n in range(self.made - size, self.made)]
-        known = sorted([*self.pair.model.tasks, *[name.ljust(16, b"\0") for name in new]])
-        edges = st.tuples(st.sampled_from(known), st.sampled_from([0, 0, 0, 1, 2]))
+        candidates = sorted([*self.pair.model.tasks, *[name.ljust(16, b"\0") for name in new]])
+        edges = st.tuples(st.sampled_from(candidates), st.sampled_from([0, 0, 0, 1, 2]))
         batch = [
             task_spec.Spec(
                 id=name.ljust(16, b"\0"), type=TYPES[0], payload=b"",
@@ -618,8 +618,8 @@ class MachineAgainstModel(RuleBasedStateMachine):
                 else draw(st.sampled_from(["a", "a", "a", "b", None]))
             )
             rows.append([id, name, draw(st.sampled_from([None, None, 5_000])), [], []])
-        known = sorted([*model.tasks, *older, *new, *fresh])
-        edges = st.tuples(st.sampled_from(known), st.sampled_from([0, 0, 0, 1, 2])) if known else st.nothing()
+        candidates = sorted([*model.tasks, *older, *new, *fresh])
+        edges = st.tuples(st.sampled_from(candidates), st.sampled_from([0, 0, 0, 1, 2])) if candidates else st.nothing()
         ids = [*new, *(draw(st.lists(st.sampled_from(again), max_size=2, unique=True)) if again else [])]
         batch = [
             model.tasks[id].spec if id in model.tasks else task_spec.Spec(

@@ -50,11 +50,13 @@ class Trouble:
     def submit(self) -> c.Command:
         """Generate new groups, some nested, and tasks that depend on them."""
         model = self.pair.model
-        known = self.random.sample(sorted([*model.tasks, *model.groups.groups]), k=min(3, len(model.tasks)))
+        candidates = self.random.sample(sorted([*model.tasks, *model.groups.groups]), k=min(3, len(model.tasks)))
         specs: list[task_spec.Spec] = []
         rows: list[list[Any]] = []
         for _ in range(self.random.randint(1, 3)):
-            members = [self.task([*known, *[task.id for task in specs[-2:]]]) for _ in range(self.random.randint(0, 3))]
+            members = [
+                self.task([*candidates, *[task.id for task in specs[-2:]]]) for _ in range(self.random.randint(0, 3))
+            ]
             specs += members
             ids = [task.id for task in members]
             steps = [id for id in ids if self.one_in(4)]
@@ -83,13 +85,15 @@ class Trouble:
         if homes and self.one_in(2):
             adder, id = self.random.choice(homes)
             by = [adder, model.tasks[adder].fence]
-        known = [member.id for member in model.groups.groups[id].rows]
-        known += [parent for one in known if one in model.tasks for parent, _ in model.tasks[one].spec.depends_on]
+        candidates = [member.id for member in model.groups.groups[id].rows]
+        candidates += [
+            parent for one in candidates if one in model.tasks for parent, _ in model.tasks[one].spec.depends_on
+        ]
         if self.one_in(4):
-            known += self.random.sample(sorted([*model.tasks, *groups]), k=1)
+            candidates += self.random.sample(sorted([*model.tasks, *groups]), k=1)
         if by is not None and self.one_in(2):
             id = by[0]
-        specs = [self.task(known) for _ in range(self.random.randint(0, 3))]
+        specs = [self.task(candidates) for _ in range(self.random.randint(0, 3))]
         rows: list[list[Any]] = [[id, None, self.random.choice([None, 5_000]), [task.id for task in specs], []]]
         if self.one_in(3):
             inner = self.new_id("g")

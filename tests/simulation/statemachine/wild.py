@@ -193,7 +193,7 @@ class LogGenerator:
         return self.pick([10, operation, self.some(IDS, 5), self.pick(0, 5_000)], [11, operation, self.some(IDS, 5)])
 
     def job(self) -> list[Any]:
-        found = [
+        filter_fields = [
             self.pick(None, None, 8, 4, 5),
             self.pick(None, None, *QUEUES, "no"),
             self.pick(None, None, "t2"),
@@ -202,7 +202,7 @@ class LogGenerator:
         ]
         if self.below(2) == 0:
             worker, error = self.pick((None, "E"), ("w", None), (SESSIONS[0].hex(), None), ("w", "E"), (None, None))
-            found = [None] * 5 + [
+            filter_fields = [None] * 5 + [
                 self.pick(None, [4, 8]),
                 self.pick(None, "0"),
                 worker,
@@ -211,7 +211,7 @@ class LogGenerator:
                 None,
                 self.pick(None, 1),
             ]
-        return [12, self.pick(*OPERATIONS), self.below(2), found, self.pick(None, 1, 5), self.pick(0, 0, 5_000)]
+        return [12, self.pick(*OPERATIONS), self.below(2), filter_fields, self.pick(None, 1, 5), self.pick(0, 0, 5_000)]
 
     def step(self) -> list[Any]:
         return [13, self.pick(*OPERATIONS), self.pick(1, 3, 500)]

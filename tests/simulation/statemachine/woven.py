@@ -72,19 +72,19 @@ class WorkflowLogGenerator(LogGenerator):
         return cbor2.dumps([id, self.pick(*TYPES), b"", self.pick(*QUEUES[:2]), 150, options])
 
     def submit(self) -> list[Any]:
-        made: list[bytes] = []
-        specs = [self.new_task(made) for _ in range(1 + self.below(4))]
-        self._ids += made
+        new_ids: list[bytes] = []
+        specs = [self.new_task(new_ids) for _ in range(1 + self.below(4))]
+        self._ids += new_ids
         return [1, specs, self.below(5) == 0]
 
     def submit_groups(self) -> list[Any]:
-        made: list[bytes] = []
+        new_ids: list[bytes] = []
         rows: list[list[Any]] = []
         specs = []
         for _ in range(1 + self.below(2)):
-            first = len(made)
-            specs += [self.new_task(made) for _ in range(self.below(4))]
-            members = made[first:]
+            first = len(new_ids)
+            specs += [self.new_task(new_ids) for _ in range(self.below(4))]
+            members = new_ids[first:]
             steps = [id for id in members if self.below(4) == 0]
             members = [id for id in members if id not in steps]
             if rows and self.below(2):
@@ -95,20 +95,20 @@ class WorkflowLogGenerator(LogGenerator):
             options = {13: [[row[0], self.pick(0, 2)]], 19: [[row[0], "all"]]}
             behind = self.new_id()
             specs.append(cbor2.dumps([behind, self.pick(*TYPES), b"", "default", 150, options]))
-            made.append(behind)
-        self._ids += made
+            new_ids.append(behind)
+        self._ids += new_ids
         return [32, specs, rows, None]
 
     def extend_group(self) -> list[Any]:
-        made: list[bytes] = []
+        new_ids: list[bytes] = []
         id, fence, _session = self.grant()
-        specs = [self.new_task(made) for _ in range(1 + self.below(2))]
-        self._ids += made
+        specs = [self.new_task(new_ids) for _ in range(1 + self.below(2))]
+        self._ids += new_ids
         by = self.pick(None, [id, fence])
         return [
             32,
             specs,
-            [[self._groups[-1] if self._groups and by is None else id, None, self.pick(None, 60_000), made, []]],
+            [[self._groups[-1] if self._groups and by is None else id, None, self.pick(None, 60_000), new_ids, []]],
             by,
         ]
 
@@ -136,8 +136,8 @@ class WorkflowLogGenerator(LogGenerator):
         return self.pick([10, self.new_id(), ids, 0], [11, self.new_id(), ids], [31, self.new_id(), ids, 0])
 
     def job(self) -> list[Any]:
-        found = [None] * 5 + [self.pick(None, None, [4, 8]), None, None, None, None, None, None]
-        return [12, self.pick(*OPERATIONS), self.below(2), found, self.pick(None, 5), 0]
+        filter_fields = [None] * 5 + [self.pick(None, None, [4, 8]), None, None, None, None, None, None]
+        return [12, self.pick(*OPERATIONS), self.below(2), filter_fields, self.pick(None, 5), 0]
 
     def dependents_step(self) -> list[Any]:
         return [30]
