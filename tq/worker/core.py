@@ -100,6 +100,8 @@ T = TypeVar("T")
 
 
 class WorkerState(enum.Enum):
+    """The phase of a worker's life, from claiming tasks through a graceful shutdown to having stopped."""
+
     RUNNING = "running"
     DRAINING = "draining"
     CLOSING = "closing"  # Waiting for the reply to DEREGISTER_WORKER.
@@ -108,6 +110,8 @@ class WorkerState(enum.Enum):
 
 @attrs.frozen
 class WorkerSettings:
+    """The configuration that a worker registers with and claims tasks by."""
+
     name: str
     queues: list[str]
     concurrency: int
@@ -137,7 +141,7 @@ class PendingClaim:
 
 
 class WorkerCore:
-    """The state of one worker's session with the cluster. See the module docstring."""
+    """The I/O-free state machine of a worker, which decides what to send to the broker and which handlers to run."""
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
@@ -561,7 +565,7 @@ class WorkerCore:
             self._close_session()
 
     def _on_drain_timeout(self) -> None:
-        """Stop the remaining handlers and close the session, which releases their tasks."""
+        """End a graceful shutdown whose time is up: stop the handlers, and close the session to release their tasks."""
         count = self.attempts.stop_all() + len(self._reports)
         if count:
             self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
@@ -592,9 +596,10 @@ class WorkerCore:
         self._set_stopped()
 
     def final_messages(self, *, on_new_connection: bool = False) -> list[m.Message]:
-        """Stop immediately, and return the remaining outcomes and the deregistration.
+        """Stop the worker immediately, and return its last messages: the remaining outcomes and the deregistration.
 
-        With ``on_new_connection``, outcomes that are in flight on the current connection are included again.
+        The list is empty without a session or a usable connection. With ``on_new_connection``, the caller opens its own
+        connection, so outcomes that are in flight on the current one are included again.
         """
         was_stopped = self.state is WorkerState.STOPPED
         self._set_stopped()
@@ -682,7 +687,12 @@ class WorkerCore:
         return wait_ms // 2 + self._random.below(wait_ms)
 
     def _retry_or_drop(self, queue: RetransmitQueue[T], rid: int, error: TqError) -> T | None:
-        """Requeue a rejected batch. Return the offending item if it has been identified and has no tries left."""
+        """Queue a rejected batch for resending, and return an item only if it must be given up.
+
+        If the error does not depend on the batch's contents, the whole batch is resent after a backoff. Otherwise the
+        queue isolates the offending item. That item is retried indefinitely for a full disk, a few times for an
+        internal error, and never for any other error.
+        """
         is_internal, is_disk_full = isinstance(error, InternalError), isinstance(error, DiskFull)
         if (error.retryable and not is_disk_full) or isinstance(error, (Unauthenticated, PermissionDenied)):
             # The error does not depend on the batch's contents.

@@ -216,6 +216,7 @@ class WorkerDriver:
         return trio.current_time() + max(0, self._wake_ms - self._clock.monotonic_ms()) / 1000
 
     def _flush_log_events(self) -> None:
+        """Write the log events that the I/O-free core has queued, each at its level."""
         events, self._core.log_events = self._core.log_events, []
         for event, fields in events:
             if event in WARNING_EVENTS:

@@ -133,7 +133,10 @@ class Observer(Middleware):
 
 
 def is_suspended(ctx: Context) -> bool:
-    """Return whether a durable task is unwinding in order to run again later, so that its exception is no failure."""
+    """Return whether a durable task is being stopped in order to run again later.
+
+    The exception that unwinds its function is then not a failure.
+    """
     step_log = ctx.step_log
     return step_log is not None and (step_log.is_stopping or isinstance(step_log.writer.failure, Stopped))
 

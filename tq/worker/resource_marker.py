@@ -23,6 +23,7 @@ class ResourceMarker:
         return "resource()" if self.tq_name is None else f"resource({self.tq_name!r})"
 
     def __getattr__(self, attribute: str) -> Any:
+        """Raise an explanation when code uses this placeholder as if it were the injected resource."""
         if attribute.startswith("__"):
             raise AttributeError(attribute)
         raise NotInHandler(

@@ -264,6 +264,7 @@ class Worker:
             self._drain()
 
     def _on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply | SessionLost) -> None:
+        """Pass a heartbeat's reply, or the loss of the session, to the core. Runs on the event loop."""
         assert self._core is not None and self._driver is not None  # noqa: PT018
         if isinstance(reply, SessionLost):
             self._core.on_session_lost(session)

@@ -561,6 +561,7 @@ class StepCall(DurableOperation):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Record the step's error if it raised one, and stop counting the step as running."""
         try:
             if error is not None:  # Record it before the step stops counting as running.
                 self._record_failure(error)

@@ -89,6 +89,7 @@ class _StepThread(threading.Thread):
         self._finish()
 
     def _call(self) -> None:
+        """Run the step's function, and keep its result or exception and its duration for the waiting thread."""
         started_ms = self._now_ms()
         try:
             self.value = self._variables.run(self._function)

@@ -254,6 +254,7 @@ class TupleConverter(Converter):
         return self._factory(self._convert_items([converter.from_json for converter in self._parts], data))
 
     def _convert_items(self, convert: list[Callable[[Any], Any]], items: Sequence[Any]) -> list[Any]:
+        """Check the tuple's length, and convert each item with the function for its position."""
         if len(items) != len(convert):
             raise ConversionError(f"must have {len(convert)} items to match {self._name}, not {len(items)}")
         return [
@@ -278,6 +279,7 @@ class MappingConverter(Converter):
         self._item = item
 
     def to_json(self, value: Any) -> Any:
+        """Return a JSON object if all keys convert to strings, and otherwise a tagged list of key-value pairs."""
         _check_instance(value, Mapping, self._name)
         rows = self._convert_entries(self._key.to_json, self._item.to_json, value.items())
         return (

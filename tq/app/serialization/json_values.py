@@ -77,6 +77,7 @@ def find_problem(value: Any, depth: int = 0) -> Problem | None:
 
 
 def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
+    """Return the location and reason of the first item that JSON would not preserve, or None."""
     if set(map(type, items)) <= SCALARS:
         return None
     for index, item in enumerate(items):
@@ -87,6 +88,7 @@ def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
 
 
 def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None:
+    """Return the first key that is not a string, or the first value that JSON would not preserve, or None."""
     for key in entries:
         if key.__class__ is not str:
             return Problem(

@@ -75,6 +75,7 @@ def field_types(hint: Any) -> dict[str, Any]:
 
 
 def _get_class_hints(cls: type) -> dict[str, Any]:
+    """Evaluate a class's annotations, trying again with the class's own names if one is undefined."""
     try:
         return typing.get_type_hints(cls, include_extras=True)
     except NameError:  # A class defined inside a function can refer to itself and to its nested names.

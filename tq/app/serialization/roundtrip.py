@@ -96,6 +96,7 @@ def _comparison_key(value: Any) -> Any:
 
 
 def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem | None:
+    """Return the first difference between the named attributes of an object and its deserialized copy, or None."""
     for name in names:
         problem = find_difference(getattr(original, name, _MISSING), getattr(restored, name, _MISSING))
         if problem is not None:
@@ -104,6 +105,7 @@ def _compare_fields(names: list[str], original: Any, restored: Any) -> Problem |
 
 
 def _compare_items(original: list[Any] | tuple[Any, ...], restored: list[Any] | tuple[Any, ...]) -> Problem | None:
+    """Return the first difference between a sequence and its deserialized copy, or None."""
     if len(original) != len(restored):
         return Problem("", f"{len(original)} items would be deserialized as {len(restored)}")
     for index, (item, restored_item) in enumerate(zip(original, restored, strict=True)):

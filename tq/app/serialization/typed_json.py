@@ -252,6 +252,7 @@ class _ConverterBuilder:
             self._namespace.update(metadata.names)
 
     def _build_forward_ref(self, text: str) -> Converter:
+        """Resolve a quoted type name and return its converter. Raises ``UnresolvedTypeError`` if it is undefined."""
         try:
             hint = evaluate_annotation(text, self._namespace)
         except NameError as error:
@@ -366,6 +367,7 @@ class _ConverterBuilder:
         return TupleConverter(cls.__name__, (cls,), lambda items: cls(*items), args)
 
     def build_typed_dict(self, hint: Any, cls: type) -> Converter:
+        """Return the converter for a ``TypedDict``, after working out which of its keys are required."""
         required = set(cls.__required_keys__)  # type: ignore[attr-defined]
         # `__required_keys__` ignores markers inside quoted annotations.
         for name, type_ in field_types(hint).items():

@@ -19,6 +19,8 @@ def alias(name: str) -> Any:
 
 
 class OldSideStateNames:
+    """A mixin that keeps the attribute names of release 0.3.0 working on ``SideState``."""
+
     __slots__ = ()
 
     is_told = alias("is_progress_queued")
@@ -28,6 +30,8 @@ class OldSideStateNames:
 
 
 class OldContextNames:
+    """A mixin that keeps the undocumented names of release 0.3.0 working on ``Context``."""
+
     __slots__ = ()
 
     aside = alias("side_state")

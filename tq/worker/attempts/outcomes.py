@@ -213,6 +213,7 @@ def error_message(error: object) -> str:
 
 
 def _format_traceback(error: BaseException) -> str:
+    """Format an exception's traceback without tq's leading frames, or return a placeholder if that fails."""
     try:
         return "".join(traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__)))
     except Stopped:

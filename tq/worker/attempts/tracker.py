@@ -101,7 +101,7 @@ class Statistics:
 
 
 class AttemptTracker:
-    """The attempts of one worker. It queues their outcomes in ``reports``. See the module docstring."""
+    """Tracks the slots, leases and timers of a worker's attempts, and queues their outcomes for the broker."""
 
     def __init__(
         self,

@@ -87,6 +87,9 @@ class _ReadOnlyClient:
         """Discard a streamed part."""
 
     def __getattr__(self, method: str) -> Any:
+        """Return the real client's method if it only reads. Raise ``InvalidState`` for other methods, or without a
+        client.
+        """
         if method in _READ_METHODS and self._client is not None:
             return getattr(self._client, method)
         if method.startswith("_"):

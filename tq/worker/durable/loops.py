@@ -82,6 +82,8 @@ async def shielded(event: Event) -> None:
 
 
 class _AsyncioLoop:
+    """Detects on asyncio when none of a task function's concurrent branches is ready to run."""
+
     def __init__(self, context: Context) -> None:
         self._asyncio: Any = sys.modules["asyncio"]
         self._loop = self._asyncio.get_running_loop()
@@ -156,6 +158,8 @@ _trio_threads: Final = threading.local()  # Its `ready` is the instrument of the
 
 
 class _TrioLoop:
+    """Detects on trio when none of a task function's concurrent branches is ready to run."""
+
     def __init__(self, context: Context) -> None:
         self._trio: Any = sys.modules["trio"]
         self._token = self._trio.lowlevel.current_trio_token()
@@ -208,6 +212,8 @@ class _TrioLoop:
         callback()
 
     def set_timer(self, seconds: float, callback: Callback) -> None:
+        """Call ``callback`` after a delay, from a trio system task. This cancels the previous timer."""
+
         async def wait(scope: Any) -> None:
             with scope:
                 await self._trio.sleep(seconds)

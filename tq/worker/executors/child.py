@@ -390,6 +390,7 @@ class ProgressSender(threading.Thread):
         self._has_progress.set()
 
     def run(self) -> None:
+        """Send progress reports as they arrive, and check the running steps at least every ``STEP_POLL_S``."""
         while not self._stopped.is_set():
             has_progress = self._has_progress.wait(STEP_POLL_S)
             try:

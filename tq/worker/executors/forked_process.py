@@ -13,6 +13,8 @@ EXIT_CODE: Final = struct.Struct("i")
 
 
 class ForkedProcess:
+    """A process that a fork server started, whose exit code therefore arrives over a socket."""
+
     def __init__(self, pid: int, exit_socket: socket.socket) -> None:
         """The process's real parent writes its exit code to ``exit_socket``, packed as ``EXIT_CODE``."""
         self.pid = pid

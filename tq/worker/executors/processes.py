@@ -552,6 +552,7 @@ async def _wait_or_kill(
 
 
 async def _send_all(connection: socket.socket, data: bytes) -> None:
+    """Send all of the data on a non-blocking socket. Raises ``PipeClosed`` if the child has closed it."""
     rest = memoryview(data)
     while rest:
         try:
@@ -585,6 +586,7 @@ def _pack_run_frame(attempt: RunningAttempt) -> bytes:
 
 
 def _describe_exit(code: int) -> str:
+    """Describe a child's exit code for an error message. A negative code is the signal that killed it."""
     if code < 0:
         try:
             return f"the child process was killed by {signal.Signals(-code).name}"

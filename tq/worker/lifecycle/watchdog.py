@@ -83,6 +83,10 @@ class Watchdog(threading.Thread):
         self._commands.put(None)
 
     def run(self) -> None:
+        """Check the event loops every ``POLL_S`` until stopped.
+
+        A command is either None, which stops this thread, or the duration of a graceful shutdown that has begun.
+        """
         while True:
             try:
                 drain_ms = self._commands.get(timeout=POLL_S)

@@ -102,6 +102,7 @@ class ChildProcessState(ProcessState):
         self._restore_streams()
 
     def _restore_environ(self) -> None:
+        """Reset the environment variables to their saved values, after a quick check for any change."""
         raw, get = self._raw_environ, os.environb.get
         if len(os.environb) == len(raw) and all(get(name) == value for name, value in raw.items()):
             return

@@ -130,6 +130,7 @@ class HeartbeatThread(threading.Thread):
         self._wakeup.set()
 
     def run(self) -> None:
+        """Send heartbeats until stopped, and warn if this thread wakes up much later than it was due."""
         while not self._is_stopping:
             wait_ms = self._try_heartbeat()
             due_ms = None if wait_ms is None else self._clock.monotonic_ms() + wait_ms
@@ -240,6 +241,7 @@ class HeartbeatThread(threading.Thread):
             self._connection = None
 
     def _warn_if_late(self, due_ms: int) -> None:
+        """Log a warning if the heartbeat that was due at ``due_ms`` is late enough to suggest a stalled process."""
         late_ms = self._clock.monotonic_ms() - due_ms
         snapshot = self._get_snapshot()
         if snapshot is not None and late_ms > max(LATE_MS_MIN, snapshot.heartbeat_ms // LATE_DIVISOR):

@@ -34,6 +34,7 @@ def _check_names(label: str, names: list[str], limit: int, advice: str) -> None:
 
 
 def _check_name(label: str, name: str) -> None:
+    """Raise ``ConfigError`` if a broker would reject this name. ``label`` describes it in the message."""
     if not 0 < len(name) <= limits.NAME_CHARS_MAX:
         raise ConfigError(f"{label} has {len(name)} characters: it must have 1 to {limits.NAME_CHARS_MAX}")
     if replace_surrogates(name) != name:
