@@ -69,10 +69,9 @@ def together(seed: int) -> list[Any]:
     return lines
 
 
-def test_scheduling_order_depends_on_the_seed() -> None:
-    stories = [together(seed) for seed in (1, 1, 2, 3)]
-    assert stories[0] == stories[1]
-    assert stories[0] != stories[2] or stories[0] != stories[3], "chance is still chance"
+def test_timers_with_equal_deadlines_fire_in_the_order_in_which_they_were_set() -> None:
+    for seed in (1, 2, 3):
+        assert together(seed) == [*range(10)] * 3
 
 
 def test_thread_work_is_awaited_in_real_time() -> None:

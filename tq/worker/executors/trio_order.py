@@ -3,16 +3,23 @@
 Trio reverses each batch of ready tasks at random, so that programs do not rely on their order. The branches of a
 durable task would then take a lock in another order on replay. Trio has no public setting for this, so its private
 random generator is replaced, which affects all trio code in the process.
+
+Trio also orders timers with equal deadlines by their memory address. Such ties are common on a virtual clock, so the
+timers are numbered in the order in which they were set instead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from heapq import heappush
+from itertools import count
+from typing import Any
 
 from trio._core import _run
 
 _TRIO_RANDOM = getattr(_run, "_r", None)
+_timer_numbers = count()
 
 
 class _AlwaysReverse:
@@ -25,6 +32,26 @@ class _AlwaysReverse:
         return getattr(_TRIO_RANDOM, name)
 
 
+def _add_numbered_timer(deadlines: Any, deadline: float, scope: object) -> None:
+    """Replace trio's ``Deadlines.add``, which breaks ties with ``id(scope)``."""
+    heappush(deadlines._heap, (deadline, next(_timer_numbers), scope))
+    deadlines._active += 1
+
+
+@contextmanager
+def _numbered_timers() -> Iterator[None]:
+    """Expire equal deadlines in the order in which they were set. Does nothing if trio stores them differently."""
+    deadlines: Any = getattr(_run, "Deadlines", None)
+    if not (hasattr(deadlines, "_heap") and hasattr(deadlines, "_active")):
+        yield
+        return
+    before, deadlines.add = deadlines.add, _add_numbered_timer
+    try:
+        yield
+    finally:
+        deadlines.add = before
+
+
 @contextmanager
 def fifo_scheduling() -> Iterator[None]:
     """Schedule trio tasks first in, first out during the block. Does nothing if trio lacks the private settings."""
@@ -34,6 +61,7 @@ def fifo_scheduling() -> Iterator[None]:
     before = _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING
     _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = _AlwaysReverse(), False  # type: ignore[misc,assignment]
     try:
-        yield
+        with _numbered_timers():
+            yield
     finally:
         _run._r, _run._ALLOW_DETERMINISTIC_SCHEDULING = before  # type: ignore[misc]
