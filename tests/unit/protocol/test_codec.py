@@ -366,7 +366,7 @@ def test_fast_grant_check_agrees_with_full_check(at: int, value: Any, length: in
     assert outcomes[0] == outcomes[1]
 
 
-@pytest.mark.parametrize("type_", [m.CancelTask.TYPE, m.SubmitTask.TYPE, m.Keys.TYPE, 0x3E])
+@pytest.mark.parametrize("type_", [m.CancelTask.TYPE, m.SubmitTask.TYPE, m.Keys.TYPE, 0x3F])
 def test_request_with_too_many_values_is_not_decoded(monkeypatch: pytest.MonkeyPatch, type_: int) -> None:
     """Decoding it would block the broker for seconds."""
     read = []

@@ -268,7 +268,7 @@ def test_bad_request_does_not_affect_others() -> None:
     pair.ask(m.Ping(1))
     for raw, kind in (
         (encode_frame(m.GetTask.TYPE, cbor.dumps([2, b"short"])), InvalidRequest),
-        (encode_frame(0x3E, cbor.dumps([2, "?"])), Unsupported),
+        (encode_frame(0x3F, cbor.dumps([2, "?"])), Unsupported),
         (encode_frame(m.Ping.TYPE, cbor.dumps([2, "?"])), Unsupported),
     ):
         pair.broker.receive_data(raw)
@@ -285,7 +285,7 @@ def test_bad_request_does_not_affect_others() -> None:
 
 def test_unknown_request_without_an_id_closes() -> None:
     pair = Pair()
-    pair.broker.receive_data(encode_frame(0x3E, cbor.dumps({})))
+    pair.broker.receive_data(encode_frame(0x3F, cbor.dumps({})))
     refused = pair.broker.next_event()
     assert isinstance(refused, RejectedRequest)
     assert refused.rid is None

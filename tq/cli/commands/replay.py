@@ -137,7 +137,7 @@ def _save(directory: Path, id: str, document: dict[str, Any]) -> None:
         with open(directory / f"{id}.json", "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:
             json.dump(document, file, indent=1)
     except OSError as error:
-        fail(f"cannot export to {directory}: {error.strerror}")
+        fail(f"cannot write the histories to {directory}: {error.strerror}")
 
 
 def _replay_all(target: str, client: Any, documents: Iterator[dict[str, Any]], patience_s: float) -> list[Any]:

@@ -80,7 +80,7 @@ class RunningAttempt:
         return [] if capture is None else capture.lines()
 
     def __repr__(self) -> str:
-        return f"<Job {self.handler.type} {self.context.id}>"
+        return f"<RunningAttempt {self.handler.type} {self.context.id}>"
 
 
 def list_running_steps(context: Context) -> list[tuple[str, int]]:

@@ -15,7 +15,7 @@ def test_new_attempt_has_no_stop_state() -> None:
         False,
         None,
     )
-    assert repr(attempt) == "<Job t 00000000-0000-0000-0000-000000000003>"
+    assert repr(attempt) == "<RunningAttempt t 00000000-0000-0000-0000-000000000003>"
 
 
 def test_every_stop_reason_has_a_description() -> None:
