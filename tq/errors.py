@@ -92,7 +92,13 @@ class InvalidRequest(TqError):
 
     @classmethod
     def of(cls, field: str, value: object, bound: str) -> InvalidRequest:
-        """Build an error from a field name, its value (truncated to 80 characters) and the violated constraint."""
+        """Create an error with the message "``field`` is ``value``: ``bound``".
+
+        Args:
+            field: The name of the invalid argument or field.
+            value: The invalid value. The message shows at most 80 characters of it.
+            bound: The rule that the value violates, such as ``"must be a number"``.
+        """
         shown = _format_value(value)
         return cls(f"{field} is {shown}: {bound}", detail={"field": field, "value": shown, "bound": bound})
 
@@ -142,7 +148,14 @@ class PayloadTooLarge(TqError):
 
     @classmethod
     def of(cls, field: str, size: int, bound: int, what: str = "") -> PayloadTooLarge:
-        """Build an error for a ``size`` above ``bound``. ``what`` replaces the field name in the message."""
+        """Create an error for a value that exceeds a size limit.
+
+        Args:
+            field: The name of the argument or field that is too large.
+            size: The value's size, in bytes.
+            bound: The limit, in bytes.
+            what: A description of the value, which the message uses instead of the field's name.
+        """
         text = (
             f"{what or f'the {field}'} has {size:,} bytes, which exceeds the limit of {bound:,}. "
             "Store large data elsewhere and send a reference to it"
@@ -151,7 +164,10 @@ class PayloadTooLarge(TqError):
 
 
 class NotFound(TqError):
-    """The task or other requested object does not exist. ``detail["purged"]`` is true for a recently purged task."""
+    """The task or other requested object does not exist.
+
+    If the task was recently deleted by a purge, ``detail["purged"]`` is True.
+    """
 
     code = "NOT_FOUND"
     status = 404
@@ -179,7 +195,10 @@ class InvalidState(TqError):
 
 
 class StaleFence(TqError):
-    """A worker's report was discarded because its attempt no longer holds the task (its fencing token is stale)."""
+    """The broker rejected a worker's request because the attempt that sent it has lost its lease on the task.
+
+    Another worker may be running the task by now. The broker detects this from the attempt's outdated fencing token.
+    """
 
     code = "STALE"
     status = 409
@@ -364,7 +383,11 @@ class TaskExpired(TqError):
 
 
 class TaskSkipped(TqError):
-    """The task has no result because it was skipped: one of its dependencies did not have the required outcome."""
+    """The task has no result because it was skipped without running.
+
+    A task is skipped when a task that it depends on does not have the required outcome. For example, the rest of a
+    chain is skipped after one of its tasks fails.
+    """
 
     code = "TASK_SKIPPED"
     status = 409

@@ -13,8 +13,9 @@ class Verdict(Exception):
     """The base class of ``RetryAfter``, ``Snooze`` and ``Fatal``. Raise one of those instead of this class."""
 
     def __reduce__(self) -> Any:
-        """Pickle without calling ``__init__``. By default it would be called with the message, which is not its
-        argument.
+        """Pickle the exception so that unpickling does not call ``__init__``.
+
+        By default, unpickling passes the message to ``__init__``, but ``Snooze`` and ``RetryAfter`` expect seconds.
         """
         return _again, (type(self), self.args), self.__dict__
 
@@ -113,10 +114,13 @@ def parts_of(error: BaseException) -> list[BaseException]:
 
 
 def deciding(error: BaseException) -> BaseException:
-    """Return the exception that determines the attempt's outcome.
+    """Return the exception that determines whether and when a failed task is retried.
 
-    For an exception group, that is any ``Fatal`` in it, or else its only error, or its first error if all are verdicts.
-    In all other cases it is the group itself.
+    An ordinary exception is returned unchanged. For an exception group, the first rule that applies is used:
+
+    - If the group contains a ``Fatal``, return that.
+    - If it contains one exception, or only ``Snooze`` and ``RetryAfter`` exceptions, return the first.
+    - Return the group itself.
     """
     parts = parts_of(error)
     for part in parts:

@@ -181,25 +181,28 @@ class Context(AttemptState):
             error: The exception that the task raised.
         """
         outcome, body = outcome_of_error(error, self.gives_up)
+        # A task that is being suspended or paused runs again later, whatever it raises.
         if self.step_log is not None and self.step_log.is_stopping:
             return True
+        # If the error comes from an awaited task that failed, a retry would only raise it again.
         is_inherited = self.step_log is not None and self.step_log.waits.is_from_waits(error)
         return outcome != FAIL or not (body[FAIL_IS_PERMANENT] or is_inherited or is_last_attempt(self))
 
     @property
     def parents(self) -> tuple[Parent, ...]:
-        """The tasks that pass their result or error to this task, as ``Parent`` objects.
+        """The earlier tasks in a workflow that pass their result or error to this task, as ``Parent`` objects.
 
-        An ``on_failure`` task finds the error that triggered it here. Results that are passed as arguments are listed
-        too.
+        For example, a task that runs through ``on_failure`` can read the failed task's error here. A parent is listed
+        even if this task also receives its result as an argument.
         """
         return () if self.inputs is None else self.inputs.parents()
 
     @property
     def group(self) -> OwnGroup:
-        """The group that this task belongs to, for adding members while the task is running.
+        """The group that this task is a member of. Use it to add more tasks to that group while this task is running.
 
-        ``current().group.submit(count.task(path))`` adds a member even if the group is closed to other callers.
+        For example, ``current().group.submit(count.task(path))`` adds a ``count`` task. This works even after the group
+        has been closed, when other callers can no longer add tasks.
         """
         return OwnGroup((self.id_bytes, self.fence))
 
@@ -268,9 +271,13 @@ class Context(AttemptState):
         checkpoints.save_checkpoint(self, data)
 
     def acheckpoint(self, data: bytes | None) -> Awaitable[None]:
-        """Save a checkpoint from a trio or asyncio coroutine. See ``checkpoint``.
+        """Save data from which a later attempt can resume, and wait until the cluster has stored it.
 
-        If the ``await`` is cancelled, the checkpoint may or may not have been saved.
+        This is the form of ``checkpoint`` for ``async def`` tasks, on trio or asyncio. If the ``await`` is cancelled,
+        the checkpoint may or may not have been saved.
+
+        Args:
+            data: Up to 64 KiB of bytes, or None to delete the checkpoint.
         """
         return checkpoints.asave_checkpoint(self, data)
 

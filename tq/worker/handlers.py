@@ -221,6 +221,7 @@ def load(target: str) -> LoadedApp:
         raise ConfigError(f"{name!r} is not a module name. Write it as in an import statement: {module_name!r}.")
     directory = os.getcwd()
     if directory not in sys.path:
+        # Import what the worker needs first, so that a user's file such as `queue.py` cannot shadow it.
         if _has_shadowing_modules(directory):
             for preloaded in PRELOADED_MODULES:
                 importlib.import_module(preloaded)
@@ -240,8 +241,10 @@ def load(target: str) -> LoadedApp:
                 raise ConfigError(
                     f"{name}.{candidate} has no tasks. Specify the module that defines them, or import it in {name}."
                 )
+            # An `App` has `brokers`. A bare `Handlers` object does not.
             app = value if hasattr(value, "brokers") else None
             return LoadedApp(handlers, getattr(value, "worker_middleware", ()), getattr(value, "resources", {}), app)
+    # No handlers were found. The rest of the function builds a helpful error.
     alternatives = [alternative for alternative, value in vars(module).items() if _can_have_handlers(value)]
     suggestions = " or ".join(f"`{name}:{alternative}`" for alternative in alternatives)
     hint = f"Did you mean {suggestions}?" if alternatives else f"If your app has another name, write `{name}:NAME`."

@@ -223,7 +223,9 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
 
     def on_error(ctx: Context, error: BaseException) -> None:
         decisive = deciding(error)
-        # These two can still end as a failure, which the observer cannot tell from the exception.
+        # Two exceptions are not recorded as seen: a `Snooze`, and a `Fatal` for a task that another worker might be
+        # able to run. The middleware cannot tell whether they will fail the task, so the worker notifies it later if
+        # they do.
         if not isinstance(decisive, Snooze) and not (isinstance(decisive, Fatal) and decisive.may_fit_elsewhere):
             ctx.side_state.observed_errors.append((index, error_type_name(type(decisive))))
 

@@ -206,7 +206,11 @@ class Worker:
         )
 
     def _release_stuck_prefetched(self) -> None:
-        """Release prefetched tasks through the heartbeat thread if the event loop is too blocked to do it."""
+        """Return tasks to the broker that were claimed in advance, but have waited too long to start.
+
+        The event loop normally does this, so such tasks show that a handler is blocking the loop. The request is
+        therefore sent by the heartbeat thread.
+        """
         if self._core is not None and self._heartbeats is not None:
             attempts = self._core.attempts
             items = attempts.take_prefetched(self._clock.monotonic_ms() - PREFETCH_STUCK_MS)
@@ -216,6 +220,7 @@ class Worker:
                     attempts.forget_lease(fence)
 
     def _restart_if_stuck(self) -> None:
+        """Restart the worker if every slot is occupied by a handler that was asked to stop but is still running."""
         if self._core is not None and self._stuck_slots.poll(list(self._core.attempts.running.values())):
             self._call_soon(lambda: self._restart("all slots are occupied by handlers that did not stop"))
 
@@ -330,6 +335,7 @@ class Worker:
         core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
         driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
         core.side_channel.wake = driver.create_threadsafe_wake(call_soon)
+        # A shutdown signal may have arrived before the driver existed.
         if self._is_signalled:
             driver.drain()
         budget = RecyclingBudget(self._recycling, random)
@@ -418,6 +424,7 @@ class Worker:
 
         def limit_prefetch() -> None:
             if budget.tasks_left is not None:
+                # Do not claim more tasks in advance than can run before the restart.
                 core.prefetch.lower_limit(budget.tasks_left - self._settings.concurrency)
 
         def count(attempt: RunningAttempt, outcome: AttemptOutcome) -> None:

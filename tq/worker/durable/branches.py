@@ -187,8 +187,10 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
     origin = pending.branch
     if origin is branch:
         return True
+    # Only trio tasks have a `parent_nursery`.
     if hasattr(origin.task, "parent_nursery"):
         return _is_at_or_below(branch, _find_trio_holder(origin.task))
+    # Follow the error upwards through the asyncio tasks that have finished. A branch without a `task` is a thread.
     holder: Branch | None = origin
     while holder is not None and (holder.task is None or holder.task.done()):
         if holder.task is None:
@@ -199,10 +201,14 @@ def _has_seen(branch: Branch, pending: PendingError) -> bool:
         holder = holder.parent
     if holder is branch:
         return True
+    # Before its first step, a branch is unknown to tq, so only the traceback can show that it received the error.
     if not branch.has_called_step and _has_reached_current_stack(pending.error):
         return True
+    # The error has left all known branches. If it came from a thread, the code that waited for it has seen it.
     if holder is None:
         return origin.task is None
+    # Find the nearest ancestor that existed when the error was raised. If that is the holder, then the holder started
+    # this branch after the error.
     existing_ancestor = next(
         (
             ancestor

@@ -28,9 +28,11 @@ _LIBRARIES: Final = ("tq.", "trio.", "asyncio.", "anyio.")
 
 
 def find_busy_branch(context: Context, waiting: Container[object]) -> str | None:
-    """Return the function that a busy branch on the current event loop is in, or None if no branch is busy.
+    """Return the name of a function in which part of a durable task is still working, or None if every part is waiting.
 
-    ``waiting`` contains the trio or asyncio tasks that are in a durable wait.
+    Suspending the task would interrupt that work. The parts, or *branches*, are the trio or asyncio tasks that run the
+    task function. A branch is not working if it is in ``waiting``, which contains the branches in a durable wait such
+    as ``tq.sleep``. Nor is it working if it only waits for other branches.
     """
     library = current_loop_library()
     if library is None:
@@ -41,6 +43,7 @@ def find_busy_branch(context: Context, waiting: Container[object]) -> str | None
             continue
         frames = list(_frames(task.coro if library == "trio" else task.get_coro()))
         if not any(map(_is_joining, frames)) and not (library == "asyncio" and _awaits_only(task, frames, tasks)):
+            # Report the innermost frame of the user's code, or a library frame if there is no such frame.
             own_frames = [frame for frame in frames if not _module(frame).startswith(_LIBRARIES)] or frames
             return own_frames[-1].f_code.co_qualname if own_frames else repr(task)
     return None
@@ -86,6 +89,7 @@ def _awaits_only(task: Any, frames: list[FrameType], tasks: Container[object]) -
         remaining = list(frames[-1].f_locals.get("fs", remaining))
     while remaining:
         future = remaining.pop()
+        # The future of `gather` lists the gathered futures in `_children`.
         if hasattr(future, "_children"):
             remaining += getattr(future, "_children", ())
         elif future is None or not (future in tasks or future.done()):

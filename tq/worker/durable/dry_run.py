@@ -184,6 +184,7 @@ def _run_on_thread(
             return future.result()
         if was_decided:
             break
+        # The verdict is known if the code no longer matches the history, or if the whole history has been replayed.
         was_decided = step_log.divergence is not None or (step_log.sequencer.is_stopped and not step_log.is_rerun)
     step_log.context.cancel()
     return STOPPED_OUTCOME if was_decided else None
@@ -242,6 +243,7 @@ def _classify(history: ExportedHistory, step_log: StepLog, outcome: AttemptOutco
     if outcome is None:
         return ReplayStatus.FAILS, "the function neither matched its history nor finished in time"
     kind, body = outcome
+    # The codec is set just before the task function is called.
     was_called = step_log.context.codec is not None
     if not was_called and history.has_dependencies:
         return ReplayStatus.UNCHECKED, "the task receives results from other tasks, which only its worker can read"

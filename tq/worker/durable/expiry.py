@@ -30,9 +30,11 @@ class Expiry(enum.Enum):
 
 
 def expired_timeout_depth() -> int | None:
-    """Return which of the enclosing trio timeouts has expired, counted from the innermost.
+    """Return the nesting depth of the outermost expired trio timeout around the caller. The innermost timeout has depth
+    0.
 
-    Returns ``NOT_A_TIMEOUT`` if none has, and None if that cannot be determined, as on asyncio.
+    The depth is stored with a cancelled call, so that a replay can expire the same timeout without waiting for it.
+    Return ``NOT_A_TIMEOUT`` if no timeout has expired. Return None if the timeouts cannot be inspected, as on asyncio.
     """
     scopes = _trio_timeouts(current_loop_task()) if current_loop_library() == "trio" else None
     if scopes is None:

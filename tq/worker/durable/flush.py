@@ -137,14 +137,15 @@ def _record_end(step_log: StepLog, outcome: AttemptOutcome) -> None:
         recommend_durable_task(context)
     step_log.record_skipped_steps(is_complete=kind == COMPLETE and not step_log.is_stopping)
     if kind not in (COMPLETE, CONTINUE, FOLLOW) and not step_log.is_stopping and not context.cancelled:
+        # `body[1]` is True if the failure is permanent.
         step_log.record_failed_attempt(is_last=kind == FAIL and (body[1] or is_last_attempt(context)))
 
 
 def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
-    """Return the outcome to report. A write failure, divergence or suspension overrides the function's own outcome.
+    """Return the outcome to report to the broker after a task that uses steps has run.
 
-    A permanent failure that tq detected itself (see ``is_futile``) is marked as not final, because fixed code could
-    still continue the task.
+    If the step history could not be stored, that error replaces the function's ``outcome``. If the task was suspended,
+    or its code no longer matches its history, a WAIT or PAUSE outcome replaces it.
     """
     if step_log.writer.failure is not None:
         outcome = (
@@ -155,6 +156,8 @@ def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome
     elif step_log.is_stopping:
         return stopping_outcome(step_log)
     kind, body = outcome
+    # `body[1]` means "do not retry", and `body[0][0]` is the error's type. If tq itself decided that retrying is
+    # futile, corrected code could still continue the task. The appended False marks the failure as not final.
     if kind in (FAIL, MISMATCHED) and body[1] and len(body) == BASIC_FAILURE_FIELDS and is_futile(body[0][0]):
         return (kind, [*body, False])
     return outcome

@@ -121,7 +121,11 @@ class History:
                 self._add_operation(number, time_ms, step)
 
     def attempts_to_check(self) -> list[Timeline]:
-        """Return the failed attempts whose completed work the current attempt has not reused yet."""
+        """Return the histories of the failed attempts that have results which the current attempt has not reused yet.
+
+        Before a retry, the task function is replayed against each of them to check that its code has not changed.
+        Results that an operator has skipped do not count.
+        """
         spare = self.timelines[-1].spare.values()
         attempts = {entry.attempt for entry in spare if entry.has_effect and entry.number not in self.skipped}
         return [timeline for index, timeline in enumerate(self.timelines) if index in attempts]
@@ -167,6 +171,7 @@ class History:
             if old is None:
                 return  # The signal was discarded, so no call returned it.
             entry = entry._replace(order=old.order or event)  # The wait ended before its signal was recorded.
+        # The operation raised or was cancelled. Keep its last entry that was not a failure, for use by a retry.
         if step.kind in FAILURE_KINDS:
             previous = old.previous if old is not None and old.step.kind in FAILURE_KINDS else old
             entry = entry._replace(previous=previous, order=self._failure_orders.pop(key, event))
@@ -175,6 +180,7 @@ class History:
         elif step.kind is Kind.PATCH:
             self.patches.add(step.name)
         self.passed.discard(key)
+        # A call that an operator allowed to run as new is inserted where the task had paused, instead of at the end.
         if step.resolution is None or not self._insert_released(entry, step.resolution):
             timeline.required[key] = entry
 
@@ -222,9 +228,11 @@ class History:
         timeline = Timeline({}, dict(failed.spare), failed.retried | {k: e.first.after for k, e in retried.items()})
         for key, entry in failed.required.items():
             if key in retried:
+                # The retried operation returns to the state that it had before it failed.
                 if entry.previous is not None:
                     timeline.spare[key] = entry.previous._replace(attempt=attempt)
                 elif entry.step.resolution in self._used_releases:
+                    # An operator had allowed this call to run as new. Restore that permission for the retry.
                     self.releases[entry.step.resolution] = self._used_releases[entry.step.resolution]
                 continue
             if entry.step.kind in FAILURE_KINDS:

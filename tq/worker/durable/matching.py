@@ -96,11 +96,12 @@ class Matcher:
         return key in self._matched
 
     def match(self, call: Call) -> None:
-        """Bind the call to an unused history entry with the same identity, if there is one.
+        """Assign an unused entry of the step history to the call, if one has the same identity. This sets
+        ``call.entry``.
 
-        The call's own key is tried first, then a key that it was matched to earlier in this run. The *second keys* of
-        entries and of the call come last. They identify a call whose main key has changed, for example because an
-        argument's class has gained a field with a default.
+        The call's own key is tried first. Next comes the entry that the same call matched earlier in this run. The
+        fallback keys (``second_key``) of the entries and of the call come last. They still identify a call after its
+        main key has changed, for example because an argument's class has gained a field with a default.
         """
         if not self._entries:
             return
@@ -148,14 +149,16 @@ class Matcher:
         return calls[0]
 
     def apply_resolution(self, held: Collection[Call]) -> Call | None:
-        """Apply an operator's decision about the entry at which the task paused, and return the affected call or None.
+        """Apply an operator's decision about a task that paused because its code no longer matched its step history.
 
-        ``held`` lists the calls that are waiting because they match no entry. A *release* lets the named call run as
-        new. A *binding* gives it the entry's recorded outcome.
+        ``held`` lists the calls that are waiting because they match no history entry. The operator may have allowed one
+        of them to run as a new call (``history.releases``). Alternatively, the operator may have assigned a recorded
+        outcome to one of them (``history.bindings``). Return the call to which a decision was applied, or None.
         """
         history = self._history
         if not history.bindings and not history.releases:
             return None
+        # A task pauses at its oldest unmatched entry or, if it has none, at an unused result of a failed attempt.
         entries = [next(iter(self.unmatched.values()))] if self.unmatched else list(self.unused_spare.values())
         new_calls = [call for call in held if call.entry is None]
         for entry in entries:
@@ -202,10 +205,15 @@ class Matcher:
         ]
 
     def find_resembled(self, call: Call) -> Entry | None:
-        """Return a failed attempt's unused result that this new call may be about to repeat, or None.
+        """Return a failed attempt's unused result whose work this new call may be about to repeat, or None.
 
-        Such a result has the call's name. It was also either the only operation after the same previous step, or, like
-        the call, a step without arguments. It is ignored if an operator has allowed the call to run as new.
+        The call did not match the result exactly, but changed code could explain that. The caller then pauses the task
+        instead of repeating a side effect. The result must have the call's name, and one of two things must be true:
+
+        - The result is from the only operation that followed the step which now precedes the call.
+        - Both the result and the call belong to a step without arguments.
+
+        A result is ignored if an operator has allowed the call to run as new in spite of it.
         """
         if call.entry is not None or call.key in self._timeline.retried:
             return None

@@ -62,6 +62,7 @@ async def acheck_failed_attempts(step_log: StepLog, function: Callable[[], Await
 
     for timeline in step_log.history.attempts_to_check():
         sequencer = step_log.begin_pass(timeline)
+        # The sequencer calls `on_stop` once every record is matched, which cancels the replay.
         library: Any = sys.modules[current_loop_library() or "asyncio"]
         if current_loop_library() == "trio":
             async with library.open_nursery() as nursery:

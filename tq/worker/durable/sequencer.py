@@ -71,7 +71,11 @@ _Heap = list[tuple[float, int, Ticket]]
 
 
 class Sequencer:
-    """Orders the concurrent calls in one pass of a task function, by making each wait on a ``Ticket``.
+    """Makes a durable task's concurrent calls wait for their turn, so that every replay sees their outcomes in one
+    order.
+
+    A waiting call holds a ``Ticket``, and continues when that ticket is *served*. One sequencer lasts for one *pass*,
+    which is one call of the task function.
 
     Attributes:
         is_check: Whether this pass only checks that the code matches a failed attempt.
@@ -114,6 +118,8 @@ class Sequencer:
         assert entry.order is not None
         with self._lock:
             is_spare = self.matcher.is_spare(entry)
+            # The outcome is due if every call with an earlier outcome has been made. A plain task does not enforce
+            # that.
             is_due = not self._log.is_strict or (not is_spare and entry.order < self.matcher.first_uncalled_order)
             loop = self._own_loop()
             if loop is None or (is_due and entry.step.kind is not Kind.CUT and self._is_unopposed(loop)):
@@ -148,6 +154,7 @@ class Sequencer:
         if not self._log.is_strict:
             return None
         with self._lock:
+            # An earlier run started this call with an operator's permission, which still applies.
             if call.entry is not None and call.entry.first.resolution is not None and not self._log.is_dry_run:
                 call.resolution = call.entry.first.resolution
                 self.released.add(call)
@@ -178,9 +185,10 @@ class Sequencer:
                 self._arm()
 
     def abandon(self, call: Call) -> None:
-        """Note that a call has ended without an outcome, so that other calls no longer wait for it.
+        """Stop waiting for a call that has ended without an outcome.
 
-        They wait only for calls that an operator has allowed to run as new.
+        While a call that an operator has allowed to run as new is in progress, the task's other calls wait for it. This
+        method lets them continue. For any other call, it does nothing.
         """
         with self._lock:
             if call in self.released:
@@ -188,9 +196,12 @@ class Sequencer:
                 self._arm()
 
     def let_threads_catch_up(self) -> None:
-        """Before a thread raises the error that failed an attempt, let the other threads replay their steps.
+        """Block a thread that is about to raise a replayed error until the task's other threads have replayed their
+        steps.
 
-        The error may cancel the rest of a ``pool.map``, which had got further when the error was new.
+        The error may cancel the remaining items of a ``pool.map``. In the original run, some of those items had already
+        run their steps. A replay raises the error much sooner, so without this wait those steps would never be matched.
+        The wait ends early if no step is matched for ``CATCH_UP_POLLS`` polls in a row.
         """
         idle_polls, unmatched = 0, self.matcher.unmatched
         while unmatched and idle_polls < CATCH_UP_POLLS and not self.is_stopped:
@@ -201,6 +212,8 @@ class Sequencer:
     def note_match(self) -> None:
         """Handle a call that has matched a history entry: reset the stall timer, and let waiting calls proceed."""
         self._stalled_since_ms = None
+        # Waiting coroutines are resumed by their event loop. If only threads are waiting, resume them from here once
+        # the whole history has been matched.
         if self._loop_tickets:
             self._arm()
         elif self._held and not self.matcher.unmatched and current_loop_library() is None:
@@ -278,10 +291,12 @@ class Sequencer:
             await sys.modules[current_loop_library() or "asyncio"].sleep(POLL_S)
 
     def _poll(self, ticket: Ticket, frozen_polls: int) -> bool:
-        """Serve tickets from a polling caller, and return whether that caller's ticket is still waiting.
+        """Let waiting calls continue if it is their turn, and return whether the caller must keep waiting for
+        ``ticket``.
 
-        The event loop does this instead while it has tickets of its own. ``frozen_polls`` counts polls during which the
-        clock stood still, which are treated as elapsed time.
+        This is for callers that no event loop can wake, such as threads, which call it repeatedly. While coroutines are
+        waiting too, their event loop decides whose turn it is, and this method only checks the ticket. ``frozen_polls``
+        is the number of polls during which a test's virtual clock stood still. Those polls count as elapsed time.
         """
         with self._lock:
             while ticket.is_open and not self._loop_tickets and not self.is_stopped:
@@ -292,9 +307,10 @@ class Sequencer:
     # ---- Tickets and the loop ------------------------------------------------------------------------
 
     def _own_loop(self) -> Loop | None:
-        """Return the event loop on which outcomes are ordered, or None if the caller is not running on it.
+        """Return the caller's event loop if this sequencer can order calls on it, and otherwise None.
 
-        The caller's loop takes over that role if no ticket is waiting on the previous one.
+        The sequencer uses one loop at a time. It switches to the caller's loop only if no call is waiting on the
+        previous loop. The result is also None for a plain thread.
         """
         loop = self._loop
         if loop is not None and loop.is_current():
@@ -403,9 +419,11 @@ class Sequencer:
         if entry.step.kind is Kind.CUT and not ticket.is_cancelled:
             if ticket.expiry is None:
                 ticket.expiry = expire_timeout(ticket.task, self._log.context, entry.step, self._log.ended_s)
+                # Called only to start a timer, in case the expired timeout does not cancel the call.
                 if ticket.expiry is Expiry.EXPIRED:
                     self._has_waited(self._log.patience_ms)
                     return True
+            # If the source of the cancellation is unknown, also allow as much time as the call originally ran.
             limit_ms = self._log.patience_ms + (entry.step.ms if ticket.expiry is Expiry.UNKNOWN else 0)
             if ticket.expiry is not Expiry.REMOVED and not self._has_waited(limit_ms):
                 return False
@@ -438,11 +456,14 @@ class Sequencer:
         return True
 
     def _handle_stall(self, ticket: Ticket | None, waited_ms: int) -> bool:
-        """Handle a replay that is blocked without having made the next recorded call. Return whether it advanced.
+        """Handle a replay that is blocked without having made the next recorded call. Return whether a call was
+        resumed.
 
-        After waiting for ``patience_ms``, the recorded order is relaxed: an equal call that follows a different step
-        may match, or a later outcome (``ticket``) is delivered early. If neither is possible within twice that time,
-        the code no longer matches the history, and the task pauses.
+        The function may only be slow, so nothing happens for ``patience_ms``. After that, the recorded order is no
+        longer enforced, and ``_has_yielded`` remembers this. A waiting call may then match an equal recorded call that
+        followed a different step. Failing that, a call receives its recorded outcome ahead of its turn: ``ticket``, or
+        else one that reuses a failed attempt's result. If neither is possible within twice ``patience_ms``, the code no
+        longer matches the history, and the task pauses.
         """
         spare = _peek(self._spare)
         if ticket is None and spare is None and not self._held:

@@ -38,7 +38,11 @@ class StepErrors:
         return self._tasks
 
     def take_seen(self, branch: Branch) -> list[PendingError]:
-        """Mark the errors that a continuing branch has seen as handled, and return them."""
+        """Mark the step errors that have reached ``branch`` as handled, and return them.
+
+        The branch is about to start another step, so it must have caught those errors. They become final: later
+        attempts raise them again instead of retrying the failed steps.
+        """
         seen = errors_seen_by(branch, self.pending)
         handled = set(seen)
         self.pending = [pending for pending in self.pending if pending not in handled]
@@ -58,9 +62,12 @@ class StepErrors:
         self._originals[id(decoded)] = (decoded, original)
 
     def original_of(self, error: BaseException) -> BaseException:
-        """Return the exception that a step raised in place of its unhandled decoded copy, or else ``error``.
+        """Return the exception that a step originally raised, if ``error`` is an unhandled copy of it. Otherwise return
+        ``error``.
 
-        Predicates such as ``retry_on`` can then read the attributes that were not stored.
+        The task function receives a copy that was decoded from the stored record, just as it would on a replay. The
+        copy lacks attributes that were not stored, and predicates such as ``retry_on`` may need them. The original is
+        given the copy's traceback and notes.
         """
         if id(error) not in self._originals:
             return error

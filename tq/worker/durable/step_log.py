@@ -72,9 +72,10 @@ class StepLog:
     """
 
     def __init__(self, context: Context, fields: list[Any] | None) -> None:
-        """``fields`` is the grant's ``[log time, rows, cursor]``, or None if the task has no history yet.
+        """Create the step log from the history that the broker sent with the task.
 
-        After a pause, the number of automatic tries follows.
+        ``fields`` is ``[cluster time, first page of rows, cursor of the next page]``, or None if the task has no
+        history yet. If the task has been paused, a fourth item counts how often it has been tried again automatically.
         """
         self.context = context
         self.grant_fields = fields
@@ -165,6 +166,7 @@ class StepLog:
         self._call_total = 0
         self._owners: dict[bytes, object] = {}
         if self.is_durable:
+            # Recorded failures count as unhandled until this call of the function catches them and continues.
             for key, entry in timeline.required.items():
                 if entry.step.kind in FAILURE_KINDS and not entry.is_final:
                     self.errors.unhandled_keys[key] = None
@@ -181,15 +183,16 @@ class StepLog:
         self._end_pass(Cause.RETURNED)
 
     def _end_pass(self, cause: Cause, detail: str = "") -> None:
-        """Pause a durable task whose function returned or raised while recorded steps were still unmatched.
+        """Pause a durable task whose function returned or raised without making all the calls in its step history.
 
-        That means that its code has changed, unless the function was interrupted or never called.
+        Missing calls show that the code has changed. They prove nothing if the function was interrupted or was never
+        called, so the task is not paused in those cases.
         """
         with self._lock:
             sequencer, context = self.sequencer, self.context
             unmatched = sequencer.matcher.unmatched
             is_interrupted = sequencer.is_stopped or self.is_stopping or context.cancelled or self.writer.failure
-            was_called = context.codec is not None  # It is not if its arguments are invalid.
+            was_called = context.codec is not None  # Invalid arguments prevent the call and leave no codec.
             if self.is_strict and unmatched and was_called and not is_interrupted:
                 self.diverge(cause, next(iter(unmatched.values())), detail)
             if sequencer.is_check:
@@ -206,6 +209,7 @@ class StepLog:
         names = [call.name for call in calls]
         self.divergence = Divergence(entry.number, name, names, cause, len(matcher.unmatched) or 1, detail)
         self.sequencer.stop()
+        # Unless the function has already returned or raised, ask the worker to interrupt it.
         if self.context.channel is not None and cause not in (Cause.RETURNED, Cause.RAISED):
             self.context.channel.suspend(self.context)
 
@@ -251,10 +255,10 @@ class StepLog:
             return entry
 
     def ended_s(self, key: bytes) -> float:
-        """Return the log time, in seconds, at which the operation with this key ended.
+        """Return the cluster time, in seconds, at which the recorded operation with this key ended.
 
-        A sleep ends at its wake-up time. For an unknown key, return when the first operation started, or 0 if there is
-        none.
+        A sleep ends at its wake-up time. If the key is not in the history, return the time at which the task's first
+        operation started. If the history is empty, return 0.
         """
         entries = self.history.timelines[-1].required
         entry = entries.get(key)
@@ -302,6 +306,7 @@ class StepLog:
         with self._lock:
             if self.is_dry_run:
                 return
+            # The START row marks the history as that of an `@app.durable_task`.
             if self._is_start_due:
                 self._is_start_due = False
                 self.writer.prepend(step_record.START_ROW)
@@ -411,6 +416,7 @@ class StepLog:
             if self.is_strict or not (unmatched or (is_complete and self.history.repeated)):
                 return
             names = {entry.step.name for entry in unmatched.values() if entry.step.kind is Kind.RESULT}
+            # A step was probably repeated if its stored result went unused while a step of the same name was started.
             repeated = sorted(names & self._started_names | self.history.repeated)[: step_record.REPEATED_NAMES_MAX]
             skipped = [] if is_complete else sorted(unmatched)
             if not is_complete:

@@ -208,16 +208,21 @@ class WaitTracker:
             if busy_branch is not None:
                 warn_interrupted_branch(context, busy_branch)
             return True
+        # Suspend early only if that interrupts nothing. On an event loop, no other coroutine of the task may be
+        # working.
         if current_loop_task() is not None:
             return busy_branch is None
+        # For a `def` task, the caller must be its main thread, and its other threads must be waiting or finished.
         return is_handler_thread() and not any(thread.is_alive() for thread in self._threads - waiting)
 
     def _gains_from_early_suspension(self, channel: Channel) -> bool:
-        """Return whether it is worth suspending the task before the usual idle period has elapsed.
+        """Return whether it is worth suspending a waiting task before the usual idle period has elapsed.
 
-        It is if waiting would use too much of the attempt's timeout, or if the task is only sleeping and will be for
-        long. It is also worth it if other tasks are queued for the slot, the wait is not about to end, and the wait
-        costs more than a replay would.
+        Any one of these reasons is enough:
+
+        - Waiting would use too much of the attempt's timeout, which restarts when the task resumes.
+        - The task is only sleeping, and the rest of the sleep is longer than the usual idle period.
+        - Other tasks are queued for the slot, the wait is not about to end, and it takes longer than a replay would.
         """
         now_ms = self._step_log.log_ms
         left_ms = min(
@@ -249,6 +254,7 @@ class WaitTracker:
         ids = {id: is_own for wait in self._active for id, is_own in wait.ids.items()}
         wake_times_ms = [wait.until_ms for wait in self._active if wait.until_ms is not None]
         signals = sorted({name for wait in self._active for name in wait.signals})
+        # Tasks and signals beyond the limit cannot wake the task, so it wakes on a timer to check them itself.
         if max(len(ids), len(signals)) > limits.AWAITED_MAX:
             wake_times_ms.append(self._step_log.log_ms + OVERFLOW_RECHECK_MS)
         return _suspension_body(
@@ -256,7 +262,10 @@ class WaitTracker:
         )
 
     def children_to_cancel(self) -> list[Any] | None:
-        """Return a WAIT body that lists the children to cancel with this cancelled run, or None if it has none."""
+        """List the child tasks that must be cancelled along with this task, or return None if there are none.
+
+        The list has the format of a WAIT outcome's body, in which the worker reports a task's children to the broker.
+        """
         with self._lock:
             return (
                 _suspension_body(dict.fromkeys(self.children, True), None, [], has_progressed=False)

@@ -143,6 +143,7 @@ class StepWriter:
         self.next_number += count
         channel = self._context.channel
         if channel is None:
+            # There is no broker, as in a unit test. Act as if every record had been stored, at time 0.
             self._on_reply((0, [0] * count))
         else:
             channel.append_steps(self._context, number, rows, self._on_reply)
@@ -184,6 +185,7 @@ def _translate_rejection(error: TqError) -> BaseException:
 def _find_row_failure(statuses: list[Any]) -> BaseException | None:
     """Return the exception for the first record that the broker did not store, or None if it stored all of them."""
     for status in statuses:
+        # The status of a rejected record is a list that starts with the reason.
         if status.__class__ is list:
             if status[0] == ReportOutcome.FULL:
                 return MemoryLost(
