@@ -101,7 +101,12 @@ class Wakeup:
         return trio.lowlevel.Abort.SUCCEEDED
 
     async def _run_alarm(self) -> None:
-        """Wake the waiter whenever its deadline passes, until the signal is closed."""
+        """Wake the waiting task whenever its deadline passes, until this object is closed.
+
+        One background task serves as the timer for all waits. It sleeps inside the cancel scope ``_alarm``, which ends
+        the sleep when it expires. The deadline may have been postponed since the scope was set, so the time is checked
+        again before the waiting task is woken.
+        """
         while self._is_open:
             with self._alarm:
                 await trio.sleep_forever()
@@ -157,6 +162,7 @@ class PassRunner:
         is_installing = node.is_leader and node.commit_queue.pending_snapshot is not None
         for change in node.take_role_changes() if not is_installing else ():
             is_leader = node.is_leader and change.term == node.term
+            # A nonzero _leader_term is the term for which the callback was told that this node is the leader.
             if self._leader_term and (not is_leader or change.term != self._leader_term):
                 self._leader_term = 0
                 self._on_role(False)

@@ -86,8 +86,6 @@ class ElectionState:
 
         A follower that was already in regular contact with the leader reuses its timeout. A node that was campaigning,
         or had lost the leader, chooses a new random timeout.
-
-        A steady follower keeps its timeout. Otherwise, a new random timeout is chosen.
         """
         if (
             self._prevotes is not None
@@ -133,8 +131,9 @@ class ElectionState:
     def start_prevote(self, own_id: str, now_s: float) -> int:
         """Start a PreVote round with this node's own prevote, and return the number of the round.
 
-        The timer is set for the next attempt. Shortly after a leader's exit, the voters campaign in turns, so that is
-        this node's next turn. Otherwise, it is a new random timeout.
+        The election timer is set for the next attempt, in case this round fails. Normally, the timer gets a new random
+        timeout. For a short time after the leader's process has exited, the voters instead campaign in fixed time slots
+        to avoid a split vote. During that time, the timer is set to this node's next slot.
         """
         if now_s < self._slots_end_s:
             self.deadline_s = now_s + self._slot_cycle_s
@@ -205,7 +204,12 @@ class UnsyncedVotes:
         self._held = messages
 
     def release(self, term: int) -> list[VoteMessage]:
-        """Remove and return the messages of ``term`` whose vote is synced, and drop those of other terms."""
+        """Remove and return the held (peer, message) pairs that may now be sent.
+
+        A vote or a vote request must not be sent until this node has synced its vote to disk. A Vote message needs the
+        stored vote to be for the recipient. A vote request needs the stored vote to be for this node. Messages from any
+        term other than ``term`` are obsolete and are dropped.
+        """
         if not self._held:
             return []
         current = [(peer, message) for peer, message in self._held if message.term == term]

@@ -50,7 +50,10 @@ class Follower:
         self._owes_ack = False
 
     def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
-        """Record contact from the leader of ``term``. ``is_after_silence`` means that there was no recent contact.
+        """Record a message from the leader of ``term``, and reset the replication state if the term is new.
+
+        ``is_after_silence`` means that this node had not heard from a leader recently. The node may then have fallen
+        behind, so ``first_leader_commit`` is cleared. The next append sets it to the leader's current commit index.
 
         Raises:
             InternalError: the term already has a different leader.
@@ -171,7 +174,11 @@ class Follower:
         return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
 
     def _has_prev_entry(self, message: Append) -> bool:
-        """Run Raft's consistency check: return whether the log has the entry that precedes the message's entries."""
+        """Run Raft's consistency check: return whether the log has the entry that precedes the message's entries.
+
+        An entry that was removed by compaction is committed, so it counts as present. A term mismatch at or below
+        ``match_index`` raises InternalError, because that part of the log is already known to match the leader's.
+        """
         journal, prev_index = self._journal, message.prev_index
         if prev_index > journal.last_index:
             return False

@@ -274,9 +274,11 @@ class Leader:
         )
 
     def set_members(self, peers: list[str], non_voters: list[str], replaced: Collection[str], now_s: float) -> None:
-        """Adopt a new membership list. PySyncObj must already have the new voters.
+        """Update the replication progress of each peer for a new membership list.
 
-        ``replaced`` lists the members that have a new data directory. Their progress starts again.
+        ``peers`` are the other voters, and PySyncObj must already have them. Members keep their progress, and a
+        non-voter that is now in ``peers`` is promoted. Progress starts from scratch for new members, for voters that
+        became non-voters, and for the members in ``replaced``, which have a new data directory.
         """
         retained = {peer: progress for peer, progress in self.progress.items() if peer not in replaced}
         self.progress = {peer: retained.get(peer) or PeerProgress(self._journal.last_index, now_s) for peer in peers}
@@ -344,8 +346,10 @@ class Leader:
         progress = self._record_response(peer, reject, now_s)
         if progress.is_voter:
             self._syncobj.feed_keepalive(peer, now_s)
+        # The rejected append was sent before the next index was last moved back, so the rejection is stale.
         if reject.sequence <= progress.reset_sequence:
             return
+        # The peer no longer has an entry that it acknowledged before this append was sent, so it has lost data.
         if reject.sequence > progress.match_sequence and reject.prev_index <= progress.match_index:
             self._send(peer, Lost(self.term, progress.match_index))
             return
@@ -410,6 +414,7 @@ class Leader:
         if not progress.is_voter:
             return progress.next_index <= self._journal.durable_index
         durable_index = min(progress.match_index, self._journal.durable_index)
+        # There is nothing new to report, but PySyncObj's quorum check must still see that the peer responded.
         if durable_index <= progress.reported_index:
             syncobj.feed_keepalive(peer, progress.last_response_s)
             return False
@@ -467,8 +472,9 @@ class Leader:
     def get_compaction_limit(self, now_s: float) -> int | None:
         """Return the highest index up to which the log may be compacted, or None if there is no limit.
 
-        A peer that is receiving a snapshot, or the entries after one, would otherwise need another snapshot. The limit
-        applies for as long as the peer keeps making progress.
+        A peer that is receiving a snapshot will need the log entries that follow the snapshot. A peer that has just
+        installed a snapshot is still fetching those entries. Compacting them would force the peer to start again with
+        another snapshot. A peer that has made no progress for ``SNAPSHOT_HOLD_MS`` no longer limits compaction.
         """
         indexes = []
         for progress in self.progress.values():
@@ -498,6 +504,7 @@ class Leader:
             ):
                 self.snapshot_source = None  # it repeatedly fails the digest check, so request a new one
             is_needed = self._needs_snapshot(progress) and self._can_resume(progress)
+            # Abandon the transfer if the peer no longer needs it, or if a different snapshot is now being offered.
             if not is_needed or (sender is not None and sender.source is not self.snapshot_source):
                 sender = None
             source = self.snapshot_source if self._is_usable(self.snapshot_source) else None
@@ -514,6 +521,7 @@ class Leader:
         """Advance a snapshot transfer, or resume log replication if the peer has the whole snapshot."""
         progress = self.progress[peer]
         progress.last_response_s = now_s
+        # The peer now has everything up to the snapshot's index, which is equivalent to acknowledging those entries.
         if response.done:
             self._handle_ack(peer, Ack(self.term, 0, 0, response.wall_ms, response.index), now_s)
             if progress.snapshot_sender is not None and progress.snapshot_sender.source.id.index <= response.index:

@@ -484,8 +484,13 @@ class Node:
         self._refresh_state()
 
     def _process_term(self, peer: str, message: m.Message) -> bool:
-        """Apply Raft's term rules to a message, and return whether to process it. A higher term makes this node a
-        follower.
+        """Apply Raft's term rules to a message, and return whether the message should be processed further.
+
+        A message from a lower term is dropped. If it is a request, the sender is told the current term.
+
+        A message from a higher term makes this node a follower in that term, with two exceptions. A PreVote never
+        changes the term. A vote request is ignored while this node has a live leader, unless the election is a
+        leadership transfer.
         """
         syncobj = self._syncobj
         if message.term < syncobj.term:
@@ -549,6 +554,7 @@ class Node:
             return  # a complete snapshot is about to replace the log
         response = self._follower.handle_append(message, self._syncobj.commit_index, self._wall_ms, self._now_s)
         commit_index = min(message.commit_index, self._follower.match_index)
+        # The log matches the leader's, so a partly received snapshot is no longer needed.
         if isinstance(response, m.Ack):
             self._snapshot_receiver.abandon()
         self._apply_membership()
@@ -755,6 +761,7 @@ class Node:
         """
         syncobj, now_s = self._syncobj, self._now_s
         self._leader.set_time(now_s, self._wall_ms)
+        # Run the periodic quorum check. An empty progress table means that replication has not started in this term.
         if not self.membership.is_only_voter and (now_s >= self._quorum_check_due_s or not self._leader.progress):
             self._quorum_check_due_s = now_s + self._heartbeat_s / 2
             has_work = False
@@ -779,6 +786,8 @@ class Node:
             ):
                 return
             self._apply_membership()
+            # The cluster has just grown from one voter. Record the entry that did so, because it must be synced before
+            # it is sent.
             if was_only_voter and not self.membership.is_only_voter:
                 self._first_expansion_index, self._is_tick_requested = self.journal.last_index, True
             if was_only_voter or self.membership.is_only_voter:
@@ -859,7 +868,8 @@ class Node:
     def take_messages(self) -> list[tuple[str, bytes]]:
         """Remove and return the encoded (peer, message) pairs to send.
 
-        Messages that depend on a sync appear after it.
+        Acknowledgements and votes promise that data is on disk, so they are included only after the disk sync has
+        finished.
         """
         if self._is_only_member:  # only a removed member still needs a message
             outgoing, self._outbox = [sent for sent in self._outbox if isinstance(sent[1], m.Removed)], []
@@ -900,6 +910,7 @@ class Node:
             self._leader.end_term()
             self._transfer.end()
             self.elections.restart_timer(self._now_s)
+        # Only an established leader whose role and term are unchanged can skip the update.
         if syncobj.role != self._syncobj_role or self.role is not Role.LEADER or syncobj.term != self.term:
             self._syncobj_role = syncobj.role
             self._update_role()
@@ -913,8 +924,11 @@ class Node:
         self._syncobj.outbox.clear()
 
     def _apply_membership(self) -> None:
-        """Apply the log's current membership list to PySyncObj and the election state, if an append or truncation
+        """Apply the log's latest membership list to PySyncObj and the election state, if an append or truncation
         changed it.
+
+        On the leader, PySyncObj already has the new voters, so only the replication progress is updated. On any other
+        node, the PySyncObj instance is recreated with the new voters.
         """
         old_records = self.membership.records
         if not self._reload_membership():
@@ -937,8 +951,8 @@ class Node:
     def _reload_membership(self) -> bool:
         """Reload the membership from the log, and return whether it changed.
 
-        This also discards the clock readings of replaced members, and records a removed member for
-        ``_notify_removed_member``.
+        The stored wall clock reading of a member is discarded if the member was removed or has a new data directory. A
+        removed member is also recorded, so that it can be notified once its removal is committed.
         """
         old_records, old_members = self.membership.records, self.membership.members
         if not self.membership.reload():

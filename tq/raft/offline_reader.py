@@ -66,7 +66,12 @@ class OfflineLogReader:
         return MembershipHistory(self._disk, load_voter_lists(self._disk), lists).current
 
     def _add_segment(self, path: str, *, is_last: bool) -> bool:
-        """Scan the next segment, and return whether the log is intact up to its end."""
+        """Scan the next segment file, and return whether the log is intact up to the end of that file.
+
+        The log is not intact if the header is invalid, or if there is a gap after the previous segment. Invalid bytes
+        at the end are acceptable only in the last segment, and only if no later record shows that they had been synced.
+        They are then an interrupted write, not corruption.
+        """
         file = self._disk.open(path)
         try:
             scan = scan_segment(file)
@@ -81,7 +86,10 @@ class OfflineLogReader:
             file.close()
 
     def _read_payloads(self, above: int) -> Iterator[tuple[int, bytes]]:
-        """Yield (index, raw payload) for each entry after ``above``."""
+        """Yield (index, raw payload) for each entry after index ``above``.
+
+        Nothing is yielded if the first of those entries has been removed by compaction.
+        """
         if not self._segments or self._segments[0][1].header.base_index > above:
             return
         for path, scan in self._segments:

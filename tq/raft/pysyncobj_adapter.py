@@ -416,6 +416,11 @@ class SyncObjLog:
     @overload
     def __getitem__(self, item: slice) -> Sequence[SyncObjEntry]: ...
     def __getitem__(self, item: int | slice) -> SyncObjEntry | Sequence[SyncObjEntry]:
+        """Return log entries by list position, as PySyncObj expects. Each entry is (payload, index, term).
+
+        Position 0 is the base entry, which precedes the first stored entry. Only its index and term are known, so its
+        payload is a no-op. A slice without an end is limited to one batch of entries.
+        """
         journal = self._journal
         if item == -1:  # the most frequent lookup
             return journal.get_cached(journal.last_index) or _get_entry(journal, journal.last_index)

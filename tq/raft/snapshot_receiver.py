@@ -28,12 +28,14 @@ class SnapshotReceiver:
         self._incoming = incoming
 
     def handle_part(self, part: SnapshotPart, follower: Follower, wall_ms: int) -> SnapshotAck | None:
-        """Store a part, and return the response, or None if the response must wait for a sync or the log reset. Raises
-        OSError.
+        """Store one part of the leader's snapshot, and return the response to send. Raises OSError.
 
-        If the log already has the snapshot's last entry, the snapshot is unnecessary and is acknowledged as done.
-        Otherwise, the response holds the offset that the leader should send next, which is 0 if the finished file fails
-        verification.
+        The response normally holds the offset that the leader should send next. That offset is 0 if the finished file
+        fails verification. If the log already has the snapshot's last entry, the snapshot is unnecessary and is
+        acknowledged as done.
+
+        The result is None if the response must wait, either for a disk sync or for the complete snapshot to replace the
+        log.
         """
         journal = self._journal
         if self.final_part is not None:

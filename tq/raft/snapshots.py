@@ -214,8 +214,10 @@ class IncomingSnapshot:
         return self._size
 
     def _check_free_space(self, snapshot_id: SnapshotId) -> bool:
-        """Return whether the disk can hold the rest of the snapshot and the store built from it, and update
-        ``rejection``.
+        """Return whether the disk can hold the rest of the snapshot and the store that will be built from it.
+
+        The store is assumed to be as large as the snapshot. ``rejection`` is set to a message if space is short, and
+        cleared otherwise.
         """
         need_bytes, free_bytes = 2 * snapshot_id.size - self._size, self._disk.free_bytes()
         has_space = free_bytes >= need_bytes
@@ -274,10 +276,11 @@ class IncomingSnapshot:
         self._id, self._file, self._size = None, None, 0
 
     def _open(self, snapshot_id: SnapshotId) -> None:
-        """Open or create the partial file of a snapshot, and delete those of other snapshots.
+        """Open or create the file that receives a snapshot, and delete the partly received files of other snapshots.
 
-        An existing file is truncated to the length that was certainly synced, and the digest of that prefix is
-        recomputed.
+        An existing file lets an interrupted transfer resume. Its end may not have been synced, so the file is shortened
+        by the most data that can be unsynced: one sync interval plus one part. The digest of the remaining bytes is
+        then recomputed.
         """
         self.close()
         self._disk.make_directory(DIRECTORY)

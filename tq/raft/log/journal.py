@@ -199,8 +199,10 @@ class Journal:
         return payloads
 
     def _read_from_segment(self, index: int, end: int) -> list[bytes]:
-        """Read consecutive payloads from ``index``, stopping before ``end``, the next segment or the first cached
-        entry.
+        """Read and verify consecutive payloads with one disk read, starting at entry ``index``.
+
+        Reading stops before entry ``end``, at the end of the segment file, or before the first entry that is cached in
+        memory, whichever comes first.
         """
         segment = self._find_segment(index)
         last = index
@@ -322,6 +324,8 @@ class Journal:
             job.term_vote = (self.term, self.vote)
         if self._pending:
             segment = self._segments[-1]
+            # Use smaller segments when the disk is nearly full. Compaction can free space only by deleting whole
+            # segments.
             if segment.end >= self._segment_bytes or (self.is_disk_low and segment.end >= LOW_DISK_SEGMENT_BYTES):
                 segment = self._prepare_segment(segment)
                 job.is_new_segment = True
@@ -431,6 +435,7 @@ class Journal:
 
     def _truncate_files(self, index: int) -> None:
         """Remove entry ``index`` and all later entries from the segment files."""
+        # Delete the segments that contain only removed entries, newest first, so that a crash leaves no gap in the log.
         while len(self._segments) > 1 and self._segments[-1].header.base_index >= index:
             segment = self._segments[-1]
             segment.file.close()
@@ -439,6 +444,7 @@ class Journal:
             self._segments.pop()
         segment = self._segments[-1]
         position = index - segment.header.base_index - 1
+        # Cut the last remaining segment at the first removed entry, unless that entry was never written to it.
         if position < len(segment.offsets):
             segment.end = segment.offsets[position]
             segment.file.truncate(segment.end)

@@ -175,11 +175,12 @@ class SegmentScan:
 def scan_segment(file: File) -> SegmentScan:
     """Read a segment file up to its first invalid record, and return the offsets, terms and indexes of the valid ones.
 
-    The file is read in large windows. When a record cannot be decoded, its length field (bytes 8 to 12) shows whether
-    it only extends past the window, which is then read again from that record. Otherwise, the record is invalid and the
-    scan ends. So does a record whose index or term is out of sequence.
+    The file is read in large blocks, called windows. A record may fail to decode only because it extends past the
+    current window. Its length field (bytes 8 to 12) shows whether that is the case, and a new window is then read from
+    the start of the record.
 
-    Raises BadHeader or OSError.
+    The scan ends at a record that fails to decode for any other reason. It also ends at a record whose index or term is
+    out of sequence. Raises BadHeader or OSError.
     """
     size = file.size()
     header = SegmentHeader.decode(file.read(0, HEADER_BYTES))
@@ -194,6 +195,8 @@ def scan_segment(file: File) -> SegmentScan:
             needed_bytes = RECORD_HEADER_BYTES
             if len(window) - offset >= RECORD_HEADER_BYTES:
                 needed_bytes += int.from_bytes(window[offset + 8 : offset + 12], "little")
+            # Reading more cannot help if the window already holds all available bytes of the record, or if its length
+            # is impossible.
             if (
                 len(window) - offset >= min(needed_bytes, size - scan.end)
                 or needed_bytes > RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX

@@ -71,8 +71,10 @@ def open_journal(
 
 
 def _reset_to_snapshot(disk: Disk, random: Random, index: int, term: int) -> None:
-    """Finish an interrupted snapshot installation, by resetting the log unless it already continues
-    from the snapshot.
+    """Finish a snapshot installation that a crash interrupted. The snapshot ends at entry ``index`` of ``term``.
+
+    The stored term is raised to the snapshot's term if it is lower. The log is then replaced with an empty log that
+    starts after the snapshot. A log that already continues from the snapshot is kept.
     """
     names = disk.list(DIRECTORY)
     paths = [f"{DIRECTORY}/{name}" for name in names if name.endswith(SEGMENT_SUFFIX)]
@@ -114,6 +116,7 @@ def is_log_past_snapshot(disk: Disk, paths: list[str], index: int, term: int) ->
     Such a log must be kept, because its later entries may have been acknowledged. Any other log is obsolete.
     """
     earlier_paths = [path for path in paths if path <= segment_path(index)]
+    # Segment names sort by their starting index, so any segments that exist all start after the snapshot.
     if not earlier_paths:
         return bool(paths)
     file = disk.open(earlier_paths[-1])

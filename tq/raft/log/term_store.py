@@ -86,10 +86,11 @@ class TermStore:
 
     @classmethod
     def open(cls, disk: Disk, directory: str) -> TermStore | None:
-        """Load the newest valid copy and rewrite both files. Return None if neither copy is valid.
+        """Load the Raft term and vote, which are stored in two redundant files. Return None if neither file is valid.
 
-        Both are rewritten because, after a failed sync, the page cache can show data that is not on the disk. The
-        trusted file is written last, so that a crash always leaves one valid copy.
+        The valid copy with the higher sequence number is used, and is written back to both files. The rewrite is needed
+        because, after a failed sync, the page cache can show data that is not on the disk. A file that was read as
+        valid is overwritten last, so that a crash always leaves one valid copy.
         """
         files: list[File] = []
         created_file = False

@@ -318,11 +318,14 @@ class Identity:
 
     @property
     def bootstrap_obstacle(self) -> str | None:
-        """Why this node will not form a cluster with its peers, and what to do. None if waiting is enough.
+        """A message that explains why this node will not form a new cluster, or None if it only has to wait for its
+        peers.
 
-        The obstacle is either a member of an existing cluster that has made contact, or ``cluster.bootstrap`` being
-        false. A restore from a backup is meant to replace the old cluster, so it ignores that setting and contacts from
-        before this process started.
+        There are two obstacles. A member of an existing cluster may have connected to this node, in which case forming
+        would create a second cluster. Or the setting ``cluster.bootstrap`` may be false.
+
+        A restore from a backup is meant to replace the old cluster. A restore therefore ignores that setting, and
+        ignores connections that were made before this process started.
         """
         record, contact = self._record, self._other_clusters.contact
         if record.cluster_id is not None:
@@ -337,6 +340,9 @@ class Identity:
             return None if member is None else damage_messages.describe_blocked_restore(record.node_id, member)
         if contact is not None:
             is_decided = contact.node_id not in self._configured_ids or not self.missing_founders
+            # A configured peer may have reported the id of the very cluster that is being formed. That can be ruled out
+            # only once all configured nodes have introduced themselves, because the id is computed from their data
+            # directory ids.
             if is_decided and contact.cluster_id != compute_cluster_id(self._incarnations):
                 return damage_messages.describe_existing_cluster(record.node_id, contact.node_id, contact.cluster_id)
         return None if self._may_bootstrap else damage_messages.describe_bootstrap_disabled(record.node_id)
@@ -446,8 +452,9 @@ class Identity:
     def _record_cluster(self, ident: Ident) -> None:
         """Store any evidence in a peer's identity that another cluster exists.
 
-        A member of a cluster records whether the peer belongs to a different one. A node that has no cluster yet stores
-        the contact, which keeps it from creating a second cluster by mistake.
+        If this node is already in a cluster, it records whether the peer belongs to a different cluster. If this node
+        is not in a cluster yet, it stores the peer's node id and cluster id on disk. That record keeps this node from
+        creating a second cluster by mistake, even after a restart.
         """
         record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
@@ -457,7 +464,8 @@ class Identity:
             return
         if not is_listed:
             self._unlisted_member = ident.node_id
-        # A listed peer may only be ahead of this node in founding. An unlisted one is proof, so it takes precedence.
+        # A peer from cluster.peers may just have computed the new cluster's id before this node did. A peer that is not
+        # listed there proves that another cluster exists, so its record replaces the record of a listed peer.
         contact = self._other_clusters.contact
         should_store = contact is None or (contact.node_id in self._configured_ids and not is_listed)
         if should_store and not record.is_restored:
@@ -488,16 +496,16 @@ class Identity:
     def _is_known(self, ident: Ident) -> bool:
         """Return whether the peer is a member of this node's cluster, or one of the nodes configured to form it.
 
-        A peer that reports the log entry that admitted it counts even if this node's log lacks that entry so far. A
-        removed peer counts until its removal is committed.
-
-        A peer with an admission index may be ahead of this node's log. A removal counts only once it is committed.
+        A peer of the same cluster may report the index of the log entry that admitted it. The peer then counts as a
+        member even if this node has not received that entry yet. A removed peer counts as a member until its removal is
+        committed.
         """
         if not self.is_formed:
             return ident.node_id in self._configured_ids
         is_same_cluster = ident.cluster_id == self._record.cluster_id
         if is_same_cluster and ident.admitted_index:
             return not self._was_removed(ident)
+        # The is_member callback is not set until the Raft log is open, so use the members from the identity file.
         if self.is_member is None:
             return ident.node_id in self.initial_members
         return self.is_member(ident.node_id) or (is_same_cluster and not self._was_removed(ident))
@@ -507,10 +515,11 @@ class Identity:
         return self.is_peer_removed is not None and self.is_peer_removed(ident.node_id, ident.admitted_index)
 
     def _validate_non_member(self, ident: Ident) -> Rejection | None:
-        """Validate a peer that is not a member, or any peer while this node is waiting to be added.
+        """Return why a peer that is not a member is rejected, or None if it may connect.
 
-        A new node and a formed cluster may connect to each other so that the node can be added. Their other messages
-        are ignored.
+        While this node is itself waiting to be added to a cluster, every peer is validated here. A node without a
+        cluster and a member of a formed cluster may connect to each other, so that the new node can be added. All other
+        messages between them are ignored.
         """
         record, is_new = self._record, ident.cluster_id is None
         if record.is_waiting:
@@ -533,6 +542,7 @@ class Identity:
                     OUTDATED,
                 )
             return Rejection(damage_messages.describe_foreign_data(ident.node_id))
+        # This node has no cluster yet and the peer has one, so the peer may be about to add this node.
         if record.cluster_id is None and not is_new:
             return None
         return Rejection(
@@ -541,11 +551,12 @@ class Identity:
         )
 
     def _validate_founder(self, ident: Ident) -> Rejection | None:
-        """Check a configured peer while this node has no cluster id yet. Return why it is rejected, or None.
+        """Return why a configured peer cannot form a new cluster with this node, or None if it can.
 
-        Only restores from a backup need checking: at most one node of a new cluster may be restored, and all others
-        must join that node. A restored peer is recognizable because it has a log position (``admitted_index``) but no
-        cluster id. Its position is recorded.
+        This check runs while this node has no cluster id yet, and concerns only restores from a backup. At most one
+        node of a new cluster may be restored, and all other nodes must join the restored node. A restored peer reports
+        a log position (``admitted_index``) but no cluster id. That position is recorded, because the new cluster's log
+        starts there.
         """
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
@@ -578,6 +589,7 @@ class Identity:
         rejection = None
         if self.check_incarnation is not None:
             rejection = self.check_incarnation(ident.node_id, ident.incarnation, ident.admitted_index)
+            # A rejected peer without a cluster id has either an empty data directory or one restored from a backup.
             if rejection is not None and ident.cluster_id is None:
                 is_restored = ident.admitted_index > 0
                 rejection = (
@@ -604,7 +616,7 @@ class Identity:
         """
         if self.is_waiting_to_join:
             return
-        self._withdraw_promise()  # the process may have stopped right after it stored the contact
+        self._withdraw_promise()  # the process may have stopped right after it recorded that another cluster exists
         may_promise = not self._waits_for_contact and self.bootstrap_obstacle is None
         if self._record.cluster_id is None and not self.missing_founders and may_promise:
             cluster_id = compute_cluster_id(self._incarnations)
@@ -671,7 +683,8 @@ class Identity:
     def _write(self, record: IdentityRecord) -> None:
         """Durably replace the identity file. Raises StorageFailed.
 
-        Once the cluster is formed, the stored contact from another cluster no longer matters and is deleted.
+        A node without a cluster keeps a record of any other cluster that has connected to it, to avoid forming a second
+        one. That record is deleted once this node's cluster is formed.
         """
         try:
             _write(self._disk, record)

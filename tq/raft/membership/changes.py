@@ -120,7 +120,11 @@ class Membership:
         return True
 
     def _derive_state(self) -> None:
-        """Recompute the public attributes from the current list."""
+        """Recompute the voters, non-voters and related attributes from the latest membership list in the Raft log.
+
+        If the log has no list yet, the configured nodes are the voters. ``is_stable`` becomes true if every member is a
+        voter and none is leaving.
+        """
         current_list = self._current_list
         self.voters = self._configured if current_list is None else current_list.voters
         self.records = self._founders if current_list is None or not current_list.records else current_list.records
@@ -245,7 +249,12 @@ class Membership:
     def encode_replacement(
         self, name: str, incarnation: bytes, committed_index: int, *, has_queued_change: bool
     ) -> bytes:
-        """Return the entry that removes the vote of ``name`` and admits its new data directory."""
+        """Return the log entry that admits a new data directory for the member ``name``, whose old directory was lost.
+
+        ``incarnation`` is the id of the new directory. The entry also removes the member from the voters, because the
+        new directory has none of the old log. A later entry restores the vote. Raises InvalidRequest if the member
+        cannot be replaced.
+        """
         if name not in self.records:
             raise InvalidRequest.of("node", name, f"it must be one of the members {', '.join(self.members)}")
         if name == self._node_id:

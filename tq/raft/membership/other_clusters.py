@@ -69,8 +69,11 @@ class OtherClusters:
         self._store(self.contact, self.foreign_peers | {peer} if is_foreign else self.foreign_peers - {peer})
 
     def _store(self, contact: Contact | None, foreign_peers: frozenset[str]) -> None:
-        """Durably store both values if either has changed, and delete the file if both are empty. Raises
-        StorageFailed.
+        """Durably store what this node has learned about other clusters, if it has changed. Raises StorageFailed.
+
+        ``contact`` is a member of an existing cluster that connected while this node had no cluster. ``foreign_peers``
+        are the peers that belong to a different cluster than this node. The file is deleted if there is nothing to
+        store.
         """
         if (contact, foreign_peers) == (self.contact, self.foreign_peers):
             return

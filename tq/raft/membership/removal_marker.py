@@ -31,7 +31,11 @@ def is_stored(disk: Disk, incarnation: bytes) -> bool:
 
 
 def store(disk: Disk, incarnation: bytes, *, is_removed: bool) -> None:
-    """Durably record or withdraw the removal of ``incarnation``. Raises StorageFailed."""
+    """Create or delete the marker file that shows that this node was removed from its cluster.
+
+    The file holds ``incarnation``, the id of the data directory that was removed. The change is durable. Raises
+    StorageFailed.
+    """
     if is_removed == is_stored(disk, incarnation):
         return
     try:

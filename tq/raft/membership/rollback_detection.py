@@ -75,12 +75,14 @@ class RollbackDetector:
         self._write()
 
     def validate_peer(self, node_id: str, incarnation: bytes, tokens: RollbackTokens) -> str | None:
-        """Record the peer's tokens. Return the reason to reject it if its directory is an older copy, or else None.
+        """Return a reason to reject the peer if it runs on an older copy of its data directory, or else None.
 
-        Tokens are numbered. A directory is an older copy if it has not reached the last token that this node saw from
-        it, or has a different token at that number. The copy's newest token is remembered, so that the copy stays
-        rejected after it generates more. A token that the real directory also has is never remembered in that way. A
-        peer with a new directory id (``incarnation``) is accepted without a comparison.
+        Each node stores a numbered series of random tokens in its data directory, and sends the latest ones to its
+        peers. This method compares them with the last token that it recorded for the peer. The directory is an older
+        copy if it has not reached that token's number, or has a different token at that number.
+
+        A peer with a new directory id (``incarnation``) is accepted without a comparison. The tokens of an accepted
+        peer are recorded.
         """
         peer = self._peers.get(node_id)
         if peer is None or peer.incarnation != incarnation:
@@ -89,6 +91,8 @@ class RollbackDetector:
         newest, stored = tokens.recent[0], peer.tokens
         is_older = tokens.number < stored.number or tokens.at(stored.number) not in (None, stored.recent[0])
         if is_older or (peer.rejected_number and tokens.at(peer.rejected_number) == peer.rejected_token):
+            # Remember the copy's newest token, so that the copy stays rejected after it generates more tokens. Do not
+            # remember a token that the real directory also has, because the real directory would then be rejected too.
             if stored.at(tokens.number) != newest:
                 self._record(node_id, attrs.evolve(peer, rejected_number=tokens.number, rejected_token=newest))
             elif not peer.rejected_number:

@@ -37,10 +37,13 @@ async def accept(listener: socket.socket, count_max: int = 1) -> list[tuple[sock
             except BlockingIOError:
                 break
             except OSError as error:
+                # Only this connection failed, so try the next one.
                 if error.errno in CONNECTION_ERRNOS:
                     continue
                 if error.errno not in RESOURCE_ERRNOS:
                     raise
+                # The process is out of resources such as file descriptors. Return any accepted connections, or pause
+                # before retrying.
                 if not connections:
                     await trio.sleep(RESOURCE_RETRY_S)
                 break

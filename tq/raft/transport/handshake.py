@@ -101,6 +101,7 @@ class Handshake:
             self._read_hello()
         if self._peer_nonce is not None and len(self._input) >= PROOF_BYTES:
             self._verify_proof()
+        # Reject another protocol as soon as the first bytes differ, without waiting for a complete first message.
         elif self._input[: len(MAGIC)] != MAGIC[: len(self._input)] and self._peer_nonce is None:
             raise self._build_protocol_error()
 

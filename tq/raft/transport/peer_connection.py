@@ -226,7 +226,11 @@ class PeerConnection:
     # ---- internals --------------------------------------------------------------------------------
 
     def _feed_handshake(self, handshake: Handshake, data: bytes) -> bytes:
-        """Advance the handshake. Once it is done, queue the initiator's IDENT and return the bytes that followed it."""
+        """Pass received bytes to the authentication handshake, and return any bytes that arrived after its end.
+
+        When the handshake finishes, the node that opened the connection queues its identity (the IDENT frame). It also
+        queues its rollback tokens, which let the peer detect an outdated copy of a data directory.
+        """
         handshake.receive(data)
         if not handshake.is_done:
             return b""
