@@ -613,7 +613,10 @@ class AsyncResult(CeleryEmulation):
             self._app.client.cancel_many(queued)
 
     def _list_unfinished(self) -> tuple[list[str], list[str]]:
-        """Return the IDs of the running tasks and the IDs of the queued tasks."""
+        """Return two lists of IDs: the running tasks, and the tasks that have not started yet.
+
+        Both lists cover this result's own task and, if the result belongs to a chain, the chain's other steps.
+        """
         steps = [step.id for step in reversed(getattr(self.tq, "steps", [])) if step.id != self.id]
         ids = [self.id, *steps]  # Later tasks come first, so that none starts because another was cancelled.
         states = self._app.client.states(ids)
@@ -686,7 +689,11 @@ def _translate_priority(priority: Any, step: int) -> Any:
 
 
 def _pop_retry_policy(remaining: dict[str, Any], retry_kwargs: Mapping[str, Any]) -> Retry:
-    """Remove Celery's retry options from ``remaining``, and return the equivalent tq policy."""
+    """Remove Celery's retry options from ``remaining``, and return the equivalent tq policy.
+
+    Values in ``retry_kwargs`` take precedence. With ``retry_backoff`` the delay doubles after each attempt, and without
+    it the delay is constant. Celery counts retries and tq counts attempts, so the limit is one higher in tq.
+    """
     retries = retry_kwargs.get("max_retries", remaining.pop("max_retries", RETRIES_DEFAULT))
     remaining.pop("max_retries", None)
     if retries is None:

@@ -25,7 +25,12 @@ CELERY_EQUIVALENTS: Final[dict[type, tuple[str, ...]]] = {
 
 
 def convert_error(error: E) -> E:
-    """Return a copy of the error that is also an instance of the task's exception class, if that class is loaded."""
+    """Return a copy of a tq error that ``except`` clauses written for Celery also catch.
+
+    The copy's class inherits from the tq error's class and from Celery's equivalent. If Celery has no equivalent, the
+    second base is the class of the exception that the task raised. The error is returned unchanged if that class has
+    not been imported or the classes cannot be combined.
+    """
     names = CELERY_EQUIVALENTS.get(type(error))
     if names is None:
         remote = error if isinstance(error, RemoteError) else getattr(error, "remote", None)

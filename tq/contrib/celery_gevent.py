@@ -56,10 +56,12 @@ def get_native_thread_starter() -> Callable[[Callable[[], object], tuple[()]], o
 
 
 def adapt_client() -> None:
-    """Adapt the client if gevent or eventlet has patched this process.
+    """Make tq's blocking client work in a process that gevent or eventlet has monkey-patched.
 
-    The fast path is disabled, because it saves nothing with green threads and eventlet lets only one of them wait for a
-    socket.
+    The client's fast path, in which the calling thread uses the socket directly, is disabled. It saves nothing with
+    green threads, and eventlet lets only one green thread wait for a socket.
+
+    If ``select.poll`` is missing, the client's modules get a replacement that is built on ``select.select``.
     """
     if get_native_thread_starter() is not None:
         sync_driver.SyncDriver.is_fast_path_enabled = False

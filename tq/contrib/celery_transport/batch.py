@@ -28,7 +28,11 @@ class Batch:
             self.flush()
 
     def flush(self) -> None:
-        """Submit the collected tasks. If some are rejected, the others are still submitted."""
+        """Submit the collected tasks in one call.
+
+        A task whose ID is already in use is sent again individually, which resolves the conflict. If the broker rejects
+        tasks for any other reason, the remaining tasks are still submitted and ``BatchPublishError`` is raised.
+        """
         tasks, self._tasks = self._tasks, []
         results = self.channel.connection.tq.submit_many([task for task, _, _ in tasks])
         for item, (_, queue, message) in zip(results, tasks, strict=True):

@@ -148,7 +148,12 @@ class Scheduler(beat.Scheduler):
             )
 
     def _build_cron_spec(self, entry: beat.ScheduleEntry, transport: Transport) -> CronSpec | None:
-        """Return the tq schedule for an entry, or None if beat must run the entry itself."""
+        """Convert a beat schedule entry to a tq schedule, or return None if the beat process must run the entry itself.
+
+        The cluster submits the same stored message for every run. It therefore cannot run an entry with lazily computed
+        arguments, with options that apply to a single run, or with an absolute expiry date. The entry's timing must
+        also have a tq equivalent.
+        """
         expression = to_cron_expression(entry.schedule)
         is_lazy = any(isinstance(value, beat.BeatLazyFunc) for value in (*(entry.args or ()), *entry.kwargs.values()))
         if expression is None or is_lazy or PER_RUN_OPTIONS & entry.options.keys():
@@ -160,7 +165,11 @@ class Scheduler(beat.Scheduler):
         return None if task is None else CronSpec(entry.name, expression, task, str(self.app.timezone), overlap="allow")
 
     def _capture_task(self, entry: beat.ScheduleEntry, transport: Transport) -> TaskSpec | None:
-        """Return the task that an entry publishes, or None if it is not routed to exactly one queue."""
+        """Return the tq task that a beat schedule entry would publish, as a template for all of its runs.
+
+        Celery publishes the entry to a channel that only records messages. The values that belong to a single run, such
+        as its IDs and expiry time, are then cleared. Returns None if the entry is not routed to exactly one queue.
+        """
         exchanges = [queue.exchange for queue in self.app.amqp.queues.values()]
         channel = CapturingChannel(transport, {exchange.name for exchange in exchanges if exchange.type == "fanout"})
         own_headers = set(entry.options.get("headers") or ())
@@ -176,7 +185,11 @@ class Scheduler(beat.Scheduler):
 
 
 def to_cron_expression(schedule: Any) -> str | None:
-    """Return the tq expression for a Celery schedule, or None if there is no equivalent."""
+    """Return the tq expression for a Celery schedule, or None if there is no equivalent.
+
+    A crontab that restricts both the weekday and the day of the month has no equivalent: Celery requires both to match,
+    while cron requires either. If tq cannot parse a crontab's fields, they are rewritten as lists of numbers.
+    """
     if type(schedule) is schedules.crontab:
         minute, hour, weekday, day, month = map(str, schedule.__reduce__()[1])
         if weekday != "*" and day != "*":

@@ -57,10 +57,11 @@ class Bindings:
             self._unsaved[exchange, binding] = None
 
     def _save(self, exchange: str, binding: Binding) -> None:
-        """Store a binding in the cluster's key-value store, under the next number of its exchange.
+        """Store a queue's binding to an exchange in the cluster's key-value store, where other publishers can find it.
 
-        Nothing is stored for an existing binding, or for the implicit one whose queue and routing key equal the
-        exchange.
+        Each exchange has a counter that numbers its bindings, and each binding is stored under its number. An existing
+        binding is not stored again. A binding whose queue name and routing key both equal the exchange name is not
+        stored either, because publishers assume it.
         """
         if binding != (exchange, None, exchange) and binding not in self._read(exchange).bindings:
             text = json.dumps(binding)
@@ -89,10 +90,13 @@ class Bindings:
         return self._read(exchange).is_fanout
 
     def find_queues(self, exchange: str, routing_key: str) -> list[str]:
-        """Return the queues that receive a message.
+        """Return the queues that receive a message with this exchange and routing key.
 
-        A queue named like both its exchange and its routing key is bound implicitly. An outbox must work without a
-        broker, so it falls back to that rule and to the bindings that this process last read or declared.
+        Bindings that this process has declared but not yet stored in the cluster are stored first.
+
+        Writing to a transactional outbox must work while the broker is unavailable. In that case the lookup uses the
+        bindings that this process last read or declared, and raises only if no queue matches. A queue whose name equals
+        both the exchange and the routing key needs no binding.
         """
         try:
             for unsaved in list(self._unsaved):

@@ -172,8 +172,11 @@ class Channel(virtual.Channel):
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, batch: Batch | None = None, **kwargs: Any
     ) -> None:
-        """Publish a message as a tq task in each bound queue, or by publish/subscribe if it is transient or a
-        broadcast.
+        """Publish a message, either as stored tq tasks or through the broker's publish/subscribe feature.
+
+        A transient message that is not a Celery task goes only through publish/subscribe, unless its exchange is a
+        fanout. Any other message becomes one tq task in each bound queue. A fanout message is also broadcast to the
+        current subscribers, and if it is a revoke command, the tasks that it names are cancelled.
         """
         self._inplace_augment_message(message, exchange, routing_key)
         kind = self._get_exchange_type(exchange)
@@ -196,7 +199,12 @@ class Channel(virtual.Channel):
             put(queue, message)
 
     def _broadcast(self, exchange: str, routing_key: str, message: dict[str, Any]) -> None:
-        """Send to the current listeners. A broadcast task cannot be an outbox row, so it waits for the commit."""
+        """Send a message to the current subscribers of a fanout exchange, without storing it.
+
+        A transactional outbox cannot store a broadcast. If the message is a task and an outbox is active, sending is
+        therefore postponed until the transaction commits. Raises InvalidRequest if the outbox does not support commit
+        hooks.
+        """
         send = partial(self.connection.tq.tell, [(exchange, routing_key, dumps(message).encode())])
         task = message["headers"].get("task")
         outbox = None if task is None else current_outbox()
@@ -230,7 +238,12 @@ class Channel(virtual.Channel):
             message["body"], properties["body_encoding"] = self.encode_body(message["body"], self.body_encoding)
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
-        """Submit a message as a task. Resending creates no duplicate, but another message with its ID does run."""
+        """Submit a Celery message to a queue as a tq task.
+
+        The submission conflicts if another tq task already has the ID. If that task holds this same message, the
+        message was merely resent and nothing more is done. If it holds a different message, the caller has reused a
+        Celery ID, and this message is submitted under an ID derived from its delivery tag.
+        """
         task = self.connection.build_task_spec(queue, message)
         try:
             self.connection.submit(task)
@@ -259,6 +272,11 @@ class Channel(virtual.Channel):
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[ReceivedMessage], object], consumer_tag: str, **kwargs: Any
     ) -> None:
+        """Register ``callback`` as a consumer of a queue, and start receiving the queue's messages.
+
+        A transient queue has a publish/subscribe subscriber that receives its messages. Other queues are read by
+        claiming tq tasks.
+        """
         self._subscriptions[consumer_tag] = Subscription(queue, no_ack, callback)
         self._worker = self._worker or find_worker(callback)
         subscriber = self.connection.subscribers.get(queue)
@@ -288,7 +306,12 @@ class Channel(virtual.Channel):
         self.connection.inbox.put((self, (queue, data)))
 
     def deliver(self, item: list[Delivery] | tuple[str, bytes]) -> None:
-        """Pass tasks or a transient message to their consumers. This runs in the thread that drains the connection."""
+        """Pass received messages to their consumers' callbacks, in the thread that calls ``drain_events``.
+
+        ``item`` is either a list of claimed tasks or the ``(queue, data)`` of one publish/subscribe message. A task
+        whose queue no longer has a consumer is requeued. If a callback raises, the rest of the list returns to the
+        connection's inbox for a later call.
+        """
         if isinstance(item, tuple):
             queue, data = item
             consumer = self._find_subscription(queue)

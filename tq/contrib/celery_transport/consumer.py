@@ -170,7 +170,12 @@ class TaskConsumer:
             self._changed.notify_all()
 
     def acknowledge(self, delivery: Delivery) -> None:
-        """Report the task's outcome, or only mark it as started if Celery acknowledges it early."""
+        """Handle Celery's acknowledgement of a task, and free the task's prefetch slot.
+
+        Without ``acks_late``, Celery acknowledges a task before running it. In that case only a "started" checkpoint is
+        sent now, so that no other worker runs the task again, and the outcome is reported when the task finishes. In
+        all other cases the outcome is reported immediately.
+        """
         if delivery.acks_early and not delivery.has_finished:
             delivery.marker = STARTED_MARKER
             delivery.on_finished = lambda: self.report_outcome(delivery)
@@ -229,7 +234,11 @@ class TaskConsumer:
                     )
 
     def _start_threads(self, target: Callable[[], None] | None) -> None:
-        """Start a thread for ``target``, if given. The first call also starts the report and heartbeat threads."""
+        """Start a thread for ``target``, if given. The first call also starts the report and heartbeat threads.
+
+        Under gevent or eventlet these are green threads, which a busy task can block. The first call then also starts a
+        native thread that keeps renewing the leases.
+        """
         targets = [target] if self._threads else [self._run_reports, self._run_heartbeats, target]
         start_native_thread = None if self._threads else celery_gevent.get_native_thread_starter()
         if start_native_thread is not None:
@@ -314,8 +323,10 @@ class TaskConsumer:
         return None
 
     def _get_session(self, queues: list[str]) -> Session:
-        """Return a session for these queues and the current task types. A session cannot change, so a change opens
-        another.
+        """Return a worker session that is registered for these queues and the current task types.
+
+        A session's queues and types are fixed, so a new session is opened when either changes. The old session is kept
+        in ``_retired_sessions``, because it may still hold tasks.
         """
         scope = queues, list(self._get_types())
         if self._session is None or scope != self._session_scope:
@@ -366,7 +377,12 @@ class TaskConsumer:
         return False
 
     def _run_reports(self) -> None:
-        """Send the queued reports in order, batching all that have accumulated."""
+        """Send queued checkpoints and task outcomes to the broker in batches, until the consumer closes.
+
+        A queue entry is either ``(session, outcome or None, delivery)`` or an event from ``_flush``. A delivery's
+        ``marker`` is a checkpoint that records that the task was started or requeued. Events are set after their batch
+        has been sent.
+        """
         while not self._closed.is_set() or not self._reports.empty():
             batch = [self._reports.get()]
             while not self._reports.empty() and len(batch) < limits.BATCH_TASKS_MAX:

@@ -19,7 +19,11 @@ _METHODS: Final = ("retry", "replace", "add_to_chord")
 
 
 def exempt_continuations() -> None:
-    """Wrap the methods of Celery's ``Task`` in a worker process. Calling this again has no effect."""
+    """Make the messages that continue a running Celery task bypass the transactional outbox.
+
+    This wraps the ``Task`` methods listed in ``_METHODS`` so that they publish directly. It has no effect outside a
+    Celery worker, or if the methods are already wrapped.
+    """
     if "celery.worker" not in sys.modules:
         return
     from celery.app.task import Task

@@ -36,7 +36,11 @@ class Inbox(Generic[T]):
             self._changed.notify()
 
     def take(self, timeout: float | None) -> T:
-        """Remove and return the oldest item. Raises TimeoutError if none arrives in time."""
+        """Remove and return the oldest item. Raises TimeoutError if none arrives in time.
+
+        An event loop may watch the wakeup socket, which holds one byte while the inbox has items. Taking the last item
+        consumes that byte.
+        """
         with self._changed:
             if not self._changed.wait_for(lambda: self._items, timeout):
                 raise TimeoutError("no message arrived before the timeout")

@@ -129,7 +129,12 @@ class MainProcess:
         parent_socket.settimeout(FORK_TIMEOUT_S)
 
     def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> ForkedProcess:
-        """See ``tq.worker.executors.processes.ForkServer``."""
+        """Ask Celery's main process to fork a task process, and return a handle for the new process.
+
+        The task process receives ``arguments`` and the file ``descriptors``. The main process responds with the new
+        process ID, and later writes the exit code to the socket pair that is created here. This implements
+        ``tq.worker.executors.processes.ForkServer``.
+        """
         parent_socket, child_socket = socket.socketpair()
         with child_socket:
             socket.send_fds(
@@ -236,19 +241,23 @@ class ForkLoop:
         self._running: dict[int, list[int]] = {}
 
     def run(self) -> None:
-        """Handle commands until the worker closes the control socket."""
-        ended, wake = socket.socketpair()
-        for end in (ended, wake):
+        """Handle commands and collect exited child processes, until the worker closes the control socket.
+
+        ``SIGCHLD`` writes a byte to a socket pair, so that one ``poll`` waits for both kinds of event. Before
+        returning, this waits for the short-lived processes that are still reporting lost tasks.
+        """
+        signal_reader, signal_writer = socket.socketpair()
+        for end in (signal_reader, signal_writer):
             end.setblocking(False)
         signal.signal(signal.SIGCHLD, _ignore_signal)
-        signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
+        signal.set_wakeup_fd(signal_writer.fileno(), warn_on_full_buffer=False)
         poll = select.poll()
-        for end in (ended, self._control):
+        for end in (signal_reader, self._control):
             poll.register(end, select.POLLIN)
         while True:
             ready = [descriptor for descriptor, _ in poll.poll()]
-            if ended.fileno() in ready:
-                ended.recv(4096)
+            if signal_reader.fileno() in ready:
+                signal_reader.recv(4096)
                 self._reap()
             if self._control.fileno() in ready and not self._handle_command():
                 break
@@ -256,19 +265,23 @@ class ForkLoop:
             os.waitpid(pid, 0)
 
     def _handle_command(self) -> bool:
-        """Handle one command from the worker. Returns False if the worker has closed the socket."""
+        """Handle one command from the worker. Returns False if the worker has closed the socket.
+
+        ``START`` forks a task process and responds with its process ID. ``READY`` sends Celery's signal that the worker
+        is ready. ``LOST`` reports a task whose process died. The remaining command announces a graceful shutdown.
+        """
         data, descriptors, _flags, _address = socket.recv_fds(self._control, limits.FRAME_BYTES_MAX, 3)
         if not data:
             return False
         command, *arguments = json.loads(data)
         if command == START:
-            end, pipe, *spare = descriptors
+            exit_code_socket, pipe, *spare = descriptors
             self._fork_count += 1
-            main, pid = os.getpid(), os.fork()
+            main_pid, pid = os.getpid(), os.fork()
             if pid == 0:
-                self._run_child(f"ForkPoolWorker-{self._fork_count}", main, arguments, pipe, *spare)
+                self._run_child(f"ForkPoolWorker-{self._fork_count}", main_pid, arguments, pipe, *spare)
             os.close(pipe)
-            self._running[pid] = [end, *spare]
+            self._running[pid] = [exit_code_socket, *spare]
             self._control.send(EXIT_CODE.pack(pid))
         elif command == READY:
             self._lifecycle.signal_ready()
@@ -315,7 +328,12 @@ class ForkLoop:
                     os.close(descriptor)
 
     def _run_child(self, name: str, main: int, arguments: list[str], pipe: int, spare: int = -1) -> NoReturn:
-        """Run tasks in a newly forked process, and then exit."""
+        """Run tasks in a newly forked process, and then exit.
+
+        The process first drops the signal handling and file descriptors that it inherited from Celery's main process.
+        It then runs tq's task loop between Celery's process initializer and destructor. ``main`` is the parent's
+        process ID.
+        """
         code = 1
         try:
             signal.set_wakeup_fd(-1)

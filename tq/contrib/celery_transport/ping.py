@@ -47,13 +47,17 @@ class PingResponder:
             self._thread.join(STOP_S)
 
     def _run(self) -> None:
-        reported = None
+        """Respond to ``celery inspect ping`` until stopped, retrying after errors.
+
+        Consecutive errors of the same type are logged only once.
+        """
+        logged_error_type = None
         while not self._stopped.is_set():
             try:
                 self._serve()
             except (KombuError, ChannelError, TqError, OSError) as error:
-                if type(error) is not reported:
-                    reported = type(error)
+                if type(error) is not logged_error_type:
+                    logged_error_type = type(error)
                     log.warning("tq: cannot respond to `celery inspect ping`, retrying every second: %s", error)
                 self._stopped.wait(RETRY_S)
 

@@ -152,7 +152,12 @@ class Results(KeyValueStoreBackend):
     def _read_keys(
         self, client: Client, keys: Sequence[str], after: int = 0, wait: float = 0
     ) -> tuple[int, list[bytes | None]]:
-        """Return the log index and the values of any number of keys. Only the first chunk waits for a change."""
+        """Read any number of keys from the cluster's key-value store, and return the Raft log index and the values.
+
+        The keys are read in chunks of ``BATCH_TASKS_MAX``. The request for the first chunk waits up to ``wait`` seconds
+        for one of its keys to change after the log index ``after``. The returned index can be passed as ``after`` in
+        the next call.
+        """
         index, values = 0, []
         for start in range(0, len(keys), limits.BATCH_TASKS_MAX):
             chunk = keys[start : start + limits.BATCH_TASKS_MAX]
@@ -169,7 +174,14 @@ class Results(KeyValueStoreBackend):
         return getattr(self, "chord_expires", self.expires) or MAX_TTL_S
 
     def _apply_chord_incr(self, header_result_args: Sequence[Any], body: Any, **kwargs: Any) -> None:
-        """Store the chord's member list. Celery calls this before it sends the first member."""
+        """Store a chord's member list. Celery calls this before it sends the first member.
+
+        The same chord can be called several times with one group ID, and each call needs its own state. A counter in
+        the cluster numbers the calls. From the second call on, the number is appended to the group ID and recorded in
+        the chord's body under ``CALL_KEY``.
+
+        With a transactional outbox, the member list is kept locally and is later sent with the last member.
+        """
         group, *rest = header_result_args
         if current_outbox() is not None:  # Counting the calls would need a broker, so the caller identifies this one.
             body[CALL_KEY] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _identify_call(group))}"
@@ -186,11 +198,18 @@ class Results(KeyValueStoreBackend):
         super()._apply_chord_incr((group, *rest), body, **kwargs)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
-        """Count a finished member of a chord, and submit the body if it was the last one."""
+        """Count a finished member of a chord, and submit the chord's body if all members have finished.
+
+        If the chord was started through an outbox, its last member's message contains the chord's size and member list,
+        which are stored here first.
+
+        If Celery did not store this member's result, a temporary ("hidden") copy is stored for the body, and deleted
+        after the body has been submitted. The total includes members that were added with ``add_to_chord``.
+        """
         if not request.group:
             return
-        if (carried := outbox_chords.get_state(request.chord)) is not None:
-            self._store_chord(request.group, *carried)
+        if (outbox_state := outbox_chords.get_state(request.chord)) is not None:
+            self._store_chord(request.group, *outbox_state)
         member_request = copy(request)
         member_request.group = _get_call_group_id(request)
         key = self.get_key_for_chord(member_request.group)
@@ -236,15 +255,19 @@ class Results(KeyValueStoreBackend):
         return {meta["task_id"]: meta for meta in metas}
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
-        """Store the number of members. Celery calls this before it sends the last one."""
-        carried = self._local.chords.set_size(group_id, chord_size)
-        if carried is None:
+        """Store the number of members in a chord. Celery calls this before it sends the last member.
+
+        If the chord is being written to an outbox, its size and member list are sent in the last member's message.
+        Storing them in the cluster is then only attempted briefly, because an outbox must work without a broker.
+        """
+        outbox_state = self._local.chords.set_size(group_id, chord_size)
+        if outbox_state is None:
             key = self.get_key_for_chord(group_id) + SIZE_SUFFIX
             self.client.change_notes([("set", key, b"%d" % chord_size, self._chord_ttl_s)])
             return
         # Only workers of tq 0.3.0 and older need this, because they ignore what the last member carries.
         with suppress(BrokerUnavailable, NotLeader, Backpressure):
-            self._store_chord(group_id, *carried, timeout=FIRST_CHECK_S)
+            self._store_chord(group_id, *outbox_state, timeout=FIRST_CHECK_S)
 
     def _store_chord(self, group_id: str, size: int, members: Any, timeout: float | None = None) -> None:
         """Store the size and member list of a chord that was started through an outbox.
@@ -409,7 +432,11 @@ class Results(KeyValueStoreBackend):
         return meta if meta and meta["status"] in states.READY_STATES else None
 
     def _infer_outcomes(self, client: Client, task_ids: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """Return the outcomes of those tasks that finished without Celery storing a result, following their retries."""
+        """Return results, by Celery ID, for tasks that finished in tq without Celery storing a result.
+
+        Each Celery retry is a separate tq task, whose ID is derived from the Celery ID and the retry number. A
+        completed tq task may have ended in a retry, so the next retry's tq task is checked too.
+        """
         outcomes = {}
         ids = list(task_ids)
         for run in range(1 << RUN_BITS):
@@ -425,7 +452,12 @@ class Results(KeyValueStoreBackend):
         return outcomes
 
     def _infer_outcome(self, client: Client, task_id: str, run_id: uuid.UUID) -> dict[str, Any] | None:
-        """Infer an outcome from the tq task ``run_id``. Returns None if Celery reported or ignores the failure."""
+        """Build a Celery result from the final state of the tq task ``run_id``, for a task that has no stored result.
+
+        If Celery has stored a final result in the meantime, that result is returned. Returns None if the tq task is
+        unknown, the result was forgotten, or the task ignores its result. It also returns None for a failure that a
+        Celery worker reported itself, because storing that result is up to Celery.
+        """
         try:
             task = client.get(run_id, parts=PAYLOAD_AND_HISTORY)
         except NotFound:

@@ -30,7 +30,11 @@ OTEL_CELERY: Final = "opentelemetry.instrumentation.celery"
 
 @contextmanager
 def untraced() -> Iterator[None]:
-    """Keep OpenTelemetry from recording a span for the stored message, which is not a run."""
+    """Keep OpenTelemetry from recording spans inside the block.
+
+    The scheduler publishes each entry once only to capture its message. No task runs as a result, so a span would be
+    misleading.
+    """
     if not _is_instrumented():
         yield
         return
@@ -42,7 +46,12 @@ def untraced() -> Iterator[None]:
 
 
 def prepare_headers(headers: dict[str, Any], entry: Any, own: Collection[str]) -> None:
-    """Make the headers of an entry's message valid for every run. ``own`` lists the headers that the entry defines."""
+    """Remove trace headers from a schedule entry's message, and add the entry's monitoring settings.
+
+    The cluster reuses this message for every run, so OpenTelemetry and Sentry headers would put all runs into one
+    trace. The headers named in ``own`` are kept, because the entry defines them itself. The monitoring settings tell
+    the worker whether to record a span and a Sentry check-in for each run.
+    """
     fields = {"baggage"}
     if "opentelemetry.propagate" in sys.modules:
         fields |= sys.modules["opentelemetry.propagate"].get_global_textmap().fields
@@ -50,9 +59,9 @@ def prepare_headers(headers: dict[str, Any], entry: Any, own: Collection[str]) -
         for name in list(level):
             if name not in own and (name in fields or name.startswith("sentry-")):
                 del level[name]
-    reports = {"monitor": _build_monitor(entry), "is_traced": _is_instrumented()}
-    if any(reports.values()):
-        headers[HEADER] = reports
+    monitoring = {"monitor": _build_monitor(entry), "is_traced": _is_instrumented()}
+    if any(monitoring.values()):
+        headers[HEADER] = monitoring
 
 
 def _build_monitor(entry: Any) -> dict[str, Any] | None:

@@ -114,7 +114,11 @@ def get_node_name() -> str:
 
 
 def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
-    """Run one Celery task in this process, and raise the error that tq should store for it."""
+    """Run one Celery task in this process, and translate Celery's outcome for tq's worker.
+
+    A failure is raised, so that tq stores it. ``Reject(requeue=True)`` becomes ``Snooze(0)``, which queues the task
+    again. Celery's ``Retry`` and ``Ignore`` count as normal completion, because Celery sends a retry as a new message.
+    """
     task = app.tasks[name]
     try:
         accept = prepare_accept_content(app.conf.accept_content)

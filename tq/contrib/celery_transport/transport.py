@@ -184,9 +184,11 @@ class Transport(virtual.Transport):
         return self._url if include_password else redact_url(self._url, mask)
 
     def establish_connection(self) -> Transport:
-        """Check that a broker responds, unless the caller is writing to an outbox.
+        """Check that a broker responds. The check is skipped when writing to an outbox, which must work without a
+        broker.
 
-        kombu makes several attempts, and only the first one waits for the full timeout. Inside a task, all of them do.
+        kombu makes several connection attempts. After a recent failure the timeout is shortened, so that only the first
+        attempt waits for the full ``connect_timeout``. Inside a task, every attempt uses the client's default timeout.
         """
         if current_outbox() is not None:
             return self

@@ -87,6 +87,10 @@ class TaskRunner:
         self._is_permanent = is_permanent
 
     def run(self, payload: bytes, context: Context) -> Result:
+        """Run one attempt of a Django task, send Django's task signals, and return the value as JSON.
+
+        A failed attempt sends ``task_finished`` only if the task will not run again.
+        """
         result = self._build_running_result(payload, context)
         sender = self._get_signal_sender()
         signals.task_started.send_robust(sender, task_result=result)
@@ -100,6 +104,10 @@ class TaskRunner:
         return Result(JSON, data)
 
     async def arun(self, payload: bytes, context: Context) -> Result:
+        """Run one attempt of an async Django task, send Django's task signals, and return the value as JSON.
+
+        A failed attempt sends ``task_finished`` only if the task will not run again.
+        """
         result = self._build_running_result(payload, context)
         sender = self._get_signal_sender()
         await signals.task_started.asend_robust(sender, task_result=result)
@@ -165,7 +173,11 @@ class TaskRunner:
         return data
 
     def _record_final_failure(self, result: Any, context: Context, error: BaseException) -> bool:
-        """If the error ends the task's last attempt, mark the result as failed and return True."""
+        """Mark the result as failed and return True if the task will not run again after this error.
+
+        Returns False if this worker has lost the task's lease or the task was snoozed. It also returns False if
+        attempts remain and the error can be retried.
+        """
         verdict = deciding(error)
         if context.lost or isinstance(verdict, Snooze):
             return False

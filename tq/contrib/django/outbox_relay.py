@@ -87,6 +87,11 @@ class DjangoDatabase(Database):
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
+        """Run the block in a database transaction.
+
+        On PostgreSQL, the transaction uses the relay's own settings, unless the caller already has a transaction open.
+        All other cases use Django's ``atomic``.
+        """
         if self.is_postgresql and not self._is_in_callers_transaction:
             with isolated_transaction(self):
                 yield

@@ -75,7 +75,12 @@ class Destinations:
         self._checks: dict[str, _Check] = {}
 
     def find_objection(self, client: Client, destination: str, created_ms: int) -> str | None:
-        """Return why ``client`` must not deliver a row for ``destination``, or None if it may.
+        """Return why an outbox row must not be sent through ``client``, or None if it may be sent.
+
+        ``destination`` holds the broker addresses for which the row was written. The row may be sent if it has no
+        destination, or if the addresses belong to the client's cluster. In two cases a match cannot be proven and is
+        assumed, with one warning: the brokers are too old to identify their cluster, or the addresses are unreachable
+        and the row was written before or shortly after this cluster was restored from a backup.
 
         Raises:
             TqError: the client's own cluster did not respond.

@@ -144,6 +144,11 @@ class Relay:
         self._run(needs_tables=True)
 
     def _run(self, *, needs_tables: bool = False) -> None:
+        """Send batches until the relay is stopped, and then release its lease and database connection.
+
+        With ``needs_tables``, missing outbox tables raise ConfigError on the first attempt. Later database errors are
+        logged and retried.
+        """
         log.info("outbox relay started: %s", self._name)
         try:
             while not self._stopped.is_set():
@@ -234,11 +239,16 @@ class Relay:
     # ---- handling failures ---------------------------------------------------------------------------
 
     def _tick(self, *, needs_tables: bool) -> float:
-        """Send one batch, log any failure, and return the seconds until the next turn."""
+        """Send one batch of outbox rows, log any failure, and return the seconds to wait before the next call.
+
+        Broker errors cause an exponential backoff. Database errors and unexpected errors close the database connection
+        and cause a fixed delay. With ``needs_tables``, missing outbox tables raise ConfigError.
+        """
         was_failing, self._is_failing = self._is_failing, True
         try:
             if self._broker_failures:
-                _memory_window_ms(self._client, SEND_TIMEOUT_S)  # No row may be marked until a broker responds.
+                # This request only checks that a broker responds before any row gets a `sent_ms`.
+                _memory_window_ms(self._client, SEND_TIMEOUT_S)
             self._check_schema()
             count = self._send_batch()
             is_waiting = count is None and self._request_lease()
@@ -339,13 +349,19 @@ class Relay:
             self._clear_outcomes()
             raise
         settled = len(self._delivered) + len(self._rejected)
-        if not settled:  # These rows depend on other rows, so let those go first.
+        # No row was delivered or rejected, as when the tasks depend on tasks in later rows. Skip these rows' queues for
+        # a while, like full queues, so that the next batch selects other rows.
+        if not settled:
             for row in rows:
                 self._full_queues.setdefault(row.queue, self._clock.wall_ms() + FULL_QUEUE_BACKOFF_MS)
         return settled
 
     def _has_work(self) -> bool:
-        """Check, without writing, whether a row can be sent and no other relay holds the lease."""
+        """Check, without writing, whether a row can be sent and no other relay holds the lease.
+
+        This also forgets the expired entries for full queues and other clusters. It sets ``_is_skipped`` if another
+        relay holds the lease but is not sending the oldest row that this relay could send.
+        """
         now_ms = self._clock.wall_ms()
         self._full_queues = {queue: until_ms for queue, until_ms in self._full_queues.items() if until_ms > now_ms}
         self._foreign_types = {kind: until_ms for kind, until_ms in self._foreign_types.items() if until_ms > now_ms}
@@ -353,7 +369,8 @@ class Relay:
         with self._database.read_only():
             oldest = self._database.run(query, *self._list_skipped_values())
             has_work = bool(oldest) and self._lease.is_available()
-        # The holder marks the oldest rows first, so it is skipping a row that it has not marked recently.
+        # The lease holder sends the oldest rows first. If it has left this row for TURN_MS, it must be skipping the
+        # row.
         self._is_skipped = not has_work and any(isinstance(ms, int) and now_ms - ms >= TURN_MS for (ms,) in oldest)
         return has_work
 
@@ -436,7 +453,11 @@ class Relay:
         return getattr(self._target, "client", self._target)
 
     def _send(self, rows: list[Row]) -> None:
-        """Send rows in order and note each outcome. Raises TqError if the brokers accept no tasks now."""
+        """Send rows in order and record each outcome. Raises TqError if the brokers accept no tasks now.
+
+        A row that contains an atomic batch gets its own request, and consecutive ordinary rows share one. Rows for full
+        queues are skipped. Sending stops after half of the lease's duration.
+        """
         until_ms = self._clock.wall_ms() + LEASE_MS // 2  # After the lease, another relay may have sent the rows.
         while rows and self._clock.wall_ms() < until_ms:
             count = (
@@ -455,7 +476,8 @@ class Relay:
         """
         if not rows:
             return
-        # From here on the rows may have arrived, so they keep their marks unless the outcome proves otherwise.
+        # Once the request is sent, the rows may have arrived. They keep their `sent_ms` unless the outcome proves that
+        # they did not.
         seqs = {row.seq for row in rows}
         unsent, self._unsent = self._unsent, [row for row in self._unsent if row.seq not in seqs]
         try:
@@ -472,10 +494,10 @@ class Relay:
             if not _may_have_arrived(error):
                 self._unsent = unsent
             raise
-        for row, own in zip(
+        for row, row_results in zip(
             rows, [items] if is_atomic_batch(rows[0].data) else [[item] for item in items], strict=True
         ):
-            self._record_outcome(row, own)
+            self._record_outcome(row, row_results)
 
     def _record_outcome(self, row: Row, items: Sequence[Submitted]) -> None:
         """Classify a sent row as delivered, postponed or rejected, from the brokers' results for its tasks.

@@ -49,27 +49,32 @@ class Lease:
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder = ?", self._name))
 
     def acquire(self) -> bool:
-        """Take or renew the lease, or hand it over if another relay's turn has come. Return whether it is held."""
+        """Take or renew the lease that lets one relay send outbox rows. Return whether this relay holds it afterwards.
+
+        Row 1 of ``tq_outbox_relay`` is the lease. It can be taken if it has expired, or if its expiry is implausibly
+        far in the future. Row 2, if present, names a relay that has requested the lease. A holder that has had the
+        lease for ``TURN_MS`` hands it over to that relay.
+        """
         now_ms, was_held = self._clock.wall_ms(), self.is_held
         self._run(
             "UPDATE tq_outbox_relay SET holder = ?, until_ms = ? "
             "WHERE id = 1 AND (holder = ? OR until_ms < ? OR until_ms > ?)",
             self._name, now_ms + LEASE_MS, self._name, now_ms, now_ms + 2 * LEASE_MS,
         )  # fmt: skip
-        names = dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
-        if 1 not in names:
+        holders = dict(self._run("SELECT id, holder FROM tq_outbox_relay"))
+        if 1 not in holders:
             self._insert(1, now_ms + LEASE_MS)
-        self.is_held = names.get(1, self._name) == self._name
+        self.is_held = holders.get(1, self._name) == self._name
         if not self.is_held:
             return False
         if not was_held:
             self._acquired_ms = self._clock.monotonic_ms()
         self.is_requested = False
-        if names.get(2) == self._name:
+        if holders.get(2) == self._name:
             self._withdraw()
-        elif 2 in names and self._clock.monotonic_ms() - self._acquired_ms >= TURN_MS:
+        elif 2 in holders and self._clock.monotonic_ms() - self._acquired_ms >= TURN_MS:
             # The lease is short, because the relay that requested it may have died.
-            self._run("UPDATE tq_outbox_relay SET holder = ?, until_ms = ? WHERE id = 1", names[2], now_ms + IDLE_MS)
+            self._run("UPDATE tq_outbox_relay SET holder = ?, until_ms = ? WHERE id = 1", holders[2], now_ms + IDLE_MS)
             self._run("DELETE FROM tq_outbox_relay WHERE id = 2")
             self.is_held = False
         return self.is_held

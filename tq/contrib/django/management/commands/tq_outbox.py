@@ -40,6 +40,9 @@ class Command(BaseCommand):  # type: ignore[misc]
             raise CommandError(error.message) from error
 
     def _handle(self, options: dict[str, Any]) -> None:
+        """Validate the options and perform the one action that they select. By default, run the relay until it is
+        stopped.
+        """
         retry, drop = (
             admin.parse_row_option(f"--{name}", None if options[name] is None else str(options[name]))
             for name in ("retry", "drop")
