@@ -83,8 +83,8 @@ class SimCluster(EventLoop):
     def add_host(self, name: str, *listed: str) -> Host:
         """Add a host with an empty disk, without starting it.
 
-        ``listed`` are the nodes in its configuration, and default to all hosts. A node that is not in its own list
-        joins the cluster automatically.
+        ``listed`` gives the cluster nodes in the new host's configuration. It defaults to all hosts, including the new
+        one. If ``listed`` omits the new host, the host is configured to join the cluster automatically.
         """
         names = list(listed) or [*self.hosts, name]
         host = Host(name, names, self._leases, self.random.fork(), self.streams, lambda: self.now_ms)
@@ -120,7 +120,11 @@ class SimCluster(EventLoop):
         self.hosts[name].lose_power()
 
     def stop(self, name: str) -> None:
-        """Shut a node down as SIGTERM does: transfer leadership, finish in-flight requests and exit. Time advances."""
+        """Shut a node down gracefully, as SIGTERM does: transfer leadership, finish in-flight requests and exit.
+
+        The simulation keeps running during the shutdown, so a fault may end the process first. Each stage therefore
+        checks that the host still runs the same broker.
+        """
         host, broker = self.hosts[name], self.broker(name)
         if broker.leadership.transfer.try_start("it stops"):
             self._run_while(lambda: host.broker is broker and broker.node.leader_id in (None, name), ELECTION_MS[1])
@@ -205,10 +209,9 @@ class SimCluster(EventLoop):
                 self._serve(host)
 
     def _serve(self, host: Host) -> None:
-        """Run one host's due work, stop it if it fails, and otherwise run the Raft checkers on it.
+        """Run the work that is due on one host, and then check the host against Raft's safety rules.
 
-        A simulated power loss or an expected error ends the host's process. After a snapshot installation, its whole
-        log is checked again.
+        A simulated power loss or an error that the test expects ends the host's process instead.
         """
         try:
             host.serve()
@@ -220,8 +223,11 @@ class SimCluster(EventLoop):
             host.kill()
             return
         node = host.node
+        # The host has no Raft node until its cluster has formed.
         if node is None:
             return
+        # The host has installed a snapshot since the last call. That replaced its log, so the whole log must be checked
+        # again.
         if host.installed != self._installed.get(host.process_name, 0):
             self._installed[host.process_name] = host.installed
             self.installations += 1
@@ -259,17 +265,18 @@ class SimCluster(EventLoop):
                 self.committed.check_quorum(entry, *self._find_holders(host, entry))
 
     def _find_holders(self, host: Host, entry: Entry) -> tuple[list[str], int]:
-        """Return the voters that have synced ``entry``, and the total number of voters.
+        """Return the voters that have synced ``entry`` to disk, and the total number of voters, for the quorum check.
 
-        Either the membership at the entry's index or the current one may have committed it, so the better result
-        counts.
+        During a membership change, two sets of voters could have committed the entry: the current set, and the set at
+        the entry's index. The result is for the set in which the larger fraction has the entry. If the log records no
+        membership, the cluster's initial nodes (``_founders``) are the voters.
         """
         assert host.node is not None
         listed = host.node.journal.membership.at(entry.index)
-        lists = [host.node.membership.voters, self._founders if listed is None else listed.voters]
+        voter_sets = [host.node.membership.voters, self._founders if listed is None else listed.voters]
         candidates = [
             ([id for id in ids if id in self.hosts and self.hosts[id].synced_entries.has(entry)], len(ids))
-            for ids in lists
+            for ids in voter_sets
         ]
         return max(candidates, key=lambda holders: len(holders[0]) / holders[1])
 

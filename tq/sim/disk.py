@@ -63,9 +63,10 @@ class _Inode:
         self.queue.clear()
 
     def drop_dirty_pages(self) -> None:
-        """Discard the queued data after a failed sync, because the kernel now considers those pages clean.
+        """Discard the file's unsynced writes after a failed sync, as Linux does when it marks the affected pages clean.
 
-        The previous durable content remains. Size changes still apply, so a file that grew is padded with zeros.
+        The previous durable content remains. Changes to the file's size stay queued, so a file that grew is padded with
+        zeros. In the queue, ``(offset, data)`` is a write and ``(size, None)`` is a resize.
         """
         size = len(self.durable)
         queue, self.queue = self.queue, []
@@ -258,6 +259,11 @@ class SimDisk:
     # ---- the Disk interface ----
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
+        """Open a simulated file, and raise the same errors as a real file system.
+
+        With ``create``, the file must not exist yet. Creating it counts as a disk operation, at which a test may have
+        scheduled a power loss.
+        """
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)
@@ -290,6 +296,9 @@ class SimDisk:
             return False
 
     def make_directory(self, path: str) -> None:
+        """Create a directory unless it exists. Creating it counts as a disk operation, at which a test may cut the
+        power.
+        """
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)
@@ -331,6 +340,7 @@ class SimDisk:
         self.step()
 
     def remove(self, path: str) -> None:
+        """Remove a file or an empty directory. This counts as a disk operation, at which a test may cut the power."""
         self.check_power()
         parent, name = self._parent(path)
         node = parent.live.get(name)

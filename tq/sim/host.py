@@ -157,7 +157,12 @@ class Host:
     # ---- process lifecycle ----
 
     def start(self) -> None:
-        """Start a process on the existing disk. An injected fault may raise ``PowerLoss`` or a storage error."""
+        """Start a simulated broker process on the host's existing disk.
+
+        This loads the node's identity and sets up its peer connections. The Raft node and the broker are created
+        immediately if the node already belongs to a cluster, and otherwise once the cluster has formed. An injected
+        fault may raise ``PowerLoss`` or a storage error.
+        """
         assert not self.is_up
         self.start_count += 1
         self._network.powered.add(self.name)
@@ -378,18 +383,21 @@ class Host:
     # ---- peers ----------------------------------------------------------------------------------------
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
-        """Deliver a peer's message. Raft messages may be dropped, duplicated or delayed first."""
+        """Deliver a peer's message, and inject the configured faults: a Raft message may be dropped, duplicated or
+        delayed.
+        """
+        # A node that is not yet a cluster member handles only the messages for joining.
         if self._member is None:
             self._join_client.on_message(ident.node_id, channel, message)
             return
         if channel != CHANNEL_RAFT:
             self._member.on_message(ident, channel, message)
             return
-        trouble = self.message_faults
-        copies = 1 + self._chance(trouble.duplicate) - self._chance(trouble.loss)
+        faults = self.message_faults
+        copies = 1 + self._chance(faults.duplicate) - self._chance(faults.loss)
         for _ in range(copies):
-            if self._chance(trouble.late):
-                due_ms = self._true_ms() + 1 + self.random.below(trouble.late_ms)
+            if self._chance(faults.late):
+                due_ms = self._true_ms() + 1 + self.random.below(faults.late_ms)
                 self._delayed.append((due_ms, ident, message))
             else:
                 self._receive(ident, message)

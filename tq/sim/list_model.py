@@ -47,10 +47,11 @@ class ListModel:
         oldest_first: bool,
         is_all: bool,
     ) -> None:
-        """Assert that ``ids`` is the correct page of a task listing with the filter ``fields``, as of log entry
-        ``index``.
+        """Assert that ``ids`` is the correct page of a task listing, given the task states at log entry ``index``.
 
-        ``after`` is the last task of the previous page. ``is_all`` is true if the response had no cursor.
+        ``fields`` is the listing's filter and ``limit`` is its page size. ``after`` is the last task ID of the previous
+        page, or None for the first page. ``is_all`` is true if the response had no cursor, which means that this is the
+        last page.
         """
         states = _parse_states(fields.get("state"))
         expected = [id for id in sorted(self._states) if self._matches(id, index, states, fields)]

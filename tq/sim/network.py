@@ -123,13 +123,14 @@ class SimNetwork:
     def _arrive(
         self, now_ms: int, connection: SimConnection, receiver: str, kind: SegmentKind, data: bytes
     ) -> list[Arrival]:
-        """Handle a segment as the receiver's kernel would. Returns it in a list if the process should receive it.
+        """Handle a TCP segment as the receiving host's kernel would, and return what the kernel passes on to the
+        process.
 
-        A host without power ignores it. A connection attempt is accepted, or refused if no process is listening. Data
-        for a closed connection is answered with a reset.
+        The result is a list that contains either this segment or nothing.
         """
         if receiver not in self.powered:
             return []
+        # CALL is a connection attempt (a SYN). It is refused unless a process is listening.
         if kind is SegmentKind.CALL:
             if receiver not in self.listening:
                 connection.closed.add(receiver)
@@ -137,6 +138,7 @@ class SimNetwork:
                 return []
             self._enqueue(now_ms, connection, connection.caller, SegmentKind.ACCEPT, b"")
         elif receiver in connection.closed:
+            # Reply with a reset, unless the segment is itself a reset or a close.
             if kind is not SegmentKind.REFUSE and kind is not SegmentKind.END:
                 self._enqueue(now_ms, connection, connection.other(receiver), SegmentKind.REFUSE, b"")
             return []

@@ -132,7 +132,11 @@ class Scenario:
         self._drain()
 
     def _drain(self) -> None:
-        """Clear all faults, run until all tasks have finished, and record their final states."""
+        """Finish the simulation: clear all faults, run until all tasks have finished, and record their final states.
+
+        Raises ``InvariantViolation`` if tasks or requests remain unfinished after ``DRAIN_MS``. At the end, all nodes
+        must have identical state.
+        """
         cluster = self.cluster
         cluster.heal()
         self.workload.is_draining = True
@@ -178,12 +182,13 @@ class Scenario:
                 raise InvariantViolation("\n".join(violations))
 
     def _count_unfinished(self) -> int:
-        """Return a count that is 0 only when the run may end. Without a leader, it is 1.
+        """Count the work that must finish before the simulation may end.
 
-        It adds up the unfinished tasks, a compensation that is due soon, and the clients' requests that await a
-        response (``_sent``) or must be resent because their outcome is unknown (``_unsure``).
+        The count includes unfinished tasks, and one more if a compensation is due soon. It also includes the clients'
+        requests that await a response (``_sent``) or must be resent because their outcome is unknown (``_unsure``).
         """
         leader = self.cluster.leader()
+        # The tasks cannot be counted without a leader. A nonzero result keeps the simulation running.
         if leader is None:
             return 1
         txn = self.cluster.broker(leader).txn
@@ -191,8 +196,10 @@ class Scenario:
         unconfirmed = sum(
             len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors
         )
-        undo = txn.first(Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS))
-        return sum(counts[state] for state in LIVE) + unconfirmed + (undo is not None)
+        due_compensation = txn.first(
+            Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS)
+        )
+        return sum(counts[state] for state in LIVE) + unconfirmed + (due_compensation is not None)
 
     def _pending_requests(self) -> list[m.Message]:
         """Return the requests that have no response yet, ignoring clients that have stopped reading."""

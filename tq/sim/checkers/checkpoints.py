@@ -41,25 +41,31 @@ def _find_problem(received: str | None, end: int, earlier: list[CheckpointWrite]
     """Describe what is wrong with the checkpoint that a worker ``received`` at time ``end``, or return None if it is
     valid.
 
-    ``earlier`` are the checkpoints that earlier attempts wrote. The received one must be among them, and no older than
-    the last acknowledged one. It may be missing only if none was acknowledged, if it may have been cleared, or if the
-    task was manually retried.
+    ``earlier`` lists the checkpoint writes of earlier attempts. The received checkpoint must come from one of those
+    writes, and must be no older than the last acknowledged write.
+
+    ``received`` is None if the worker got no checkpoint. That is valid if no write was acknowledged, if a write may
+    have cleared the checkpoint, or if the task was manually retried.
     """
     acknowledged = max(
         ((write.position, write.data) for write in earlier if write.is_acknowledged),
         default=None,
         key=lambda pair: pair[0],
     )
-    minimum: Position = (0, 0) if acknowledged is None else acknowledged[0]
+    oldest_allowed: Position = (0, 0) if acknowledged is None else acknowledged[0]
     if received is None:
         may_be_empty = acknowledged is None or is_retried
-        dropped = any(write.data is None and write.position >= minimum for write in earlier)
-        return None if may_be_empty or dropped else f"had no checkpoint, but checkpoint {minimum} was acknowledged"
+        may_be_cleared = any(write.data is None and write.position >= oldest_allowed for write in earlier)
+        return (
+            None
+            if may_be_empty or may_be_cleared
+            else f"had no checkpoint, but checkpoint {oldest_allowed} was acknowledged"
+        )
     sent = [write for write in earlier if write.data == received and write.start < end]
     if not sent:
         return f"had checkpoint {received!r}, which was never sent"
     if all(write.answer == "stale" for write in sent):
         return f"had checkpoint {received!r}, which was rejected"
-    if sent[0].position < minimum:
-        return f"had checkpoint {received!r} from {sent[0].position}, but the later {minimum} was acknowledged"
+    if sent[0].position < oldest_allowed:
+        return f"had checkpoint {received!r} from {sent[0].position}, but the later {oldest_allowed} was acknowledged"
     return None

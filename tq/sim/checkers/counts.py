@@ -43,31 +43,37 @@ def check_counts(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 
 
 def _check_attempt_counts(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that the attempt history matches the reported outcomes, and that the counters match the history.
+    """Check a task's attempt history against the outcomes that workers reported, and its counters against that history.
 
-    Attempts are identified by their fencing token (``fence``). Tasks whose attempt history is incomplete, or that may
-    have been manually retried, are skipped.
-
-    The ``attempt`` and ``crashes`` counters restart at the last attempt that made progress.
+    Each attempt is identified by its fencing token (``fence``). With every lease (grant), a worker receives the attempt
+    number and the crash count. Both counters restart when an attempt stores a step that is marked as progress
+    (``further``), so only the outcomes from that attempt onwards are counted.
     """
     final = task.final
+    # The counters cannot be recomputed from an incomplete attempt history, or after a manual retry.
     if final is None or len(final.outcomes) != len(final.fences) or final.dropped or task.may_have_had("retry"):
         return
-    rows = dict(zip(final.fences, final.outcomes, strict=True))
+    outcome_by_fence = dict(zip(final.fences, final.outcomes, strict=True))
     for report in task.reports:
         if report.answer == "applied" and report.fence:
-            yield from _check_history_row(id, report, rows)
-    # A suspension has no history row.
+            yield from _check_history_row(id, report, outcome_by_fence)
+    # An attempt that suspended without making progress counts as failed, but has no row in the attempt history.
     no_progress = {report.fence: "failed" for report in task.reports if report.body == NO_PROGRESS}
     progress_steps = [step for step in task.step_writes if step.further]
     reset_fences = sorted({step.fence for step in progress_steps if step.is_acknowledged})
     if not {step.fence for step in progress_steps if step.answer is None} <= set(reset_fences):
         return  # An unacknowledged step may have reset the counters.
     for grant in task.grants:
-        first = max([fence for fence in reset_fences if fence < grant.fence], default=0)
-        earlier = [outcome for fence, outcome in {**no_progress, **rows}.items() if first <= fence < grant.fence]
+        last_reset_fence = max([fence for fence in reset_fences if fence < grant.fence], default=0)
+        earlier = [
+            outcome
+            for fence, outcome in {**no_progress, **outcome_by_fence}.items()
+            if last_reset_fence <= fence < grant.fence
+        ]
         yield from _check_grant_counts(id, grant, earlier)
-    crashes = sum(outcome == "crashed" for fence, outcome in rows.items() if fence >= max(reset_fences, default=0))
+    crashes = sum(
+        outcome == "crashed" for fence, outcome in outcome_by_fence.items() if fence >= max(reset_fences, default=0)
+    )
     if final.crashes != crashes:
         yield Violation("count", id, f"the final crash count is {final.crashes}, but the attempt history has {crashes}")
 
@@ -144,7 +150,10 @@ def _check_delay(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that an ID is created once, and that a resubmission is reported as a duplicate or a conflict."""
+    """Check that a task ID is created only once, and that later submissions of the ID get the right response.
+
+    A later submission must be reported as a duplicate if its content is the same, and as a conflict if it differs.
+    """
     created = [submit for submit in task.submits if submit.answer == "created"]
     if len(created) > 1:
         yield Violation("duplicate", id, f"the task was created twice, by {created[0].by} and {created[1].by}")
@@ -152,6 +161,7 @@ def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
         return
     first = created[0]
     for submit in task.submits:
+        # Skip submissions that got no response, or that were sent before the task was known to exist.
         if submit.answer is None or first.end is None or submit.start < first.end:
             continue
         expected = "duplicate" if submit.content == first.content else "conflict"
@@ -160,7 +170,11 @@ def _check_duplicates(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_idempotency_keys(history: History) -> Iterator[Violation]:
-    """Check that each idempotency key refers to one task, and that reusing it for other content is a conflict."""
+    """Check that each idempotency key refers to one task, and that reusing a key gets the right response.
+
+    After the first submission with a key has been accepted, a later one must be reported as a duplicate if its content
+    is the same, and as a conflict if it differs.
+    """
     by_key: defaultdict[str, list[Submit]] = defaultdict(list)
     for submit in history.submits:
         if submit.key is not None and submit.answer is not None:
@@ -174,9 +188,11 @@ def _check_idempotency_keys(history: History) -> Iterator[Violation]:
             continue
         first = min(accepted, key=lambda submit: submit.end or 0)
         for submit in submits:
+            # A submission that was sent before the first response arrived may itself have created the task.
             if submit.start < (first.end or 0):
                 continue
             expected = "duplicate" if submit.content == first.content else "conflict"
+            # "not_done" means that another task in the same request was rejected.
             if submit.answer not in (expected, "not_done"):
                 yield Violation(
                     "duplicate",
@@ -205,13 +221,12 @@ def _check_unique_keys(history: History, tasks: dict[str, TaskHistory]) -> Itera
 
 
 def _is_unfinished_at(task: TaskHistory, index: int | None) -> bool:
-    """Return whether a task accepted before log entry ``index`` was certainly still unfinished at that entry.
+    """Return whether a task that was accepted before log entry ``index`` was certainly still unfinished at that entry.
 
-    A later lease proves this, unless the task or one of its dependencies may have been retried. Dividing a lease's
-    fencing token by ``FENCE_ORDINALS`` gives the log entry that created it.
-
-    A later grant proves this, unless the task or one of its dependencies may have been retried.
+    A finished task is not leased to a worker, so a lease after ``index`` shows that the task was unfinished. Dividing a
+    lease's fencing token by ``FENCE_ORDINALS`` gives the index of the log entry that created the lease.
     """
+    # A manual retry of the task or of a dependency can revive a finished task, so a later lease would prove nothing.
     if index is None or task.may_have_had("retry") or any(submit.after for submit in task.submits):
         return False
     return any(fence // FENCE_ORDINALS > index for fence in task.fences())

@@ -17,9 +17,10 @@ SCAN_LIMIT = 1_000_000
 
 
 def check_groups(txn: ReadTxn) -> Iterator[Violation]:
-    """Recount each group's members and compare the result with its stored counters and state.
+    """Recount each task group's members, and yield a violation if the group's stored counters or state disagree.
 
-    Purged members cannot be inspected, so the stored counters may exceed the recount.
+    Purged members cannot be inspected, so a stored counter may exceed the recount, but must never be below it. A group
+    must be in the running state exactly while it is still open for new members or has an unfinished member.
     """
     prefix = keys.group(b"")
     for key, raw in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), SCAN_LIMIT):
@@ -46,7 +47,12 @@ def check_groups(txn: ReadTxn) -> Iterator[Violation]:
 
 
 def _count_column(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
-    """Return the index of the counter that a member belongs to, or None if the member was purged."""
+    """Return the index of the group counter that includes member ``id``, or None if the member was purged.
+
+    A member is a task or a nested group. Members that are steps have two counters of their own, for finished and
+    unfinished steps. A member that ended for a reason that does not count as a failure (``NO_FAILURE``) has the
+    ``UNNEEDED`` counter. Every other member is counted under its state.
+    """
     raw = txn.get(Table.TASKS, id)
     item = group.read(txn, id) if raw is None else t.unpack(id, raw)
     if item is None:

@@ -92,7 +92,12 @@ def highest_fence(history: History) -> int:
 
 
 def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterator[Violation]:
-    """Check that an accepted task still exists, and that an existing task was submitted and not purged."""
+    """Check that the broker neither lost a task nor invented one.
+
+    A task is lost if it was accepted or leased to a worker (granted), was not purged, and is missing at the end of the
+    run. A task is invented if it exists although nobody submitted it, or although it was purged. ``drained`` means that
+    the run ended with all work done, so an unfinished task counts as lost too.
+    """
     accepted = [submit for submit in task.submits if submit.is_accepted]
     if not task.submits and (task.final is not None or task.grants):
         yield Violation("invented", id, "the task exists, but no client submitted it")
@@ -124,7 +129,12 @@ def _check_lost_or_invented(id: str, task: TaskHistory, drained: bool) -> Iterat
 
 
 def _check_outcome(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a task's final state has a recorded cause and agrees with every acknowledged completion."""
+    """Check that a task's final state has a recorded cause, and agrees with every completion that the broker
+    acknowledged.
+
+    For example, a task may be cancelled only if a client cancelled it or another task replaced it. If the broker
+    acknowledged a worker's result, the task must end as completed, with that result and that attempt's fencing token.
+    """
     final = task.final
     if final is None:
         return
@@ -213,15 +223,17 @@ def _check_one_outcome_per_fence(id: str, task: TaskHistory) -> Iterator[Violati
 
 
 def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -> Iterator[Violation]:
-    """Check that the fencing tokens of task leases (grants) are unique, increase, and each run a handler at most once.
+    """Check that the fencing tokens of task leases (grants) are unique and increasing, and that no token ran a handler
+    twice.
 
-    All tokens must exceed ``floor``, the highest one from an earlier part of the run. A token divided by
-    ``FENCE_ORDINALS`` is the log entry of its lease, so that cannot be above the index of the response.
+    All tokens must exceed ``floor``, which is the highest token from an earlier part of the run.
     """
-    owner: dict[int, Grant] = {}
-    ran: set[int] = set()
+    first_grant_by_fence: dict[int, Grant] = {}
+    executed_fences: set[int] = set()
     for grant in history.grants:
-        first = owner.setdefault(grant.fence, grant)
+        first = first_grant_by_fence.setdefault(grant.fence, grant)
+        # A lease can be recorded both by the worker and by the handler (``ran``), so only like records must agree on
+        # who got it.
         if first.id != grant.id or (first.by != grant.by and first.ran == grant.ran):
             yield Violation(
                 "fence",
@@ -229,13 +241,14 @@ def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -
                 f"fence {grant.fence} was granted to {grant.by}, and also to {first.by} for task {first.id}",
             )
         if grant.ran:
-            if grant.fence in ran:
+            if grant.fence in executed_fences:
                 yield Violation("fence", grant.id, f"the handler ran twice with fence {grant.fence}")
-            ran.add(grant.fence)
+            executed_fences.add(grant.fence)
         if grant.fence <= floor:
             yield Violation(
                 "fence", grant.id, f"fence {grant.fence} is not higher than fence {floor} from earlier in the run"
             )
+        # The division gives the log entry that created the lease. That entry cannot be later than the response's index.
         if grant.index is not None and grant.fence // FENCE_ORDINALS > grant.index:
             yield Violation(
                 "fence",
@@ -258,24 +271,25 @@ def _check_fences(history: History, tasks: dict[str, TaskHistory], floor: int) -
 
 
 def _check_fences_increase(history: History) -> Iterator[Violation]:
-    """Check that a worker's request for tasks gets a higher fencing token than any that was received before it was
-    sent.
+    """Check that newer task leases (grants) have higher fencing tokens.
 
-    A token that had already been received is exempt, because the request was then a repeat. The loop visits leases in
-    the order of their requests, and ``highest`` is the highest token that was received before the current request.
+    A lease's token must not be lower than any token that a worker had already received when the lease was requested.
+    The loop visits the leases in the order of their requests, and tracks the highest token received so far.
     """
-    starts = sorted((g for g in history.grants if g.start is not None), key=lambda g: g.start or 0)
-    ends = sorted(history.grants, key=lambda g: g.end)
-    first_end: dict[int, int] = {}
-    for grant in ends:
-        first_end.setdefault(grant.fence, grant.end)
-    done, highest = 0, 0
-    for grant in starts:
+    by_request_time = sorted((g for g in history.grants if g.start is not None), key=lambda g: g.start or 0)
+    by_response_time = sorted(history.grants, key=lambda g: g.end)
+    first_received_at: dict[int, int] = {}
+    for grant in by_response_time:
+        first_received_at.setdefault(grant.fence, grant.end)
+    received_count, highest = 0, 0
+    for grant in by_request_time:
         start = grant.start or 0
-        while done < len(ends) and ends[done].end < start:
-            highest = max(highest, ends[done].fence)
-            done += 1
-        if grant.fence < highest and first_end[grant.fence] > start:
+        while received_count < len(by_response_time) and by_response_time[received_count].end < start:
+            highest = max(highest, by_response_time[received_count].fence)
+            received_count += 1
+        # A token that had been received before this request is exempt, because the broker only delivered that lease
+        # again.
+        if grant.fence < highest and first_received_at[grant.fence] > start:
             yield Violation("fence", grant.id, f"fence {grant.fence} was granted after the higher fence {highest}")
 
 
@@ -308,13 +322,17 @@ def _check_stale(id: str, task: TaskHistory) -> Iterator[Violation]:
 
 
 def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Check priority and FIFO order within each queue and task type, ignoring delayed and modified tasks."""
+    """Check that tasks with the same queue and task type were leased to workers in priority order, and then in FIFO
+    order.
+    """
     groups: defaultdict[tuple[str, str], list[tuple[Submit, int, bool]]] = defaultdict(list)
     for task in tasks.values():
         fences = task.fences()
+        # Skip tasks that were never leased or submitted, and tasks that a client cancelled, retried or purged.
         if not fences or not task.submits or task.changes:
             continue
         submit = min(task.submits, key=lambda item: item.start)
+        # ``timed`` marks a task that may be held back, for example by a delay. Conflicting submissions are skipped too.
         if submit.timed or len({item.content for item in task.submits}) > 1:
             continue
         groups[submit.queue, submit.type].append((submit, min(fences), _was_queued_once(task)))
@@ -324,7 +342,10 @@ def _check_order(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
 
 
 def _was_queued_once(task: TaskHistory) -> bool:
-    """Return whether a task entered ``pending`` only once, so that its one fencing token shows when it left."""
+    """Return whether a task was certainly queued only once, so that its only lease shows its position in the queue.
+
+    This requires a single submission, a single lease (one fencing token), and no retry or crash.
+    """
     final = task.final
     return (
         len(task.submits) == 1
@@ -338,29 +359,31 @@ def _was_queued_once(task: TaskHistory) -> bool:
 
 
 def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
-    """Check that if A was accepted before B was sent with the same priority, A was granted before B.
+    """Check that tasks of equal priority were leased to workers in the order of their submission.
 
-    Fencing tokens increase, so they give the order in which tasks were leased (granted). ``highest`` is the highest
-    token, with its task id, among the tasks that were accepted before the current one was sent.
+    If task A was accepted before task B was sent, A must be leased first. Fencing tokens increase with each lease, so A
+    must have the lower token. A is considered only if it was queued exactly once.
 
-    Each entry is a submission, its task's first fencing token, and whether the task was queued only once.
+    Each item of ``entries`` is (submission, first fencing token, whether the task was queued only once).
     """
     by_priority: defaultdict[int, list[tuple[Submit, int, bool]]] = defaultdict(list)
     for member in entries:
         by_priority[member[0].priority].append(member)
     for same_priority in by_priority.values():
-        early = sorted(
+        accepted = sorted(
             (
                 (submit.end, fence, submit.id)
                 for submit, fence, was_queued_once in same_priority
                 if was_queued_once and submit.end is not None
             ),
         )
-        done, highest = 0, (0, "")
+        accepted_count, highest = 0, (0, "")
         for submit, fence, _once in sorted(same_priority, key=lambda member: member[0].start):
-            while done < len(early) and early[done][0] < submit.start:
-                highest = max(highest, (early[done][1], early[done][2]))
-                done += 1
+            while accepted_count < len(accepted) and accepted[accepted_count][0] < submit.start:
+                highest = max(highest, (accepted[accepted_count][1], accepted[accepted_count][2]))
+                accepted_count += 1
+            # ``highest`` is the (token, task ID) of the last task to be leased among those accepted before this one was
+            # sent.
             if highest[0] > fence:
                 message = (
                     f"the task (fence {fence}) overtook {highest[1]} (fence {highest[0]}), which was submitted earlier"
@@ -369,26 +392,29 @@ def _check_fifo_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Viola
 
 
 def _check_priority_order(entries: list[tuple[Submit, int, bool]]) -> Iterator[Violation]:
-    """Check that if A has a higher priority and was in the log before B was granted, A was granted before B.
+    """Check that no task was leased to a worker while a task with a higher priority was waiting.
 
-    Each entry is a submission, its task's first fencing token, and whether the task was queued only once. Tokens give
-    the order in which tasks were leased (granted), and ``fence // FENCE_ORDINALS`` is the log index of the lease.
+    Fencing tokens increase with each lease, and ``fence // FENCE_ORDINALS`` is the log index of the lease. Any
+    higher-priority task that was submitted before that index must therefore have a lower token. Such a task is
+    considered only if it was queued exactly once.
+
+    Each item of ``entries`` is (submission, first fencing token, whether the task was queued only once).
     """
     for priority in sorted({member[0].priority for member in entries}):
-        high = sorted(
+        higher_priority = sorted(
             (submit.index, fence, submit.id)
             for submit, fence, was_queued_once in entries
             if was_queued_once and submit.priority > priority and submit.index is not None
         )
-        low = sorted((fence, submit.id) for submit, fence, _once in entries if submit.priority == priority)
-        done, highest = 0, (0, "")
-        for fence, key in low:
-            while done < len(high) and high[done][0] < fence // FENCE_ORDINALS:
-                highest = max(highest, (high[done][1], high[done][2]))
-                done += 1
+        this_priority = sorted((fence, submit.id) for submit, fence, _once in entries if submit.priority == priority)
+        queued_count, highest = 0, (0, "")
+        for fence, task_id in this_priority:
+            while queued_count < len(higher_priority) and higher_priority[queued_count][0] < fence // FENCE_ORDINALS:
+                highest = max(highest, (higher_priority[queued_count][1], higher_priority[queued_count][2]))
+                queued_count += 1
             if highest[0] > fence:
                 yield Violation(
                     "order",
-                    key,
+                    task_id,
                     f"the task (fence {fence}) overtook {highest[1]} (fence {highest[0]}), which has a higher priority",
                 )

@@ -301,7 +301,13 @@ def parse(files: Iterable[Iterable[str]]) -> History:
 
 
 def _parse_file(history: History, lines: Iterable[str]) -> None:
-    """Add one writer's lines to ``history``. Only the last line may be incomplete."""
+    """Parse the JSON lines that one client or worker recorded, and add its requests and final task states to
+    ``history``.
+
+    A request and its response are separate lines, matched by the sender ("by") and the operation number ("op"). A
+    request without a response is added with an unknown outcome. The process may have been killed while writing, so the
+    last line may be incomplete. Raises ``BadHistory`` if any other line is invalid.
+    """
     open_calls: dict[tuple[str, int], dict[str, Any]] = {}
     torn_line: str | None = None
     for line in lines:

@@ -74,13 +74,9 @@ class KeyLimitChecker:
                 self._stop(self._limited[id], EventKind(kind))
 
     def _start(self, spec: Spec, now_ms: int) -> None:
-        """Record that a task started, and check each of its limits.
-
-        No more tasks may run with its concurrency key than the limit allows, and no other unfinished task with its
-        order key may have started. For its rate key, every interval that ends now may contain at most the burst plus
-        the starts that the rate allows.
-        """
+        """Record that a task started, and raise ``InvariantViolation`` if that breaks one of its per-key limits."""
         location = f"entry {self._index}: task {spec.id.hex()}"
+        # The number of running tasks with one concurrency key must not exceed the key's limit.
         if spec.concurrency_key is not None:
             key, limit = spec.concurrency_key
             running = self._running.setdefault((spec.queue, key), set())
@@ -90,6 +86,7 @@ class KeyLimitChecker:
                 raise InvariantViolation(
                     f"{location} is one of {len(running)} running with concurrency key {key!r}, whose limit is {limit}"
                 )
+        # Tasks with one order key run one after another, so the previous task must have finished.
         if spec.order_key is not None:
             holder = self._order_key_holders.setdefault((spec.queue, spec.order_key), spec.id)
             self.seen["turns"] += 1
@@ -97,6 +94,7 @@ class KeyLimitChecker:
                 raise InvariantViolation(
                     f"{location} started before {holder.hex()} finished, which has the same order key"
                 )
+        # No interval that ends now may contain more starts than the burst plus what the rate allows for that interval.
         if spec.rate_key is not None:
             key, text = spec.rate_key
             rate = parse_rate("rate", text)

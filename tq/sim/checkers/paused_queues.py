@@ -48,8 +48,9 @@ def check_paused(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vi
 def _find_paused_spans(history: History) -> defaultdict[str, list[Span]]:
     """Return, for each queue, the ranges of log indexes in which it was certainly paused.
 
-    A range starts at the index in the pause's response. It ends at the earliest index at which a later resume could
-    have taken effect, which is the highest index that any client had seen before that resume was sent.
+    A range starts at the index in the response to a pause request. It ends at the earliest index at which a resume
+    request could have taken effect. A request always takes effect after every index that clients had seen before it was
+    sent, so the highest such index is a safe end.
     """
     timeline = _IndexTimeline(history.seen)
     spans: defaultdict[str, list[Span]] = defaultdict(list)
@@ -57,12 +58,14 @@ def _find_paused_spans(history: History) -> defaultdict[str, list[Span]]:
         if not pause.paused or pause.index is None:
             continue
         index_before = timeline.highest_before(pause.start)
-        until = inf
+        end_index = inf
         for other in history.settings:
+            # Consider each resume of this queue that may have been applied after the pause, including those without a
+            # response.
             if other.queue == pause.queue and not other.paused and (other.index is None or other.index > index_before):
-                until = min(until, timeline.highest_before(other.start))
-        if until > pause.index:
-            spans[pause.queue].append((pause.index, until, pause))
+                end_index = min(end_index, timeline.highest_before(other.start))
+        if end_index > pause.index:
+            spans[pause.queue].append((pause.index, end_index, pause))
     return spans
 
 

@@ -17,9 +17,11 @@ RESTRICTED_CLIENTS = (REVOKED_CLIENT, READ_ONLY_CLIENT)
 
 
 def check_permissions(entries: Iterable[Entry]) -> Iterator[Violation]:
-    """Yield a violation for each command that a restricted client should not have been able to commit.
+    """Yield a violation for each command in the committed log that its client had no permission to send.
 
-    These are submissions with a read-only or revoked key, and queue changes by either client.
+    The simulation has two restricted clients. One has a read-only API key and must never submit a task. The other must
+    not submit a task after its key has been revoked. Neither may change queue settings. A task's payload starts with
+    the name of the client that submitted it.
     """
     forbidden = {READ_ONLY_CLIENT}
     for entry in entries:

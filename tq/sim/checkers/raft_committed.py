@@ -37,12 +37,13 @@ class CommitChecker:
         return False
 
     def check_new_leader(self, node_id: str, term: int, journal: Journal) -> None:
-        """Check that a new leader has all committed entries.
+        """Raise ``InvariantViolation`` if the new leader of ``term`` lacks a committed entry.
 
-        By the log matching property, checking the last one is sufficient. A leader that was elected before that entry
-        was committed and is observed late (because it was paused) does not need to have it.
+        By Raft's log matching property, it is sufficient to check the last committed entry.
         """
         last = self.entries.get(self.last_index)
+        # An entry of a later term was committed after this election, which can be observed late if the leader was
+        # paused. An entry below ``base_index`` has been compacted, so it cannot be checked.
         if last is None or last.term > term or self.last_index < journal.base_index:
             return
         if last.index > journal.last_index or journal.term_at(last.index) != last.term:

@@ -22,24 +22,28 @@ class MembershipChecker:
         self._checked: set[tuple[int, int]] = set()
 
     def check_log(self, node_id: str, journal: Journal, *, leads_term: int, committed_index: int) -> None:
-        """Check that a node uses the last membership list in its log, and that each new list is a safe change.
+        """Check that a node uses the latest cluster membership in its Raft log, and that each membership change is
+        safe.
 
-        The node may also use a later committed list, which it can learn from a snapshot. ``leads_term`` is the term in
-        which the node is the leader, or 0.
+        ``leads_term`` is the term in which the node is the leader, or 0 if it is not the leader.
         """
         current = journal.membership.current
         index = 0 if current is None else current.index
         log_state = (index, journal.base_index, journal.last_index, journal.last_term)
+        # Nothing has changed since this node was last checked.
         if self._seen.get(node_id) == log_state:
             return
         self._seen[node_id] = log_state
         in_log = [position for position in self._logs.membership_entries if self._is_in_log(journal, *position)]
         last_index = max(in_log, default=(0, 0))[0]
+        # The node may also use a newer committed membership that is not in its log, because a snapshot can contain one.
         if index != last_index and not (index > last_index and self._is_committed(index)):
             raise InvariantViolation(
                 f"{node_id} uses the membership from entry {index}, but the last one in its log is entry {last_index}"
             )
         for position in in_log:
+            # Check each change once. Positions are (index, term). The commit index is relevant only on the leader that
+            # wrote the entry.
             if position not in self._checked and position[0] > journal.base_index:
                 self._checked.add(position)
                 self._check_change(journal, position[0], committed_index if position[1] == leads_term else None)
@@ -58,26 +62,29 @@ class MembershipChecker:
         return entry is not None and (index, entry.term) in self._logs.membership_entries
 
     def _check_change(self, journal: Journal, index: int, committed_index: int | None) -> None:
-        """Check that the membership entry at ``index`` is a safe change from the previous list.
+        """Raise ``InvariantViolation`` if the log entry at ``index`` changes the cluster membership in an unsafe way.
 
-        The previous change must be committed first. At most one voter may change, except that a single voter may grow
-        to three. A removal must not leave a single voter, and addresses must not change together with roles.
-
-        ``committed_index`` is the commit index of the leader that wrote the entry, or None if this is not its log.
+        ``committed_index`` is the commit index of the leader that wrote the entry. It is None if ``journal`` belongs to
+        another node.
         """
         before, after = journal.membership.at(index - 1), journal.membership.at(index)
         if before is None or after is None or (before.voters, before.records) == (after.voters, after.records):
             return
+        # A leader must commit one change before it starts the next.
         if committed_index is not None and before.index > committed_index:
             raise InvariantViolation(
                 f"entry {index} changes the membership before the change in entry {before.index} is committed"
             )
-        grows = len(before.voters) == 1 and len(after.voters) == 3 and before.voters[0] in after.voters
-        if len(set(before.voters) ^ set(after.voters)) > 1 and not grows:
+        grows_from_one_to_three = (
+            len(before.voters) == 1 and len(after.voters) == 3 and before.voters[0] in after.voters
+        )
+        # Only one voter may change at a time, except when a single-node cluster grows to three voters.
+        if len(set(before.voters) ^ set(after.voters)) > 1 and not grows_from_one_to_three:
             raise InvariantViolation(
                 f"entry {index} changes more than one voter, from {before.voters} to {after.voters}"
             )
         removed = [before.records.get(id) for id in before.voters if id not in after.voters]
+        # Removing a node must not leave the cluster with a single voter.
         if len(after.voters) == 1 and any(
             record is not None and record.state is MemberState.LEAVING for record in removed
         ):
@@ -85,6 +92,7 @@ class MembershipChecker:
                 f"entry {index} shrinks the voters {before.voters} to the single voter {after.voters[0]}"
             )
         moved = _find_moved_members(before, after)
+        # One entry may change the members' addresses or their roles, but not both.
         if moved and _roles(before) != _roles(after):
             raise InvariantViolation(f"entry {index} changes both the members' roles and the addresses of {moved}")
 

@@ -76,30 +76,34 @@ def _check_one_state_per_index(id: str, task: TaskHistory) -> Iterator[Violation
 
 
 def _check_final_states_persist(id: str, task: TaskHistory) -> Iterator[Violation]:
-    """Check that a final state does not change after a client has seen it.
+    """Check that a task stays in a final state once a client has seen that state in a read or a cancellation response.
 
-    A manual retry may change any final state except ``completed``. Retrying a dependency also revives skipped tasks.
+    Later reads and the state at the end of the run are both compared. At most one violation is reported.
     """
-    ends = [(read.index, read.state, read.fence) for read in task.reads if read.state in FINISHED]
+    observed_finals = [(read.index, read.state, read.fence) for read in task.reads if read.state in FINISHED]
     for change in task.changes:
         if change.verb == "cancel" and change.state in FINISHED and change.index is not None:
-            ends.append((change.index, change.state, 0))
+            observed_finals.append((change.index, change.state, 0))
     is_retried = task.may_have_had("retry")
     final = task.final
-    for index, end, fence in ends:
-        if end == "skipped" or (is_retried and end != "completed"):
+    for index, final_state, fence in observed_finals:
+        # Retrying a dependency revives a skipped task. A manual retry revives a task in any final state except
+        # "completed".
+        if final_state == "skipped" or (is_retried and final_state != "completed"):
             continue
         differing = [
-            read for read in task.reads if read.index >= index and _differs(read.state, read.fence, end, fence)
+            read for read in task.reads if read.index >= index and _differs(read.state, read.fence, final_state, fence)
         ]
         if differing:
             observed = f"{differing[0].state} with fence {differing[0].fence} at index {differing[0].index}"
-            yield Violation("read", id, f"the task was {end} with fence {fence} at index {index}, but then {observed}")
-        elif final is not None and _differs(final.state, final.fence, end, fence):
+            yield Violation(
+                "read", id, f"the task was {final_state} with fence {fence} at index {index}, but then {observed}"
+            )
+        elif final is not None and _differs(final.state, final.fence, final_state, fence):
             yield Violation(
                 "outcome",
                 id,
-                f"the task was {end} with fence {fence} at index {index}, but is {final.state} with fence "
+                f"the task was {final_state} with fence {fence} at index {index}, but is {final.state} with fence "
                 f"{final.fence} at the end",
             )
         else:
@@ -126,9 +130,11 @@ def _check_monotonic_reads(history: History) -> Iterator[Violation]:
 
 
 def _check_linearizable_reads(history: History) -> Iterator[Violation]:
-    """Check that no linearizable read has a lower index than any client had received before it was sent.
+    """Check that each linearizable read was served at a log index at least as high as any that a client had already
+    seen.
 
-    A "not found" response has no index, so such reads are ignored. Their recorded index is only the client's own.
+    Reads that returned "not found" are ignored, because that response contains no index. The index recorded for them is
+    only the highest one that the reading client had seen.
     """
     ends = [(seen.end, seen.index) for seen in history.seen]
     linear = {(read.start, read.index) for read in history.reads if read.linear and read.state is not None}

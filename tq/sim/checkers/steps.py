@@ -21,7 +21,11 @@ from tq.store.txn import ReadTxn
 
 
 def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
-    """Yield a violation for each missing, unexpected or late step."""
+    """Check the stored steps of durable tasks, and yield any violations.
+
+    Each attempt must receive the steps that earlier attempts stored. The broker must also reject a step from an old
+    attempt once the task has been leased (granted) again with a higher fencing token.
+    """
     if not history.step_writes:
         return
     received_rows = {(received.id, received.fence): received.rows for received in history.steps_received}
@@ -32,6 +36,7 @@ def check_steps(history: History, tasks: dict[str, TaskHistory]) -> Iterator[Vio
         writes = by_task[id]
         for grant in task.grants:
             rows = received_rows.get((id, grant.fence)) if grant.has_steps else ()
+            # Compare only if the history records which steps this attempt received.
             if grant.has_steps is not None and rows is not None:
                 yield from _check_received_steps(id, grant, rows, writes)
         for write in writes:
@@ -52,7 +57,12 @@ def find_orphaned_history(txn: ReadTxn) -> list[str]:
 
 
 def _check_received_steps(id: str, grant: Grant, rows: tuple[str, ...], writes: list[StepWrite]) -> Iterator[Violation]:
-    """Compare the steps that one attempt received with the steps that were sent for its task."""
+    """Check the step history (``rows``) that one attempt received against the ``writes`` that workers sent for the
+    task.
+
+    Every step that an earlier attempt had acknowledged must be present at its position. Every received step must come
+    from a write that the broker did not reject as stale.
+    """
     for write in writes:
         if write.is_acknowledged and write.fence < grant.fence and write.data not in rows[write.number :][:1]:
             yield Violation(

@@ -21,9 +21,7 @@ _UNKNOWN_TASK = TaskHistory()
 def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
     """Yield a violation for each task whose compensations are missing, unexpected or out of order.
 
-    A compensation is a task that undoes one step. A completed task must start none. Any other finished task must start
-    all or none, and all if it was cancelled, failed permanently or missed its deadline. Fencing tokens increase over
-    time, so they show whether the compensations ran from the last step to the first.
+    A compensation is a task that undoes one step of a durable task.
     """
     for id, task in tasks.items():
         final = task.final
@@ -32,16 +30,20 @@ def check_compensations(tasks: dict[str, TaskHistory]) -> Iterator[Violation]:
             continue
         last_first = [tasks.get(undo, _UNKNOWN_TASK) for _number, undo in sorted(undos.items(), reverse=True)]
         started = [undo for undo in last_first if undo.final is not None or undo.grants or undo.may_have_had("purge")]
-        is_immediate = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
+        must_compensate = final.state == "cancelled" or final.reason in IMMEDIATE_REASONS
+        # A task that succeeded must not be compensated.
         if final.state == "completed" and started:
             yield Violation("undone", id, "the task completed, but its steps were compensated")
-        elif final.state != "completed" and len(started) != len(undos) and (started or is_immediate):
+        # Compensation is all or nothing. It is required after a cancellation, a permanent failure or a missed deadline.
+        elif final.state != "completed" and len(started) != len(undos) and (started or must_compensate):
             yield Violation(
                 "undone",
                 id,
                 f"the task is {final.state}, but only {len(started)} of {len(undos)} steps were compensated",
             )
         for current, following in itertools.pairwise(started):
+            # Compensations run from the last step to the first. Fencing tokens increase over time, so they show the
+            # order.
             if (
                 current.fences()
                 and following.fences()

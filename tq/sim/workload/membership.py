@@ -55,10 +55,11 @@ class MembershipChanger(Actor):
         return is_settled and self._members() == sorted(self.target_members)
 
     def act(self) -> None:
-        """Occasionally choose new target members, and request one addition or removal that moves the cluster toward
-        them.
+        """Occasionally choose a new target set of cluster members, and request one addition or removal towards that
+        target.
 
-        Until the run starts to wind down, one request in ten is deliberately the opposite one.
+        One request in ten is deliberately reversed, for example by removing a node that should be added. New targets
+        and reversed requests stop when the simulation is ending (``is_draining``), so that the membership can converge.
         """
         if not self.workload.is_draining and self.chance(4):
             self._choose_new_target()
@@ -100,7 +101,11 @@ class MembershipChanger(Actor):
         return node.membership.members if listed is None else sorted({*listed.voters, *listed.records})
 
     def _start_and_stop(self) -> None:
-        """Run the target hosts and members, and stop the others. Reconfigure or rebuild nodes that cannot join."""
+        """Start the hosts that are current or intended cluster members, and stop all other hosts.
+
+        A host that cannot join is repaired. If its configuration lists no current member, it is restarted with a new
+        peer list. If its peers reject it as a removed node, its data is reset so that it can join again.
+        """
         hosts, members = self._cluster.hosts, self._members()
         if not members:
             return

@@ -51,9 +51,12 @@ class WaitGenerator:
         return [items, until_ms, True]
 
     def _submit_promise(self) -> bytes:
-        """Submit a recent promise again, or a new one, and return its ID.
+        """Submit a new promise or resubmit a recent one, and return its ID. A promise is a task that a client
+        completes.
 
-        A promise is cancelled when the task that waits for it finishes, so a possible cancellation is recorded too.
+        The broker cancels a promise when the task that waits for it finishes. The history checker rejects any
+        cancellation that nobody requested, so this also records a cancel request with an unknown outcome. The final
+        ``True`` in the history row exempts the promise from the queue order check.
         """
         workload, random = self._worker.workload, self._worker.random
         if workload.promises and self._worker.chance(30):
@@ -92,10 +95,13 @@ class PromiseCompleter(Actor):
             self._complete(promises[-1 - self.random.below(min(RECENT, len(promises)))])
 
     def _complete(self, promise: Spec, *, is_last: bool = False) -> None:
-        """Send a random success or failure for a promise, and record the request and its response.
+        """Complete a promise with a random success or failure, and record the request and its response for the
+        checkers.
 
-        ``is_last`` is used while the run winds down. It always sends a success, and moves on to the next promise once
-        the broker has accepted or rejected it. The promise is identified by its ID or by its whole spec.
+        The request identifies the promise either by its ID or by its whole spec, to exercise both forms.
+
+        ``is_last`` is set at the end of the simulation, when all promises are completed in order. The result is then
+        always a success. Once the broker has accepted or rejected it, ``_first_open`` advances to the next promise.
         """
         self._number += 1
         text = f"{self.by}-{self._number}"

@@ -37,15 +37,18 @@ class Rerunner(Actor):
             self.request(self._on_task, m.GetTask, ids[self.random.below(len(ids))], 1)
 
     def _on_task(self, reply: Any) -> None:
-        """Rerun the task if it has finished. Tasks with dependencies are skipped, because the history omits their
-        inputs.
+        """Handle the response to a task lookup by rerunning the task under a new ID, if it has finished.
+
+        The rerun is recorded as a submission, so that the history checkers expect the new task. The record exempts it
+        from the queue order check, and allows it to expire or miss a deadline. Tasks with dependencies are not rerun,
+        because the record would omit their inputs.
         """
         if not isinstance(reply, m.GetReply) or reply.task["state"] in LIVE or reply.task["depends_on"]:
             return
         task, new_id = reply.task, self.random.bytes(16)
         content = bytes(task["payload"]).decode()
-        may_end = {"expires": True, "deadline": True}
-        row = [new_id.hex(), content, task["type"], task["queue"], task["priority"], True, may_end]
+        possible_endings = {"expires": True, "deadline": True}
+        row = [new_id.hex(), content, task["type"], task["queue"], task["priority"], True, possible_endings]
         self.workload.ids.append(new_id)
         self._run_again(new_id, bytes(task["id"]), self.workload.recorder.call(self.by, "submit", tasks=[row]))
 

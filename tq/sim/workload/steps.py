@@ -78,18 +78,22 @@ class StepGenerator:
         self._worker.request(then, m.GetSteps, id, cursor, index)
 
     def add(self, session: bytes, held: list[int]) -> None:
-        """Send a new or repeated step, usually for one of the newest attempts in ``held``, a list of fencing tokens.
+        """Ask the broker to store a step for one of the worker's newest attempts. The step is either new or a repeat.
 
-        An attempt's next step is created only after its previous one is acknowledged. Until then, that one is resent.
+        ``held`` lists the fencing tokens of the attempts that the worker is running. ``_last`` maps each token to the
+        attempt's latest step.
         """
         chance, below = self._worker.chance, self._worker.random.below
         fences = self._last if chance(15) else held  # Sometimes write for an attempt that has already ended.
         last_rows = [self._last[fence] for fence in fences if fence in self._last]
         last = last_rows[-1 - below(min(3, len(last_rows)))] if last_rows else None
+        # Sometimes repeat a recent step, to test that the broker handles duplicates.
         if self._sent and chance(15):
             row = self._sent[-1 - below(min(5, len(self._sent)))]
         elif last is None:
             return
+        # An attempt gets a new step only after its previous step is acknowledged. Until then, the previous step is
+        # resent.
         elif last.is_acknowledged:
             row = self._last[last.fence] = Row(
                 last.id, last.fence, last.number + 1, chance(10), self._new_undo(last.id)

@@ -260,7 +260,11 @@ class Submitter(Actor):
             self.request(lambda reply: None, m.StopJob, operation, self.by)
 
     def _change_group(self, action: str) -> None:
-        """Cancel or retry the latest group. The outcome for its members and dependents is recorded as unknown."""
+        """Cancel or retry the most recently submitted task group.
+
+        This can affect every member of the group, and every task that depends on it. The history therefore records a
+        request with an unknown outcome for each of those tasks, so that the checkers accept their state changes.
+        """
         group = list(self._members)[-1]
         dependent = [spec.id for spec in self._tasks if (group, ON_SUCCESS) in spec.depends_on]
         self.workload.recorder.call(self.by, action, ids=[id.hex() for id in [*self._members[group], *dependent]])
