@@ -383,11 +383,13 @@ BINARY_PARAMETERS = ("payload", "data_dir", "database")
 
 
 def _normalize_text(name: str, value: Any) -> Any:
-    """Clean up the value of the command parameter ``name``, or each item if it is a list.
+    """Clean up the value of the command parameter ``name``, or each item if the value is a list.
 
-    White space is stripped from parameters that hold names. Python represents undecodable argument bytes as surrogates.
-    A string that has them is decoded again as UTF-8, and raises ``BadParameter`` if that fails. Binary parameters are
-    exempt.
+    White space is stripped from parameters that hold names.
+
+    If the locale cannot decode a command-line argument, Python represents the offending bytes as surrogate characters.
+    Such a string is decoded again as UTF-8, and ``BadParameter`` is raised if that fails too. Parameters that accept
+    binary data are not decoded again.
     """
     if isinstance(value, list):
         return [_normalize_text(name, item) for item in value]
@@ -443,15 +445,17 @@ def _find_rejected_parameter(error: errors.TqError, arguments: Mapping[str, Any]
 
 
 def _format_rejection(error: errors.InvalidRequest, arguments: Mapping[str, Any]) -> str:
-    """Describe a rejected request field in terms of the command-line option and the value that the user typed.
+    """Describe an invalid request in terms of the command-line option and the value that the user typed.
 
-    The error's ``bound`` detail states the requirement. Limits in milliseconds are rewritten as durations. If no option
-    supplied the field, the error's own message is returned.
+    The error names a request field, and its ``bound`` detail states the requirement that the value failed.
+    ``arguments`` holds the command's parameters. If none of them supplied the field, the error's own message is
+    returned.
     """
     name, requirement = _find_rejected_parameter(error, arguments), str(error.detail.get("bound"))
     if not name:
         return error.message
     argument = arguments[name]
+    # The request uses milliseconds, but the user typed a duration such as "5s". Show the limits as durations too.
     if str(error.detail["field"]).endswith("_ms"):
         requirement = re.sub(
             r"\d+", lambda number: times.format_duration(int(number[0]) / 1000), _INTEGER.sub("", requirement)
@@ -478,6 +482,7 @@ def format_error(error: errors.TqError, arguments: Mapping[str, Any] | None = No
     )
     if isinstance(error, errors.BatchRefused):
         text += "".join(f"\n  {item.id} {item.outcome}" for item in error.items[:10])
+    # The request was never sent. If no broker responded at all, there may be none running.
     if isinstance(error, errors.BrokerUnavailable) and not error.detail.get("sent"):
         if not error.detail.get("is_answered"):
             text += "\nStart a broker with `tq dev` for development, or with `tq broker --config FILE`."

@@ -183,10 +183,11 @@ def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
 
 
 def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
-    """Write one backup to ``target`` and return its header.
+    """Download a backup of the cluster's state into ``target``, and return the backup's header.
 
-    The broker reports no size while it is still preparing the backup, so this polls until it does. Raises
-    ``BrokerUnavailable`` or ``NotFound`` if the broker is lost, in which case the output is incomplete.
+    The broker reports no size while it is still preparing the backup, so this function polls until there is a size.
+    Raises ``BrokerUnavailable`` or ``NotFound`` if the connection to that broker is lost. The output is then
+    incomplete.
     """
     from tq.broker.offline.backup_file import BackupHeader, verify_chunks
     from tq.version import VERSION
@@ -213,9 +214,10 @@ def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> Backu
 
 
 def _sync_with_leader(client: Any) -> None:
-    """Get the latest committed index from the leader, so that the backup includes everything up to it.
+    """Make a linearizable read, so that a backup taken afterwards includes every change committed so far.
 
-    Without a leader this only warns, because a backup matters most after the cluster has lost its quorum.
+    The read tells the client the leader's latest committed log index. If there is no leader, this function only prints
+    a warning, because a backup matters most after the cluster has lost its quorum.
 
     Raises:
         BrokerUnavailable: no member of the cluster can be reached.

@@ -78,19 +78,21 @@ class _CancelCommand(BulkCommand):
     def run_for_filter(
         self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
     ) -> None:
-        """Cancel the matching tasks, ignoring any final states in ``--state``, because such tasks cannot be
-        cancelled.
+        """Cancel the tasks that match a filter.
+
+        Finished tasks cannot be cancelled, so final states are removed from the ``--state`` option. If the user
+        selected only final states, no request is sent, and the command reports that no tasks were cancelled.
         """
         states = task_filter.to_client_arguments(self.env).get("state", [])
-        requested = [states] if isinstance(states, str) else states
-        unfinished = [
+        requested_states = [states] if isinstance(states, str) else states
+        cancellable_states = [
             name
-            for name in requested
+            for name in requested_states
             if name not in FINAL_STATE_NAMES and not STATE_GROUPS.get(name, STATE_GROUPS["live"]) <= FINAL_STATES
         ]
-        if unfinished or not requested or dry_run:  # A dry run lets the broker report an invalid filter.
+        if cancellable_states or not requested_states or dry_run:  # A dry run lets the broker report an invalid filter.
             super().run_for_filter(
-                attrs.evolve(task_filter, state=unfinished or task_filter.state), limit, as_of, dry_run, yes
+                attrs.evolve(task_filter, state=cancellable_states or task_filter.state), limit, as_of, dry_run, yes
             )
             return
         from tq.client.models import Job

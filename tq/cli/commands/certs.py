@@ -167,12 +167,18 @@ def check_host(host: str) -> None:
         parsed_host, _port = parse_address("host", f"[{host}]:1")
     except ValueError:
         parsed_host = ""
+    # A single colon means HOST:PORT, because an IPv6 address has at least two.
     if parsed_host != host or len(host) > HOST_CHARS_MAX or "/" in host or host.count(":") == 1:
         raise typer.BadParameter(f"{host!r} must be a host name or an IP address, without a port", param_hint="--host")
 
 
 def _write_key_pair(folder: Path, name: str, pair: KeyPair, replace: bool) -> None:
-    """Write NAME.key and then NAME.pem. A broker that reloads between the two writes keeps its old certificate."""
+    """Write a private key to NAME.key and its certificate to NAME.pem. Existing files are overwritten only with
+    ``replace``.
+
+    Each file is replaced atomically. A running broker that reloads the files between the two writes keeps using its old
+    certificate.
+    """
     files = {folder / f"{name}.key": (pair.key, 0o600), folder / f"{name}.pem": (pair.certificate, 0o644)}
     existing = [str(file) for file in files if file.exists()]
     if existing and not replace:

@@ -194,9 +194,11 @@ def _report_to_json(report: StatusReport) -> dict[str, Any]:
 
 
 def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], wide: bool) -> None:
-    """Print the cluster's one-line health summary, the node table, and the problems that the summary does not cover.
+    """Print the cluster's one-line health summary, a table of its nodes, and any problems that the summary does not
+    cover.
 
-    Nodes that are running but have not been added yet appear in the table with the role ``waiting``.
+    Nodes that are running but have not been added to the cluster appear with the role ``waiting``. The ``standing``
+    column is a node's membership status, which gets a more readable label on a terminal.
     """
     from tq.observability.node_diagnostics import list_newcomers
 

@@ -179,10 +179,11 @@ class MembershipCommand:
         self._common = common
 
     def wait_for_new_nodes(self) -> ClusterStatus:
-        """Wait briefly until the cluster can reach all nodes that are to be added, and return the last cluster status.
+        """Wait briefly until the cluster can reach all the nodes that are to be added, and return the latest cluster
+        status.
 
-        The wait is longer while the cluster is still making its first connection attempt to one of them. A timeout is
-        not an error here.
+        A longer timeout applies while the cluster has not yet tried to connect to one of the nodes. On a timeout, the
+        status is returned without an error, and the caller reports the unreachable nodes.
         """
         started_at = self._env.now()
         while True:
@@ -234,7 +235,12 @@ class MembershipCommand:
                 raise
 
     def wait_until(self, is_done: Callable[[Plan, ClusterStatus], bool]) -> tuple[Plan, ClusterStatus]:
-        """Report what the change is waiting for until it is done, and return the final plan and status."""
+        """Poll the cluster until ``is_done`` returns True for the membership change, and return the final plan and
+        status.
+
+        The plan lists the cluster's members and the remaining steps of the change. While waiting, this method prints
+        progress messages. Ctrl-C exits the command, but does not stop the change.
+        """
         report_at = self._env.now() + 2 * POLL_INTERVAL_S
         try:
             while True:
@@ -268,9 +274,9 @@ class MembershipCommand:
 
 
 def _check_rejected(status: ClusterStatus, names: Sequence[str]) -> None:
-    """Exit with an error if a cluster member is rejecting connections from one of the nodes to add.
+    """Exit with an error if the cluster is rejecting connections from one of the nodes to be added (``names``).
 
-    Each member's status is searched, because the leader does not know of a node that has only contacted followers.
+    The rejection is looked up in the status of every member, because the new node may have contacted only followers.
     """
     present = {node["id"] for node in [*status["nodes"], *list_newcomers(status)]}
     for name in names:
@@ -359,11 +365,13 @@ def _describe_tolerance(plan: Plan, status: ClusterStatus) -> str:
 
 
 def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
-    """Yield the lines of a table that shows the voters and the fault tolerance before, during and after a change.
+    """Yield the lines of a table that shows the number of voters and of tolerated failures for a membership change.
 
-    ``plan["steps"]`` lists the voter sets that the change passes through. The "during" row shows the least tolerant of
-    the intermediate ones. The nodes in ``down`` count as already failed, except that those rejoining with an empty data
-    directory (``plan["replaced"]``) are up afterwards.
+    The table has rows for now, during and after the change. ``plan["steps"]`` lists the successive voter sets of the
+    change, and the "during" row shows the intermediate set that tolerates the fewest failures.
+
+    The nodes in ``down`` are unreachable, so they count as failures that have already happened. A node that is
+    rejoining with an empty data directory (``plan["replaced"]``) counts as available after the change.
     """
     down_afterwards = [node for node in down if node not in plan["replaced"]]
     *intermediate, final_voters = plan["steps"] or [plan["voters"]]

@@ -104,8 +104,9 @@ def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
 def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, Any]]) -> None:
     """Move a node's old files aside, and register its new, empty data directory with the cluster.
 
-    ``admit`` sends the directory's identifier (the incarnation) to the cluster, and returns the membership data with
-    which to initialize it. A repeated call resumes an interrupted one.
+    Each data directory has a unique ID, called its incarnation. The callback ``admit`` sends the new ID to the cluster,
+    and returns the cluster's membership, which is then stored in the new directory. If this function is interrupted,
+    calling it again resumes the work.
     """
     from tq.broker.offline import rebuild as offline_rebuild
     from tq.system import RealRandom

@@ -143,7 +143,12 @@ class RollingRestart:
         self.upgraded_ids = _find_upgraded(self.status["nodes"])
 
     def check(self) -> None:
-        """Exit with an error if the restart cannot begin, and warn about downtime and skipped nodes."""
+        """Validate a rolling restart before any node is restarted.
+
+        Exit with an error if a selected node does not exist, if the shell command has no per-node placeholder, or if
+        restarting the first node would cost the cluster its quorum. Otherwise, warn about any downtime and about nodes
+        that will be skipped.
+        """
         nodes = self.status["nodes"]
         ids = _get_ids(nodes)
         for name in self.selected_ids:
@@ -203,11 +208,11 @@ class RollingRestart:
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
         def is_remaining(node: NodeStatus) -> bool:
-            """Return whether the user selected the node or, without a selection, whether it is reachable and needs the
-            upgrade.
+            """Return whether a node should be restarted.
 
-            A node that seemed to be upgraded already needs it after all if its build differs from that of the last
-            restarted node.
+            If the user selected nodes, only those are restarted. Otherwise, every reachable node is restarted unless an
+            earlier rollout appears to have upgraded it. Such a node is restarted after all if its version differs from
+            that of the node that was restarted most recently.
             """
             if self.selected_ids:
                 return node["id"] in self.selected_ids
@@ -234,13 +239,18 @@ class RollingRestart:
             self.restarted_ids.append(node["id"])
 
     def _restart(self, node: NodeStatus) -> None:
-        """Restart one node and wait until it has caught up. A leader transfers leadership first."""
+        """Run the user's shell command to restart one node, and wait until the node has caught up with the leader.
+
+        A leader transfers its leadership first. Raises ``RestartFailed`` if the restart would cost the cluster its
+        quorum, if the command fails, or if the node does not catch up in time.
+        """
         id, old_build = node["id"], _format_build(node)
         others = _get_ids([other for other in self.status["nodes"] if other["reachable"] and other is not node])
         if not self._can_restart(node):
             raise RestartFailed(f"cannot restart {id}: the cluster would lose its quorum")
         if len(self._voters) > 1 and self._is_leader(node):
             self.client.transfer_leadership()
+        # The other nodes must be up to date before this one goes down, because they will form the quorum.
         if node["reachable"]:
             self._wait_up_to_date(others)
         started_at = self.env.now()
@@ -350,10 +360,11 @@ def _describe_non_followers(status: ClusterStatus, _new_entries: int) -> str:
 
 
 def _find_upgraded(nodes: list[NodeStatus]) -> set[str]:
-    """Return the nodes that an earlier, interrupted rollout appears to have upgraded.
+    """Return the IDs of the nodes that an earlier, interrupted rolling upgrade appears to have upgraded.
 
-    These nodes share a build, differ in it from all other reachable nodes, and started after them. Return an empty set
-    if there is no such group.
+    The candidates are the reachable nodes that run the same build as the most recently started node. They count as
+    upgraded if at least one reachable node runs another build, and if they all started later than every such node.
+    Otherwise, the result is an empty set.
     """
     newest_first = sorted((node for node in nodes if node["reachable"]), key=lambda node: int(node["uptime_ms"]))
     with_newest_build = [node for node in newest_first if _format_build(node) == _format_build(newest_first[0])]

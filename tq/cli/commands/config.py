@@ -169,6 +169,7 @@ def _parse_machine(text: str) -> Machine:
     from tq.cli.commands.config_init import Machine
 
     host, colon, port = text.rpartition(":")
+    # There is no port. Any colons belong to an IPv6 address without brackets.
     if not colon or (":" in host and not host.endswith("]")):
         certs.check_host(text)
         return Machine(text)
@@ -189,7 +190,9 @@ def _init_machines(
     single_node_file: Path | None,
     future_hosts: list[str],
 ) -> None:
-    """Write a configuration directory for each host, and print the next steps.
+    """Write a directory of configuration files for each host, and print what the user should do next.
+
+    This handles three cases: creating a cluster, adding nodes to a cluster, and expanding a single node into a cluster.
 
     Args:
         name: The name of a new cluster, or None to add nodes to the cluster in ``folder``.
@@ -229,6 +232,7 @@ def _init_machines(
         fail(f"{folder / existing[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
     now_s = get_env(context).now()
     try:
+        # Added nodes reuse the existing cluster's certificate authority, secret and admin key.
         if name is None:
             shared = config_init.read_shared_config(folder, authority)
         else:

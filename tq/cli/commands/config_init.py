@@ -183,11 +183,13 @@ def write_node_dirs(
 
 
 def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
-    """Return the text of a node's configuration file.
+    """Return the text of one node's TOML configuration file, for the cluster ``name`` with the members ``nodes``.
 
-    Only the nodes of a new cluster (``is_new``) may bootstrap. A node on a loopback address gets a relative data
-    directory, and explicitly requires TLS and API keys. An existing single node keeps its data directory and its other
-    settings, and still accepts its current clients.
+    ``is_new`` is true for a new cluster, and allows the node to bootstrap it.
+
+    A node on a loopback address gets a relative data directory, and is explicitly set to require TLS and API keys. A
+    single node that is being expanded into a cluster keeps its data directory and other settings, and still accepts its
+    current clients.
     """
     peers = "".join(
         f'    {{id = "{entry.id}", peer = "{entry.peer}", client = "{entry.client}"}},\n' for entry in nodes

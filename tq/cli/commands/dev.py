@@ -247,9 +247,14 @@ class EventReporter:
         self._event_count = 0
 
     def add(self, event: TaskEvent) -> None:
-        """Record a task's start time, or print a line if the event ends an attempt or a task."""
+        """Process one task event, and print a line if it ends an attempt or a task.
+
+        Start times are stored so that the line can show the attempt's duration. Only ``LINES_PER_SECOND_MAX`` lines are
+        printed per second. Further events in that second are only counted.
+        """
         if event.kind == "started":
             self._started_at[event.id] = event.time
+            # Forget the oldest start time, to limit memory use.
             if len(self._started_at) > STARTED_MAX:
                 del self._started_at[next(iter(self._started_at))]
         if event.kind not in REPORTED_KINDS:

@@ -136,11 +136,10 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
 def _check_cluster(
     client: Any, node_id: str | None, check_address: Callable[[ClusterStatus, str], str | None]
 ) -> Iterator[Row]:
-    """Yield findings about the cluster's health, its nodes, its queues and its schedules.
+    """Yield the findings of ``tq doctor`` about the cluster's health, nodes, queues and schedules.
 
-    ``node_id`` is the node on this machine, if any. It must be a member or be waiting to be added, and
-    ``check_address`` verifies the address that it announces to clients. A cluster that is still forming yields only
-    that finding.
+    ``node_id`` is the node on this machine, or None. ``check_address`` tests the address that this node announces to
+    clients, and returns a warning if the address does not work.
     """
     from tq.observability.node_diagnostics import find_rejection, lacks_redundancy, list_newcomers
 
@@ -153,6 +152,7 @@ def _check_cluster(
         yield _build_finding(None, "cluster", text, is_wrong=True)
         return
     nodes, cluster = status["nodes"], status["cluster"]
+    # The cluster is still waiting for its initial nodes, so there is nothing else to check.
     if cluster.get("waits"):
         yield _build_finding(None, "forming", format_headline(status), is_wrong=True)
         return
@@ -166,6 +166,7 @@ def _check_cluster(
             lag = f"log entries behind: {node['lag']:,}" if node.get("lag") else "up to date"
             yield _build_finding(node["id"], "status", f"{node['role']}, {lag}")
     member_ids = {node["id"] for node in nodes}
+    # The local node must be a member, or be waiting to be added.
     if node_id not in (None, *member_ids, *(node["id"] for node in list_newcomers(status))):
         text = find_rejection(status, str(node_id)) or (
             "not a member of this cluster, and not waiting to be added. Start its broker and run "
@@ -177,6 +178,7 @@ def _check_cluster(
     if node_id is not None and (wrong_address := check_address(status, node_id)):
         yield _build_finding(node_id, "address", wrong_address, is_wrong=True)
     for problem in problems:
+        # The cluster's summary line above already reports this problem.
         if problem.code in HEADLINE_CODES:
             continue
         about_node = problem.about in member_ids
@@ -189,7 +191,11 @@ def _check_cluster(
 
 
 def _check_schedules(client: Any) -> Iterator[Row]:
-    """Report schedules that an older version accepted although they do not run as their expression suggests."""
+    """Yield a note for each schedule whose cron expression has a mistake, so that it does not run when one would
+    expect.
+
+    Such schedules can exist because older versions of tq accepted these expressions.
+    """
     try:
         schedules = client.crons()
     except TqError:  # The API key may lack permission to list schedules.

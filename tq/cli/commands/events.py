@@ -136,6 +136,7 @@ def _print_event(env: CliEnv, output: Format, event: Any) -> None:
     coloured_kind = render.colourize(env, kind, KIND_COLOURS.get(event.kind))
     rest = " ".join(filter(None, (name, details))) if fits_on_line else name
     render.print_styled(env, f"{clock}  {coloured_kind}  {subject}  {shorten(rest, available)}".rstrip())
+    # Details that do not fit go on a second, indented line.
     if not fits_on_line and details:
         render.print_styled(env, f"{'':{len(clock)}}  {shorten(details, max(8, width - len(clock) - 2))}")
 

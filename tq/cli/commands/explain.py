@@ -186,8 +186,8 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
 def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
     """Return advice for a durable task that is paused because its code no longer matches its step history.
 
-    ``recorded`` names the history record that the code did not reproduce. ``held`` names the calls that the code made
-    instead, which were not started.
+    In ``divergence``, "recorded" is the name of the stored step that the code did not call again. "held" lists the
+    calls that the code made instead. Those calls are held back until the user resolves the mismatch.
     """
     recorded, held = divergence["recorded"], divergence["held"]
     advice = [
@@ -208,15 +208,16 @@ def _suggest_resolutions(id: str, divergence: dict[str, Any]) -> list[str]:
 
 
 def _suggest_checks(facts: ExplainFacts, *, has_fixes: bool) -> list[str]:
-    """Return advice on commands that show why a task is still pending.
+    """Return suggestions for commands that help the user find out why a task is still pending.
 
-    ``facts["ahead"]`` reports the tasks queued before it, and ``facts["limit"]`` a limit that blocks it. ``has_fixes``
-    is true if specific advice was already given, in which case the generic hint is omitted.
+    ``has_fixes`` is true if the caller already has specific advice, in which case the generic suggestion is omitted.
     """
+    # The queue is paused, so there is nothing to investigate.
     if facts.get("paused"):
         return []
     if facts.get("has_worker") is False:
         return ["run `tq workers` to list the connected workers with their task types and queues"]
+    # Other tasks are queued ahead of this one, and no concurrency or rate limit is blocking it.
     if facts.get("ahead") and not facts.get("limit"):
         return [
             "check whether the queue is shrinking with `tq queue-depth --watch`, and whether all workers are busy "

@@ -207,10 +207,11 @@ def rotate(
 
 
 def _stage_new_secret(client: Any, key: str, file: Path) -> str:
-    """Generate a new secret for an API key, save it as the second entry of the key file, and return it.
+    """Generate a new secret for an API key that is being rotated, save it in the key file, and return it.
 
-    This happens before the secret is sent to the cluster. Clients use the first key in the file, so an interruption at
-    any point loses nothing.
+    The secret is saved before it is sent to the cluster, so that an interruption cannot lose it. It is written after
+    the file's current key. Clients use only the first key in the file, so they keep working until the rotation
+    completes.
     """
     from tq.auth import api_keys
     from tq.client.operations.api_keys import find_valid_key

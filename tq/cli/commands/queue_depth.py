@@ -76,7 +76,11 @@ LEGEND_CELLS = 22
 
 
 def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None) -> None:
-    """Print the table with a bar for each queue, or without bars if the terminal is too narrow."""
+    """Print a table of queue depths, with a bar after each row that shows the queue's pending tasks by priority range.
+
+    The bars are omitted if the terminal is too narrow. Their legend goes in the header line if it fits, and otherwise
+    below the table. ``lines_max`` limits the height of the table.
+    """
     from rich.cells import cell_len
 
     from tq.cli.output.table import Cell, Column, lay_out, shorten
