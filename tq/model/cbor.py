@@ -111,6 +111,8 @@ def check_value_count(encoded: Sequence[bytes], maximum: int) -> None:
             header = data[offset]
             offset += 1
             size = header & 31
+            # The low five bits of a header hold a size below 24 directly. Higher values mean that 1, 2, 4 or 8 size
+            # bytes follow.
             if size >= 24:
                 width = 1 << (size - 24)
                 size = int.from_bytes(data[offset : offset + width])

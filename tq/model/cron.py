@@ -150,8 +150,9 @@ class Timetable:
     def _next_by_elapsed_time(self, after_s: int) -> int | None:
         """Return the Unix time of the next run after ``after_s``, for a schedule such as "every 15 minutes", or None.
 
-        Such runs stay evenly spaced across daylight saving changes. The search uses the current UTC offset until the
-        next clock change, and then continues with the new offset. It looks for changes one day ahead.
+        Such runs stay evenly spaced across daylight saving changes. The next matching local time is converted with the
+        current UTC offset. That result is valid only if the offset does not change before the run. Each iteration
+        checks one day ahead for a change, and the search restarts from any change that comes before the run.
         """
         while True:
             offset_s = self._utc_offset(after_s + 1)
@@ -208,7 +209,11 @@ def describe_mistake(expression: str, zone: str, start_ms: int | None = None, en
 
 
 def _describe_step_mistake(name: str, part: str) -> str | None:
-    """Detect a step that exceeds its range. For example, ``*/90`` in the minute field matches only minute 0."""
+    """Return a message if the step in one part of a cron field is larger than its range, or else None.
+
+    For example, ``*/90`` in the minute field does not mean "every 90 minutes". It matches only minute 0. ``name`` is
+    the name of the field, and ``part`` is one of its comma-separated items.
+    """
     match = _STEP.fullmatch(part)
     if match is None:
         return None

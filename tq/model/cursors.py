@@ -19,9 +19,12 @@ _UUID7: Final = 7
 
 
 def reached_ms(cursor: bytes) -> int | None:
-    """Return the submission or finishing time that a listing's cursor has reached, or None if it is unknown.
+    """Return the Unix time in milliseconds that a task listing has reached, given its pagination cursor, or None if
+    unknown.
 
-    A cursor in ID order reveals a time only if the ID is a UUIDv7, whose first six bytes are a timestamp.
+    The cursor's first byte is the sort order. If tasks are sorted by finishing time, that time follows in the next
+    eight bytes. If they are sorted by ID, a task ID follows. The ID reveals the submission time only if it is a UUIDv7,
+    whose first six bytes are a timestamp.
     """
     order, position = cursor[:1], cursor[1:]
     if order in (bytes((BY_END,)), bytes((BY_END + OLDEST_FIRST,))):

@@ -74,7 +74,11 @@ class Divergence(NamedTuple):
         return [self.position, _truncate(self.recorded), held, str(self.cause), self.unmatched, detail]
 
     def describe(self) -> str:
-        """Return a sentence, without a final period, that contrasts the history with what the code did."""
+        """Return a sentence that says how a replayed task's code differed from its recorded step history.
+
+        ``recorded`` is the step that the history expected. ``held`` names the calls that the code made instead. The
+        sentence has no final period.
+        """
         held = ", ".join([f"`{name}`" for name in self.held])
         if self.cause == Cause.RESEMBLES:
             behaviour = f"the retry made a similar call to {held}"
@@ -91,7 +95,10 @@ class Divergence(NamedTuple):
 
 
 def is_divergence(body: Any) -> bool:
-    """Return whether ``body`` is a valid body for a PAUSE outcome."""
+    """Return whether ``body`` is a well-formed report that a task's code no longer matches its step history.
+
+    A worker sends this report with the PAUSE outcome. The types and size limits of its six fields are checked.
+    """
     match body:
         case [int(position), str(recorded), list(held), str(cause), int(unmatched), str(detail)]:
             return (

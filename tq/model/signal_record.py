@@ -21,7 +21,10 @@ def encode(key: bytes, name: str, ms: int, content_type: str, data: bytes, signa
 
 
 def find_receipt(row: bytes) -> tuple[str, int] | None:
-    """Return the name and number of the signal that a row holds, or None for any other bytes."""
+    """Return the signal's name and number if this step history row records that a task received a signal.
+
+    Return None for any other row, including a malformed one.
+    """
     if row[1:2] != _KIND_BYTE:  # The first byte is the array's header.
         return None
     try:

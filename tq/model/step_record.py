@@ -254,7 +254,12 @@ _FIELDS = {
 
 
 def decode(row: bytes) -> StepRecord:
-    """Decode a row. Raises ValueError if it is not a valid step record."""
+    """Decode one row of a task's step history. Raises ValueError if it is not a valid step record.
+
+    A row is the array ``[kind, key, name, ms, ...]``. The remaining items depend on the kind, and may end with a map of
+    optional fields. Unknown optional fields are ignored. A received signal is returned as a RESULT record with
+    ``is_signal`` set. A row with a ``tries`` field is returned as a TRY record.
+    """
     fields = cbor.loads(row)
     try:
         kind, key, name, ms, *rest = fields
@@ -271,7 +276,11 @@ def decode(row: bytes) -> StepRecord:
 
 
 def repeated_steps(row: bytes) -> list[str]:
-    """Return the names of the steps that a row reports as repeated. Any bytes are accepted."""
+    """Return the names of the steps that a step history row reports as repeated.
+
+    Only rows of kind PASSED have such names. The kind is the row's second byte, so other rows are skipped without
+    decoding. A malformed row gives an empty list. The number and length of the names are limited.
+    """
     if row[1:2] != bytes([Kind.PASSED]):
         return []
     try:

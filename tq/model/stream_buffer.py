@@ -65,10 +65,13 @@ class StreamBuffer:
             self._add(StreamEntry(EntryKind.PART, source.step_id, message))
 
     def _admit(self, source: Source) -> bool:
-        """Return whether a partial result comes from the latest execution of its step, and so must be kept.
+        """Return whether to keep a partial result, given the step execution (``source``) that produced it.
 
-        The first result of a newer execution adds a RESTART entry, which supersedes the step's earlier results. At most
-        STEPS_MAX steps are tracked, and the oldest is forgotten first.
+        A step can run more than once. Results from an execution older than the latest one seen are dropped. The first
+        result of a newer execution adds a RESTART entry to the stream, which tells listeners to discard the step's
+        earlier results.
+
+        The latest execution is tracked for at most STEPS_MAX steps. The oldest step is forgotten first.
         """
         latest = self._sources.get(source.step_id)
         if latest is None:
@@ -94,10 +97,11 @@ class StreamBuffer:
             self.size -= self._entries.popleft().size
 
     def read(self, after: int) -> tuple[list[StreamEntry], int, bool]:
-        """Return one page of the entries after an offset, the last one's offset, and whether entries are missing.
+        """Return the entries after offset ``after``, as many as fit in one reply.
 
-        The offset 0 is the start of the stream. An offset that this buffer did not issue continues with the oldest
-        entry.
+        The result is (entries, offset of the last returned entry, whether entries were missed). The offset 0 means the
+        start of the stream. If the entries after the offset were already dropped, or the offset does not belong to this
+        buffer, reading starts at the oldest entry and the third value is true.
         """
         dropped_through = self.last - len(self._entries)
         position = after or self._start

@@ -355,6 +355,11 @@ def _check_tags(value: Any) -> tuple[str, ...]:
 
 
 def _check_depends_on(value: Any) -> tuple[tuple[bytes, int], ...]:
+    """Validate a task's ``depends_on`` option, and return it as sorted (id, condition) pairs. Raises InvalidRequest.
+
+    The condition (``on``) says whether the dependency must succeed, fail or merely finish. An optional third item says
+    whether the id is that of a task or a group. That item is validated but not returned.
+    """
     if type(value) is not list or len(value) > limits.DEPENDS_ON_MAX:
         raise InvalidRequest.of(
             "depends_on", value, f"must be a list of at most {limits.DEPENDS_ON_MAX:,} dependencies"
@@ -377,6 +382,10 @@ def _check_depends_on(value: Any) -> tuple[tuple[bytes, int], ...]:
 
 
 def _check_inputs(value: Any) -> Inputs:
+    """Validate a task's ``inputs`` option, and return it as (id, parameter name) pairs. Raises InvalidRequest.
+
+    Each pair names a dependency, and the parameter of the task function that receives the dependency's result.
+    """
     if type(value) is not list or len(value) > limits.INPUTS_MAX:
         raise InvalidRequest.of("inputs", value, f"must be a list of at most {limits.INPUTS_MAX:,} inputs")
     for item in value:
@@ -390,6 +399,7 @@ def _check_inputs(value: Any) -> Inputs:
 
 
 def _check_concurrency_key(value: Any) -> tuple[str, int]:
+    """Validate a task's ``concurrency_key`` option, and return (key, limit). The limit is 0 if none was given."""
     key, limit = _split_key_and_limit("concurrency_key", value)
     if limit is None:
         return key, 0
@@ -443,6 +453,7 @@ def _pack_key(value: tuple[str, Any]) -> Any:
 
 
 def _check_headers(value: Any) -> tuple[tuple[str, str], ...]:
+    """Validate a task's headers and their total size, and return them as sorted (name, value) pairs."""
     if type(value) is not dict:
         raise InvalidRequest.of("headers", value, "must be a map of strings to strings")
     size = 0
@@ -567,7 +578,12 @@ _ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
 
 def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
-    """Return the major type and argument of the CBOR item at ``offset``, and the offset of its content."""
+    """Parse the header of the CBOR item at ``offset``. Return its major type, its argument and the offset of its
+    content.
+
+    The argument is the item's length or integer value. The top three bits of the first byte are the major type. The low
+    five bits hold an argument below 24 directly, and otherwise say how many argument bytes follow. Raises ValueError.
+    """
     if offset >= len(raw):
         raise ValueError("the data is truncated")
     major, low = raw[offset] >> 5, raw[offset] & 31
@@ -581,7 +597,13 @@ def _read_header(raw: bytes, offset: int) -> tuple[int, int, int]:
 
 
 def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tuple[Any, ...]]:
-    """Return the leading fields of the array, and the validated fields of ``Spec`` after ``priority``."""
+    """Decode a task spec that may end with a map of options. Return its leading fields and its validated option values.
+
+    The option values are the fields of ``Spec`` after ``priority``. The common case, in which the only option is the
+    JSON content type, has a fast path. Validation results for small option maps are cached, because many tasks share
+    the same options. ``format_`` is the format of the log entry, which limits the allowed options. None allows all of
+    them.
+    """
     stripped = _without_json(raw)
     if stripped:
         try:
@@ -626,15 +648,16 @@ def _flatten_options(options: bytes) -> list[Any]:
 
 
 def _format_of(raw: bytes, since: Mapping[int, int]) -> int:
-    """Return the lowest log entry format that supports one encoded task's options, or 1 if the task is malformed.
+    """Return the lowest log entry format that supports all options of one encoded task, or 1 if the task is malformed.
 
-    ``since`` maps option numbers to formats. A byte search for the newer numbers avoids decoding most options.
+    ``since`` maps each option number to the format that introduced it. To avoid decoding, the encoded options are first
+    searched for the bytes of any option that is newer than format 1.
     """
     try:
         short = _read_short(raw)
         options = raw[_options_at(raw) :] if short is None else short[1]
         if not any(suffix in options for suffix in _LATER_SUFFIXES):
-            return 1  # The match was in the payload.
+            return 1  # No newer option is present. Any such bytes that the caller found were in the payload.
         if short is None:
             _fields, options = _read_general(raw)
         numbers = _flatten_options(options)[::2]

@@ -156,6 +156,7 @@ def _handshake(sock: Any, address: Address) -> Generator[Wait, list[socket.socke
             yield Wait((sock,), ())
         except ssl.SSLWantWriteError:
             yield Wait((), (sock,))
+        # Peek at the next unencrypted bytes, which show whether the server responded with plain HTTP.
         except ssl.SSLError as error:
             next_bytes = b""
             with suppress(OSError):
@@ -200,6 +201,7 @@ def run_blocking(
             if interrupt is not None and interrupt[0] in descriptors:
                 if interrupt[1]():
                     raise TimeoutError("the connection attempt was cancelled")
+                # Only the interrupt descriptor was ready, so keep waiting for the same sockets.
                 if len(descriptors) == 1:
                     continue
             wait = steps.send([sock for sock in (*wait.reading, *wait.writing) if sock.fileno() in descriptors])

@@ -134,11 +134,13 @@ def _validate_key(key: str) -> str:
 
 
 def _key_from_addresses(brokers: str | list[str]) -> str | None:
-    """Return the key in Celery-style addresses such as ``tqs://:KEY@host:port`` or ``tqs://NAME:PASSWORD@host``, or
-    None.
+    """Return the credentials embedded in the broker addresses, or None if there are none.
+
+    As in Celery's broker URLs, an address can be ``tqs://:KEY@host:port`` or ``tqs://NAME:PASSWORD@host``. If the part
+    after the colon is an API key, any name is ignored. Otherwise, the result is ``NAME:PASSWORD``.
 
     Raises:
-        InvalidRequest: the addresses contain different keys.
+        InvalidRequest: the addresses contain different credentials.
     """
     keys = set()
     for userinfo in map(unquote, parse_userinfo(brokers)):

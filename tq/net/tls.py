@@ -41,6 +41,11 @@ class TlsSocket(ssl.SSLSocket):
     """An SSL socket that raises BlockingIOError when it would block, like a plain socket."""
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
+        """Receive like a plain non-blocking socket, which raises BlockingIOError if no data is available yet.
+
+        The TLS alert that a broker sends on its cluster-internal port becomes a ConnectionError that explains the
+        mistake.
+        """
         try:
             return super().recv(buflen, flags)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):

@@ -142,14 +142,17 @@ class AddressRotation:
         return address
 
     def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
-        """Check that the broker that answered at ``address`` belongs to the cluster that this program uses (the pin).
+        """Check that the broker at ``address`` belongs to the cluster that this program uses, which is called the
+        pinned cluster.
 
-        A different cluster, such as one restored from a backup, is adopted once every known address has been tried
-        without finding the pinned cluster. A working restore is adopted immediately if the pinned cluster never worked.
+        The program may switch to a different cluster, such as one restored from a backup. Normally, it switches only
+        after it has tried every known address without finding the pinned cluster. If the pinned cluster has never had a
+        leader while this program was connected, the program switches to a working restored cluster immediately.
 
         Raises:
             WrongBroker: the caller must close the connection and try the next address.
         """
+        # A node that was removed from the cluster is rejected below, but it can still report the leader's address.
         if REMOVED in hello.features and self.pin.cluster_id in (None, hello.cluster_id):
             self.prefer(hello.leader, now_ms)
         if self.pin.yields_immediately_to(hello, address):
@@ -218,9 +221,10 @@ class AddressRotation:
             self._skip_until_ms[address] = now_ms + UNREACHABLE_SKIP_MS
 
     def prefer(self, leader: str | None, now_ms: int) -> bool:
-        """Try the leader's address next, and return whether the hint was accepted. Invalid hints are ignored.
+        """Make the reported leader address the next one to try, and return whether that was done.
 
-        A client on a Unix socket stays with its local node, which forwards requests to the leader.
+        The address is ignored if it is invalid or has failed recently. It is also ignored by a client on a Unix socket.
+        Such a client stays with its local node, which forwards requests to the leader.
         """
         if leader is not None and not self._configured[0][0].startswith(UNIX):
             try:

@@ -61,7 +61,12 @@ class ClusterPin:
     is_confirmed: bool = False
 
     def check(self, hello: HelloReply, address: Address) -> None:
-        """Validate the broker at ``address``, and pin its cluster if it is the first. Raises WrongBroker."""
+        """Raise WrongBroker unless the broker that sent ``hello`` is a current member of the cluster that this program
+        uses.
+
+        The first cluster id that any broker reports is stored, and all later brokers must report the same id. A broker
+        that has no cluster yet is accepted without storing anything.
+        """
         if REMOVED in hello.features:
             self.entry_points -= {address}
             raise WrongBroker(

@@ -71,10 +71,13 @@ def decode(type_: int, body: bytes) -> Message:
         for check, value in zip(checks, fields):  # noqa: B905  # omitted fields have defaults
             check(value)
     except (InvalidRequest, PayloadTooLarge) as error:
+        # The message is not a request, so no error reply can be sent. An invalid value ends the connection instead.
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(error.message, detail=error.detail) from error
         error.detail["rid"] = fields[0]  # the request id was validated first
         raise
+    # A field has the wrong type. Some clients encode large integers as floats, so a request is retried with those
+    # converted.
     except ProtocolError as error:
         converted = _convert_integral_floats(fields)
         if type_ <= REQUEST_TYPE_MAX and converted is not None:
@@ -171,7 +174,11 @@ def _build_field_check(cls: type[Message], name: str, hint: Any) -> f.Check:
 
 
 def _build_encoder(cls: type[Message]) -> tuple[int, Callable[[Message], Any]]:
-    """Return the class's type number, and a function that returns the field values to send."""
+    """Return a message class's type number, and a function that returns the field values to send for a message.
+
+    ``cls.LATER`` is the number of trailing fields that were added in later versions. They are omitted while all of them
+    have their defaults.
+    """
     fields = attrs.fields(cls)
     names = [field.name for field in fields]
     get = operator.attrgetter(*names)

@@ -140,8 +140,9 @@ CLIENT_STATES: Final = _SHARED
 
 
 def _get_trigger(type_: int) -> Trigger:
-    """Return the trigger for a message type. Callers handle ErrorReply separately, because it depends on the request
-    id.
+    """Return the event that a message of this type represents in the connection's state machine.
+
+    Callers must handle ErrorReply themselves, because its effect depends on the request that it responds to.
     """
     if type_ == m.Hello.TYPE:
         return Trigger.HELLO
@@ -306,7 +307,11 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         return message
 
     def _validate_request(self, rid: int, message: Message) -> Message | RejectedRequest:
-        """Validate HELLO's version range, or reject a request that arrived after GOAWAY."""
+        """Return a request that arrived while the connection was not open, or a RejectedRequest if it cannot be served.
+
+        After the broker has announced its shutdown with GOAWAY, every request is rejected. Otherwise, the request is
+        the client's opening HELLO, which is rejected if its version range excludes this broker's protocol version.
+        """
         if self.state is State.LEAVING:
             return RejectedRequest(
                 rid, BrokerUnavailable("this broker is shutting down. The request had no effect", retry_after=0.2)
@@ -340,12 +345,14 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         if self.state is State.CLOSED:
             return b""
         type_ = message.TYPE
+        # After a protocol violation, only the final error may still be sent. That error has no request id.
         if self.state is State.BROKEN and not (type_ == _ERROR and message.rid is None):  # type: ignore[attr-defined]
             return b""
         assert type_ > REQUEST_TYPE_MAX, f"a broker must not send {type(message).__name__}"
         data = encode(message)
         if type_ & REPLY_BIT:
             rid: int | None = message.rid  # type: ignore[attr-defined]  # Every reply has a request ID.
+            # An error without a request id applies to the whole connection, and ends it.
             if rid is None:
                 self._transition_on_send(Trigger.FATAL, message)
                 return data
@@ -414,7 +421,12 @@ class ClientConnection(_Connection[Message]):
         return message
 
     def _transition_on_reply(self, expected: int, message: Message) -> None:
-        """Apply a reply that arrived outside the OPEN state, and check the version in a HELLO reply."""
+        """Update the connection's state for a reply that arrived during the handshake or during shutdown.
+
+        ``expected`` is the reply type that the request asked for. If the request was HELLO, an error reply means that
+        the broker refused the connection. Raises ProtocolError if the broker chose a protocol version that this client
+        did not offer.
+        """
         trigger = Trigger.REPLY
         if expected == m.HelloReply.TYPE:
             trigger = Trigger.HELLO_REFUSED

@@ -48,10 +48,10 @@ def build_range_error(field: str, value: object, bound: str) -> InvalidRequest:
 
 
 def with_item_index(check: Check) -> Check:
-    """Wrap an array's check so that its errors give the index of the invalid item.
+    """Wrap an array's validator so that its error messages give the index of the invalid item.
 
-    The check itself calls every item "an item of", which keeps its loop fast. The index is searched for only after a
-    failure.
+    To keep its loop fast, the validator does not track indexes, and its errors only say "an item of FIELD". After a
+    failure, the wrapper searches for the invalid item and changes that text to "item N of FIELD".
     """
 
     def check_with_index(value: Any) -> None:
@@ -364,8 +364,9 @@ def check_count(field: str, value: Any, maximum: int) -> None:
 
 
 def leases(field: str) -> Check:
-    """Return the check for an array of ``[id, fence]``. It is written for speed, because a heartbeat can list a
-    thousand.
+    """Return the validator for an array of task leases, each of which is ``[task id, fencing token]``.
+
+    The validator is written for speed, because a worker's heartbeat can list a thousand leases.
     """
 
     def check(value: Any) -> None:
@@ -410,11 +411,14 @@ grant = row(
 
 
 def grants(field: str) -> Check:
-    """Return the check for an array of ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``.
+    """Return the validator for an array of grants. A grant assigns one task to a worker.
 
-    A grant can continue with a checkpoint, its inputs as ``[targets, rows, cursor]``, and its step log as ``[log time,
-    rows, cursor, tries?]``. Every task passes through this check, so the common shape has a fast path. ``check_row``
-    handles all others and produces the errors.
+    A grant is ``[spec, attempt, crashes, fence, lease_ms, timeout_ms, deadline_ms]``. Three optional items can follow:
+    a checkpoint, the task's inputs as ``[targets, rows, cursor]``, and its step history as ``[log time, rows, cursor,
+    tries?]``.
+
+    Every task passes through this validator, so the common case is checked inline: seven items, with no timeout and no
+    deadline. ``check_row`` validates all other grants and produces the errors.
     """
     check_row = grant(f"an item of {field}")
 
@@ -447,8 +451,10 @@ error = row(text(64, 1), text(U32_MAX), flag, nullable(integer()), nullable(text
 
 
 def outcomes(field: str) -> Check:
-    """Return the check for an array of ``[id, fence, outcome, body]``, where the body's shape depends
-    on the outcome.
+    """Return the validator for the array in which a worker reports how its task attempts ended.
+
+    Each item is ``[task id, fencing token, outcome, body]``. The outcome is a code such as COMPLETE or FAIL, and
+    determines the shape of the body.
     """
     item_field = f"an item of {field}"
     check_failure = row(

@@ -84,6 +84,8 @@ class FrameReader:
         data, offset = self._data, self._offset
         available = len(data) - offset
         if available < HEADER_BYTES:
+            # The length has arrived without the type byte. Check it now, because no more bytes may follow an invalid
+            # length.
             if available == _LENGTH_BYTES:
                 self._check_length(int.from_bytes(data[offset:]))
             if offset:

@@ -56,9 +56,12 @@ def is_valid_content_type(value: object) -> bool:
 
 
 def estimate_size(item: OutcomeItem) -> int:
-    """Return how many bytes an attempt's ``[id, fence, outcome, body]`` counts toward a request's size limit.
+    """Estimate the encoded size in bytes of one attempt's report, so that a batch of reports stays within the request
+    size limit.
 
-    The last case is a failure, whose error text can take up to four bytes per character.
+    The report is ``[task id, fencing token, outcome, body]``. ``ITEM_BYTES`` covers its fixed fields, and the rest
+    depends on the outcome. Any outcome that has a list as its body and no branch of its own is a failure. A failure's
+    error text can take up to four bytes per character.
     """
     _id, _fence, outcome, body = item
     if body.__class__ is not list:
@@ -116,9 +119,10 @@ def build_error(type_: str, message: str, trace: str) -> list[str]:
 
 
 def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
-    """Prepend an attempt's last log lines to the traceback of its ``[type, message, traceback]``, as far as they fit.
+    """Return ``[type, message, traceback]`` with the attempt's last log lines inserted before the traceback.
 
-    Every version then displays the lines as part of the traceback, and the error's location remains at its end.
+    Only the newest lines that fit within the size limits are included. Storing them in the traceback lets every version
+    of tq display them. They go first so that the traceback still ends with the location of the error.
     """
     error_type, message, trace = error
     budget = min(LOG_BYTES_MAX, limits.ERROR_TEXT_BYTES_MAX - sum(len(text.encode()) for text in error))

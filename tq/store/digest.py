@@ -48,7 +48,10 @@ def state_digest(txn: ReadTxn) -> bytes:
 
 
 def state_rows(txn: ReadTxn, table: Table) -> Iterator[list[Pair]]:
-    """Yield a table's replicated rows in small batches. Raises DataDamaged if the keys are out of order."""
+    """Yield a table's rows in key order and in small batches, omitting the rows that are local to this node.
+
+    Only the META table has local rows. Raises DataDamaged if the keys are out of order.
+    """
     limit = SCAN_ROWS_LARGE if table in LARGE_TABLES else SCAN_ROWS
     start = b""
     while rows := txn.scan(table, start, None, limit):

@@ -65,10 +65,11 @@ class LmdbCopy:
         self._is_complete = False
 
     def read(self) -> bytes:
-        """Return the next bytes of the copy, or no bytes at its end. The first call starts the copying thread.
+        """Return the next bytes of the database copy, or empty bytes at its end.
 
-        At the end of the pipe, any error of that thread is raised: CopyFailed if only the copy failed, or the store's
-        own error if the store is damaged. Raises CopyAborted after ``abort``.
+        The first call starts a thread that writes the copy to a pipe, and each call reads from that pipe. If the thread
+        failed, its error is raised once the pipe is empty. The error is CopyFailed if only the copy is affected. Any
+        other LMDB error is reported as a failure of the store. Raises CopyAborted after ``abort``.
         """
         with self._lock:
             if self._is_aborted:

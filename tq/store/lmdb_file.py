@@ -88,9 +88,11 @@ def open_file(disk: RealDisk, path: str) -> RealFile:
 
 
 def extend_file(file: RealFile, path: str) -> None:
-    """Extend the file to the length that its meta pages declare, because reading beyond its end would raise SIGBUS.
+    """Extend an LMDB file to the length that its two header (meta) pages declare.
 
-    Raises DataDamaged if the header is invalid or any missing page is in use.
+    The file can be shorter than that if its last pages are unused. LMDB maps the file into memory, so reading beyond
+    its end would kill the process with SIGBUS. Raises DataDamaged if the header is invalid, if a missing page is in
+    use, or if the declared length is implausibly large.
     """
     size = file.size()
     head = file.read(0, META_BYTES)

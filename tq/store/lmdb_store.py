@@ -495,9 +495,10 @@ class LmdbStore:
             )
 
     def _ensure_capacity(self) -> None:
-        """After a commit, extend the file to its declared length and grow the map if its headroom is low.
+        """Extend the file to the length that LMDB has allocated, and grow the memory map if little of it is free.
 
-        Growing aborts copies. While a copy is running, growth waits for a later checkpoint or for StoreFull.
+        Growing the map would abort any snapshot or backup that is being copied. While a copy is running, the map is
+        therefore left as it is. It grows at a later checkpoint, or when a write finds it full (StoreFull).
         """
         info = self._environment.info()
         required_bytes = (info["last_pgno"] + 1) * self._page_bytes

@@ -88,7 +88,10 @@ class _Rows:
         return rows
 
     def rollback(self) -> None:
-        """Restore the rows of the last checkpoint."""
+        """Restore the rows of the last checkpoint.
+
+        ``undo`` maps each key that has changed since then to its old value. None means that the key did not exist.
+        """
         for key, value in self.undo.items():
             old = self.data.get(key)
             if value is None:

@@ -106,9 +106,11 @@ class ReceiveBudget:
     def record_progress(
         self, sender: Hashable, received_bytes: int, total_bytes: int, abort: Callable[[], object]
     ) -> Event | None:
-        """Record that ``received_bytes`` of a message of ``total_bytes`` have arrived.
+        """Record that ``received_bytes`` of a message of ``total_bytes`` have arrived from ``sender``.
 
-        Returns an event to wait for before reading more, or None if reading may continue.
+        The bytes are charged to the memory budget that all partly received messages share. If the budget allows another
+        socket read, that read is charged in advance and the result is None. Otherwise, the result is an event that the
+        caller must wait for before reading more. ``abort`` is called if the upload has to be cancelled.
         """
         now_s = self._now_s()
         upload = self._uploads.get(sender)
@@ -119,6 +121,7 @@ class ReceiveBudget:
         if upload is None:
             upload = self._uploads[sender] = Upload(total_bytes > LARGE_BYTES, now_s, abort)
         upload.received_bytes = received_bytes
+        # Only a substantial amount of data counts as progress, so that a very slow sender is treated as stalled.
         if received_bytes - upload.progress_bytes >= STALLED_BYTES:
             upload.progress_bytes, upload.progress_s = received_bytes, now_s
         self._charge(upload, received_bytes)

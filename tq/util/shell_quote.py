@@ -20,6 +20,7 @@ def command(template: str, *values: object) -> str:
     first, *rest = template.split("{}")
     text, operands = first, ""
     for value, following in zip(map(str, values), rest, strict=True):
+        # The value is positional unless the text before it ends with an option, such as --queue.
         if value.startswith("-") and not OPTION.search(text):
             text, operands = text.rstrip(), f"{operands} {quote(value)}"
         else:

@@ -280,10 +280,13 @@ class PeerTable:
             self._notify_if_exited(peer.node_id)
 
     def receive(self, connection: ConnectionHandle, data: bytes) -> None:
-        """Process a connection's incoming bytes, and deliver its messages. Exceptions from ``on_message`` propagate.
+        """Process a connection's incoming bytes, and pass its complete messages to ``on_message``.
+
+        The first time that the peer's identity is known, the connection is registered as established. A connection
+        without a ``target`` is one that the peer opened. Exceptions from ``on_message`` propagate.
 
         Raises:
-            ProtocolError: the driver must send the BYE frame and close the connection.
+            ProtocolError: the caller must send the BYE frame and close the connection.
         """
         protocol = connection.protocol
         for channel, message in protocol.receive(data):

@@ -58,8 +58,11 @@ class PreauthBudget:
         self._passes: Counter[str] = Counter()  # the unused passes of each address
 
     async def wait_for_turn(self) -> None:
-        """Wait until the budget allows another connection, and charge its estimated cost. Raises Backpressure on a
-        timeout.
+        """Wait until there is enough CPU budget to handle another unauthenticated connection, and charge its estimated
+        cost.
+
+        The budget limits the CPU time that connections may use before they authenticate. Raises Backpressure if the
+        wait lasts ``WAIT_TIMEOUT_S``.
         """
         arrived_s = trio.current_time()
         if not self._waiting and self._refill(arrived_s):
@@ -233,10 +236,13 @@ class AcceptLimiter:
         self._window_start_s = now_s
 
     def admit(self, address: str, now_s: float) -> PreauthTicket | None:
-        """Return the CPU account for a new connection, or None if it exceeds the rate limit and must be closed.
+        """Apply the rate limit to a new connection. Return a ticket that tracks its CPU time, or None if it must be
+        closed.
 
-        The last ``HANDSHAKES_PER_S`` tokens are reserved for addresses that have not connected in the current second.
-        An address that has a pass from an earlier authentication is admitted even above the limit.
+        The limit is a token bucket, and each connection costs one token. The last ``HANDSHAKES_PER_S`` tokens are
+        reserved for addresses that have not connected in the current second, so that one address cannot lock out all
+        others. If no token is available, an address is still admitted if it holds a pass, which it earned by
+        authenticating earlier.
         """
         self._tokens = min(limits.HANDSHAKES_MAX, self._tokens + (now_s - self._refilled_s) * limits.HANDSHAKES_PER_S)
         self._refilled_s = now_s

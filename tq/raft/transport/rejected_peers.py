@@ -92,10 +92,12 @@ class RejectedPeers:
         return rejection is None or rejection.reason != reason
 
     def on_rejected(self, ident: Ident, reason: str, rival_heard_ms: int | None) -> None:
-        """Record a rejection.
+        """Record that this node rejected a peer's connection, and detect whether two running nodes share the peer's
+        node id.
 
         Args:
-            rival_heard_ms: when data last arrived from another directory that is connected under the same name.
+            rival_heard_ms: when data last arrived on an accepted connection that has the same node id but another data
+                directory. None if there is no such connection.
         """
         self._last_reasons[ident.node_id] = reason
         if len(self._last_reasons) > NODES_MAX:
@@ -107,7 +109,8 @@ class RejectedPeers:
         if rejection is None or rejection.ident.incarnation != ident.incarnation:
             rejection = rejections[ident.node_id] = RejectedPeer(ident, reason, now_ms, now_ms)
         rejection.ident, rejection.reason, rejection.last_ms = ident, reason, now_ms
-        # An open connection alone proves nothing: it outlives a machine that lost power by several seconds.
+        # Both nodes are running only if the other one has sent data since the first rejection. An open connection is
+        # not enough, because it stays open for several seconds after a machine loses power.
         rejection.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > rejection.first_ms
 
     def on_accepted(self, ident: Ident) -> None:

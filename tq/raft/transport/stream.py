@@ -77,6 +77,10 @@ class SocketStream:
             self._is_sending = False
 
     async def receive_some(self) -> bytes:
+        """Wait for data and return it. The result is empty at the end of the stream.
+
+        Any data that arrived together with the end of the TLS handshake is returned first.
+        """
         if self._early_data:
             early, self._early_data = self._early_data, b""
             return early

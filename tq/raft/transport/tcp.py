@@ -41,7 +41,11 @@ class Writer:
         self._send_lock = trio.Lock()
 
     def flush(self) -> None:
-        """Send as much as possible without blocking. ``run`` detects a broken connection."""
+        """Send as much of the connection's queued data as the socket accepts without blocking.
+
+        If bytes remain, the background task ``run`` is woken to send them. A socket error is ignored here, because
+        ``run`` gets the same error when it retries.
+        """
         while not self._unsent and not self._protocol.is_closed and (data := self._protocol.data_to_send()):
             try:
                 sent = self._stream.send_now(data)
@@ -116,6 +120,7 @@ class PeerTransport:
             self._connect_scopes[peer].cancel()
         for peer, address in peers.items():
             if peer in self._connect_scopes:
+                # The address has changed. Cancelling makes the peer's connection task start again with the new address.
                 if old_peers.get(peer) != address:
                     self._failed_attempts[peer] = 0
                     self._connect_scopes[peer].cancel()
@@ -163,10 +168,13 @@ class PeerTransport:
         del self._connect_scopes[peer], self._failed_attempts[peer]
 
     async def _connect_once(self, peer: str) -> None:
-        """Make one connection attempt, and run the connection until it closes.
+        """Make one attempt to connect to ``peer``, and run the connection until it closes.
 
-        The attempt counts as failed until the peer has identified itself. A refused connection suggests that the peer
-        has exited, so it is reported as such only for the peer's current address.
+        The attempt counts as failed until the peer has identified itself.
+
+        A refused connection is taken as a sign that the peer's process has exited. An attempt may also use an older
+        address of the peer, where a refusal proves nothing. A refusal is therefore reported only for the current
+        address.
         """
         reason, is_refused = None, False
         address, host = self._choose_address(peer), ""
@@ -294,6 +302,7 @@ class PeerTransport:
                     raise EOFError
                 self.table.receive(connection, data)
                 connection.flush()
+                # Only connections that the peer opened, which have no target, carry messages for this node.
                 if connection.target is None:
                     self._on_read()
             return

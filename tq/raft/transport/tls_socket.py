@@ -143,11 +143,14 @@ class TlsSocket:
         return b"".join(parts), is_eof
 
     def send(self, data: bytes | memoryview) -> int:
-        """Send as much as possible, and return the number of bytes sent. Raises BlockingIOError if that is zero.
+        """Encrypt and send as much of ``data`` as possible, and return the number of plaintext bytes sent.
 
-        Encryption cannot be undone, so a chunk whose ciphertext the kernel accepted only in part is not counted yet.
-        The caller passes the same bytes again, and they are counted (``_unreported_bytes``) once the rest has been
-        written.
+        Raises BlockingIOError if no bytes could be sent.
+
+        Data is encrypted in chunks, and the kernel may accept only part of an encrypted chunk. Such a chunk is not
+        counted as sent, so the caller passes the same bytes again. They must not be encrypted twice.
+        ``_unreported_bytes`` holds their number, and the next call counts them as sent once the rest of the encrypted
+        chunk has been written.
         """
         sent_bytes = 0
         view = memoryview(data)
