@@ -79,10 +79,11 @@ class ClientPool:
     async def borrow(
         self, key: str | None, address: str = "", *, long_poll: bool = False
     ) -> AsyncIterator[PooledClient]:
-        """Lend the client for an API key for the duration of the block, creating the client if necessary.
+        """Lend a broker client for an API key for the duration of the block, creating the client if necessary.
 
-        The brokers record the caller's ``address`` in the audit log. ``long_poll`` selects the caller's second client,
-        so that slow requests do not block quick ones.
+        The brokers record the caller's ``address`` in the audit log. ``long_poll`` selects a separate client for
+        requests that wait, so that they do not block quick ones. All clients with the same key share one response
+        cache.
 
         Raises:
             InvalidRequest: ``key`` is not a well-formed API key.

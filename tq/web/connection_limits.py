@@ -80,20 +80,21 @@ class LimitedHttpProtocol(H11Protocol):
         return (self.cycle is None or self.cycle.response_complete) and self not in self._idle_connections
 
     def _schedule_timeout_check(self) -> None:
-        """Schedule the next check for a request timeout, passing it Uvicorn's current request state (``cycle``).
+        """Schedule a check that aborts the connection if the client has still not sent its next request by then.
 
-        If no request is expected now, ``self`` is passed instead. It matches no cycle, so that check cannot abort the
-        connection.
+        Uvicorn creates a new ``cycle`` object for each request, so an unchanged ``cycle`` means that no new request has
+        arrived. If the server is not waiting for a request now, the check must not abort. It then receives ``self`` as
+        a sentinel that matches no cycle.
         """
         self._timeout_check = self.loop.call_later(
             REQUEST_TIMEOUT_S, self._check_timeout, self.cycle if self._is_request_due else self
         )
 
     def _check_timeout(self, previous_cycle: object) -> None:
-        """Abort the connection if the same request has been due since the previous check.
+        """Abort the connection if the server has been waiting for the same request since the previous check.
 
-        ``previous_cycle`` is the request cycle at that check. If no request was due then, it is ``self``, which matches
-        no cycle.
+        Uvicorn creates a new ``cycle`` object for each request, and ``previous_cycle`` is the one from the previous
+        check. It is a sentinel that matches no cycle if the server was not waiting for a request then.
         """
         if previous_cycle is self.cycle and self._is_request_due:
             self.transport.abort()

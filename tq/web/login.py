@@ -36,8 +36,10 @@ class LoginCookies:
         )  # fmt: skip
 
     def find_login(self, cookies: Mapping[str, str]) -> str | None:
-        """Return this cluster's unexpired login token, or None. While the cluster ID is unknown, return the newest
-        token.
+        """Return the unexpired login token for this cluster from a request's cookies, or None.
+
+        A browser can hold login cookies for several clusters. If this server has not learned its cluster's ID yet, the
+        token that expires last is returned.
         """
         now_ms = self._clock.wall_ms()
         candidates = [

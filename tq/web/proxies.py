@@ -35,10 +35,10 @@ class TrustedProxies:
         return parsed is not None and any(parsed in network for network in self._networks)
 
     def resolve_client_address(self, peer: str, forwarded_for: str) -> str:
-        """Return the client's address.
+        """Return the client's IP address, from the connection's ``peer`` and its ``X-Forwarded-For`` header.
 
-        Each proxy appends the address of its own client, so the header is read from the right while the addresses are
-        trusted proxies.
+        Each proxy appends the address from which it received the request. The header is therefore read from right to
+        left, up to the first address that is not a trusted proxy.
         """
         address = _normalize_address(peer)
         for text in reversed(forwarded_for.split(",")):
@@ -56,6 +56,7 @@ class ForwardedHeadersMiddleware:
         self._proxies = proxies
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Set the request's client address and scheme from the ``X-Forwarded-*`` headers of a trusted proxy."""
         if scope["type"] == "http" and scope["client"]:
             peer, port = scope["client"]
             headers = Headers(scope=scope)

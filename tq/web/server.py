@@ -195,6 +195,10 @@ class PathPrefixMiddleware:
         self._prefix = prefix
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Remove the configured path prefix from the request's path, unless a proxy has already removed it.
+
+        A request for the bare prefix is redirected to the prefix with a trailing slash.
+        """
         app = self._app
         if scope["type"] == "http":
             path = "/" + scope["path"].lstrip("/")
@@ -206,9 +210,11 @@ class PathPrefixMiddleware:
         await app(scope, receive, send)
 
     def _is_prefix_stripped(self, scope: Scope, path: str) -> bool:
-        """Return whether the proxy has already removed the path prefix, although ``path`` starts with the same text.
+        """Return whether a proxy has already removed the path prefix from a path that starts with the same text.
 
-        This is the case if the proxy reports it, or if the path matches a route only as it is.
+        With the prefix ``/tasks``, for example, the path ``/tasks/ID`` is ambiguous. The prefix counts as removed if
+        the ``X-Forwarded-Prefix`` header names it. It also counts as removed if the path matches a route now, but would
+        not after removing the prefix.
         """
         if Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/") == self._prefix:
             return True

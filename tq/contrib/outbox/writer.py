@@ -168,10 +168,11 @@ def _choose_statement(cursor: Any) -> str:
 
 
 def _build_session_finder(scoped: Any) -> Callable[[], Any]:
-    """Return a function that finds the session of a scoped session in which a submission belongs.
+    """Return a function that picks the SQLAlchemy session to which a submission's outbox row is written.
 
-    A coroutine or thread that inherits the block can have a scope without a session. No code would commit a new one
-    there, so it uses the session of the scope that opened the block.
+    A scoped session provides one session for each scope, such as a thread or a request. The function normally picks the
+    current scope's session. A thread or coroutine started inside the ``outbox()`` block may have no session yet, and
+    nothing would commit a new one. The function then picks the session of the scope that opened the block.
     """
     scope = getattr(scoped.registry, "scopefunc", threading.get_ident)
     opening_scope, opening_session = scope(), scoped()
@@ -188,7 +189,12 @@ def _build_session_finder(scoped: Any) -> Callable[[], Any]:
 def _create_sqlalchemy_outbox(
     connection: Any, options: dict[str, Any], find: Callable[[], Any] | None = None
 ) -> TableOutbox:
-    """Insert through ``connection``, or through the session of the same kind that ``find`` returns."""
+    """Return an outbox that inserts its rows through a SQLAlchemy connection or session.
+
+    ``options`` are extra arguments for ``execute``. If ``find`` is given, it returns the session to use for each
+    insert. SQLAlchemy's asynchronous classes are recognized by their ``run_sync`` method, and their inserts are
+    awaited.
+    """
     from sqlalchemy import text
 
     lock = asyncio.Lock()  # A session does not support concurrent calls, which `gather` of `asubmit` would make.

@@ -52,6 +52,7 @@ class _BoundOperation:
         self._runs = runs
 
     async def __call__(self, params: Any, *, config: object = None) -> Any:
+        """Run a Pydantic AI operation as a durable step, or replay its stored result, and return the decoded result."""
         operation_id = self.operation.operation_id
         if isinstance(operation_id, ModelRequestId):
             payload = await self._request(params, is_streamed=operation_id.streaming)
@@ -62,6 +63,11 @@ class _BoundOperation:
         return self.operation.result_codec.load(payload)
 
     async def _request(self, params: ModelRequestParams, *, is_streamed: bool) -> Any:
+        """Send a model request as a durable step, or replay the stored response.
+
+        The step is identified by the request's messages, without the fields that change between replays. The request's
+        position in the agent run serves as a second key.
+        """
         name, ctx = str(params.model_id), params.run_context
 
         async def request() -> Any:
@@ -76,10 +82,17 @@ class _BoundOperation:
         return records.unpack_response(await step(), is_streamed=is_streamed)
 
     async def _call_tool(self, params: ToolsetCallToolParams) -> Any:
-        """Run a tool or output function. Store the usage that it adds, for example by running another agent."""
+        """Run an agent's tool or output function as a step, or replay its stored result.
+
+        A tool can add to the run's token usage, for example by running another agent. That usage is stored with the
+        result. A replay does not run the tool, so it adds the stored usage instead.
+
+        In a task that is not declared durable, an output function's result is stored only if the function starts no
+        durable operations itself.
+        """
         name, ctx = params.name, params.ctx
         run, context = self._runs.get(ctx), recording_context()
-        is_plain = context is not None and not context.ensure_step_log().is_durable
+        is_ordinary_task = context is not None and not context.ensure_step_log().is_durable
         is_output = params.tool.tool_def.kind == "output"
         has_run = False
 
@@ -104,17 +117,22 @@ class _BoundOperation:
                 return await call()
 
         position = run.position(ctx, f"tool {name}")
-        # Some models reuse tool call IDs, so the subject keeps the calls of concurrent runs apart.
-        key: Any = ctx.tool_call_id if is_plain and not is_output else [run.subject.hex(), ctx.tool_call_id]
+        # Some models reuse tool call IDs. `run.subject`, a hash of the run's prompt or key, distinguishes concurrent
+        # runs.
+        key: Any = ctx.tool_call_id if is_ordinary_task and not is_output else [run.subject.hex(), ctx.tool_call_id]
         step: AsyncStep[[], Any] = AsyncStep(call_in_unit, lambda: key, name=name, second_key=position)
-        stored = await (record_unless_composite(step, call) if is_output and is_plain else step())
+        stored = await (record_unless_composite(step, call) if is_output and is_ordinary_task else step())
         payload = records.unpack_tool_result(stored)
         if (usage := payload.pop("usage", None)) is not None and not has_run:
             ctx.usage.incr(records.CODEC.load(RunUsage, usage))
         return payload
 
     async def _call_other(self, params: Any) -> Any:
-        """Run a capability's operation, a workspace call, a token count, a compaction or a cancellation."""
+        """Run an operation that is neither a model request nor a tool call as a durable step, or replay its result.
+
+        This covers capability operations, workspace calls, token counts, compactions and cancellations. The step is
+        identified by its position in the agent run and by its arguments.
+        """
         operation_id, ctx = self.operation.operation_id, params.run_context
         if isinstance(operation_id, CapabilityOperationId):
             name = f"{operation_id.capability_id}.{operation_id.operation}"

@@ -77,9 +77,11 @@ class Steps(BaseDurabilityCapability[Any]):
         return None if self.agent is None else super().get_ordering()
 
     def for_agent(self, agent: Any) -> AbstractCapability[Any]:
-        """Return the bound capability, which moves to the innermost position, and leave the tool steps in its place.
+        """Attach this capability to an agent, and return the capabilities that replace it.
 
-        A tool's step therefore includes the toolset wrappers of the capabilities that are listed after ``Steps``.
+        The first call splits it in two. ``ToolSteps``, which makes tool calls durable, stays at this position in the
+        agent's capability list. The rest moves to the innermost position. A tool's step therefore includes the toolset
+        wrappers of the capabilities that are listed after ``Steps``.
         """
         if self.agent is not None:  # The agent binds innermost capabilities again, after all others.
             return self._bind_for_agent(agent)
@@ -105,6 +107,11 @@ class Steps(BaseDurabilityCapability[Any]):
         output: Any,
         handler: Callable[[Any], Awaitable[Any]],
     ) -> Any:
+        """Run the agent's output function as a step, so that a replay can reuse its result.
+
+        No step is used if there is no output function, the output is still partial, the function is listed in
+        ``waiting``, or the agent is running outside a task that records steps.
+        """
         name = output_context.function_name or "output"
         is_waiting = name in self._waiting or ctx.tool_name in self._waiting
         if not output_context.has_function or ctx.partial_output or is_waiting or not self.in_durable_context:

@@ -33,7 +33,12 @@ _COLLECTIONS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, tuple
 async def call_output_function(
     name: str, function: Callable[[], Awaitable[Any]], ctx: RunContext[Any], make_durable: MakeDurable
 ) -> Any:
-    """Return the function's stored result, or else call it."""
+    """Run an agent's output function as a step, or return its stored result during a replay.
+
+    The function is wrapped in a one-tool toolset, so that ``make_durable`` records it like a tool call. If a task that
+    is not durable has just run the function, the original return value is used instead of a decoded copy. If steps are
+    not being recorded, the function is simply called.
+    """
     context = recording_context()
     if context is None:
         return await function()
@@ -65,6 +70,11 @@ class _OutputToolset(ExternalToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
+        """Call the output function, and return its result in the serialized form that the step stores.
+
+        If the result cannot be serialized, a durable task fails with StepFailed. Any other task logs a warning and
+        continues with the value in ``live_results``, so the function runs again on a replay.
+        """
         value = await self._call(ctx)
         if not self._is_durable:
             self.live_results.append(value)
@@ -85,9 +95,13 @@ class _OutputToolset(ExternalToolset[Any]):
             return None
 
     async def _call(self, step_ctx: RunContext[Any]) -> Any:
-        """Call the function, which is already bound to its context, and record its enqueued messages."""
+        """Call the output function, and move any messages that it enqueues to the step's context, ``step_ctx``.
+
+        The function is already bound to the agent run's context, so its messages would otherwise not be stored with the
+        step.
+        """
         pending = self._ctx.pending_messages
-        known = {message.enqueue_id for message in pending}
+        earlier_ids = {message.enqueue_id for message in pending}
         try:
             return await self._function()
         except ToolRetryError as error:  # Pydantic AI wraps the `ModelRetry` of a function that takes text.
@@ -96,13 +110,17 @@ class _OutputToolset(ExternalToolset[Any]):
             raise
         finally:
             # Move the new messages to the step, which stores them and then returns them to the run.
-            for message in [message for message in pending if message.enqueue_id not in known]:
+            for message in [message for message in pending if message.enqueue_id not in earlier_ids]:
                 self._ctx.dequeue(message.enqueue_id)
                 step_ctx.enqueue(*message.messages, priority=message.priority, placement=message.placement)
 
 
 async def record_unless_composite(step: AsyncStep[[], Any], function: Callable[[], Awaitable[Any]]) -> Any:
-    """Replay the step, or else call the function outside it, and store the result if it started no operations."""
+    """Return a step's stored result. If there is none, call ``function`` and store its result where that is safe.
+
+    The function runs outside the step, so it may start durable operations such as other steps. If it starts any, its
+    result is not stored, and a replay calls it again.
+    """
     call = StepCall(step.identity, current(), (), {})
     with keep_previous_step():
         await arun_effects(call.begin())

@@ -53,7 +53,12 @@ def unpack_response(stored: list[Any], *, is_streamed: bool) -> dict[str, Any]:
 
 
 def pack_tool_result(payload: dict[str, Any]) -> list[Any]:
-    """Return the stored form of a serialized ``CallToolResult``."""
+    """Convert Pydantic AI's serialized ``CallToolResult`` to the ``[tag, data]`` pair that a step stores.
+
+    A simple error stores only its message. The tag ``value`` marks a bare return value. The tag ``return`` marks a
+    ``ToolReturn`` or a value with additional fields, which are kept under ``_EXTRAS``. Any other result is stored
+    unchanged with the tag ``record``.
+    """
     kind = payload["kind"]
     if kind in _ERROR_TAGS and payload.keys() == {"kind", "message"}:
         return [_ERROR_TAGS[kind], payload["message"]]
@@ -69,6 +74,11 @@ def pack_tool_result(payload: dict[str, Any]) -> list[Any]:
 
 
 def unpack_tool_result(stored: list[Any]) -> dict[str, Any]:
+    """Rebuild Pydantic AI's serialized ``CallToolResult`` from the ``[tag, data]`` pair that a step has stored.
+
+    The tag names a kind of error, a bare ``value``, an unchanged ``record``, or a ``return`` whose additional fields
+    are under ``_EXTRAS``. ``is_value`` means that the tool returned a bare value rather than a ``ToolReturn``.
+    """
     tag, data = stored
     if tag in _ERROR_KINDS:
         return {"kind": _ERROR_KINDS[tag], "message": data}

@@ -86,7 +86,11 @@ class Runs:
 
     @contextmanager
     def track(self, ctx: RunContext[Any]) -> Iterator[None]:
-        """Number the run among equal runs of its task, and keep its state during the block."""
+        """Register an agent run for the duration of the block, so that its steps can look up the run's state.
+
+        A task may run the same agent with the same prompt several times. The run's identity includes its occurrence
+        number, so that each run has its own steps. Nothing is registered if steps are not being recorded.
+        """
         context = recording_context()
         if context is None:
             yield
@@ -108,6 +112,11 @@ class Runs:
         return self._active.get((id(context), ctx.run_id)) or self._create(ctx)
 
     def _create(self, ctx: RunContext[Any]) -> Run:
+        """Create the state of an agent run, with hashes that identify the run in a replay.
+
+        ``subject`` is the hash of the user's ``key`` option, or of the prompt if no key was given. The run's identity
+        combines that hash with the agent's name.
+        """
         if self._key is not None:
             value = _ANY.dump_python(self._key(ctx) if callable(self._key) else self._key, mode="json")
         elif ctx.prompt is None or isinstance(ctx.prompt, str):

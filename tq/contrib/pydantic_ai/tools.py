@@ -43,6 +43,11 @@ class _StepToolset(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
+        """Call a tool as a durable step, unless it is listed in ``waiting`` or has opted out of durability.
+
+        The call is listed in ``run.running_tools`` while it runs. If an error ends the agent run, this first waits for
+        the other tool calls from the same model response, so that they can finish and store their results.
+        """
         run = self.runs.get(ctx)
         try:
             if name in self.waiting or tool.tool_def.durable is False:

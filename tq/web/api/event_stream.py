@@ -85,10 +85,13 @@ class FeedRegistry:
         self._shared: dict[FeedKey, Feed] = {}
 
     async def open(self, feed_key: FeedKey, after: Position | None) -> AsyncIterator[bytes]:
-        """Subscribe, and return the encoded events that follow the position ``after``, or new events if it is None.
+        """Subscribe to cluster events, and return them encoded as server-sent events.
 
-        An existing feed is reused if its buffer covers ``after``. A new feed is shared only if it starts at the
-        present. The subscription is active when this returns. Raises TqError if the broker rejects it.
+        The stream starts after the position ``after``, or with the next new event if ``after`` is None.
+
+        A feed is one broker subscription with a buffer of recent events. Callers with the same ``feed_key`` share a
+        feed if its buffer reaches back to ``after``. Otherwise a new feed is started, which later callers can share
+        only if ``after`` is None. Raises TqError if the broker rejects the subscription.
         """
         feed = self._shared.get(feed_key)
         if feed is None or feed.error is not None or (after is not None and not feed.can_resume_after(after)):

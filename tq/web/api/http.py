@@ -141,7 +141,11 @@ class HttpApi:
         return self._clock.wall_ms() / 1000
 
     def get_credential(self, request: Request) -> str | None:
-        """Return the API key of the request, or the login that its cookie contains."""
+        """Return the request's credential: its bearer API key, the login token from its cookie, or None.
+
+        A tq API key takes precedence over the cookie. The cookie is ignored for requests from other sites that are
+        allowed to call the API, because their scripts must send their own key.
+        """
         is_other_origin = self._csrf_guard.is_allowed_origin(request.headers) and not self._csrf_guard.is_same_origin(
             request.headers
         )
@@ -236,7 +240,12 @@ def build_error_response(error: TqError) -> Response:
 
 
 async def read_arguments(operation: Operation, request: Request) -> dict[str, Any]:
-    """Parse a request into the operation's keyword arguments. Raises InvalidRequest or PayloadTooLarge."""
+    """Parse an HTTP request into the API operation's keyword arguments. Raises InvalidRequest or PayloadTooLarge.
+
+    The body is normally a JSON object of parameters. There are two exceptions. In a submission with ``type`` in the
+    query, the body is the task's raw payload. For an operation with a ``raw_body_parameter``, the body is that
+    parameter's value.
+    """
     query: dict[str, list[str]] = {}
     for name, text in request.query_params.multi_items():
         query.setdefault(name, []).append(text)

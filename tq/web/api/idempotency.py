@@ -34,10 +34,13 @@ async def apply_idempotency_key(
 ) -> tuple[RequestContext, bool]:
     """Apply a request's ``Idempotency-Key`` header. Return the context to use, and whether the key was seen before.
 
-    The returned context has a client for which the brokers repeat their first response. To detect reuse, the hash of
-    each request is added to a counter of distinct values, stored under the idempotency key in the cluster's key-value
-    store. A second distinct request raises IdempotencyKeyReused. ``caller`` is the request's API key. Submissions and
-    worker requests have their own deduplication, and are left unchanged.
+    With the returned context's client, the brokers respond to a repeated request with their first response.
+
+    The key must not be reused for a different request. The cluster's key-value store therefore numbers the distinct
+    request hashes for each key, and a number above 1 raises IdempotencyKeyReused. ``caller`` is the request's API key,
+    which keeps different callers' keys apart.
+
+    Submissions and worker requests have their own deduplication, so their context is returned unchanged.
     """
     if context.idempotency_key is None or operation.method != "POST" or operation.permissions is Permission.WORK:
         return context, False

@@ -19,6 +19,11 @@ JSON_TYPE: Final = "application/json"
 
 
 def build_document(path_prefix: str = "") -> dict[str, Any]:
+    """Build the OpenAPI document for the HTTP API. ``path_prefix`` is the server's path behind a proxy.
+
+    An endpoint with a name in its path is listed a second time with the name in the query, for names that contain a
+    slash.
+    """
     schemas = SchemaRegistry()
     paths: dict[str, dict[str, Any]] = {}
     for operation in OPERATIONS:

@@ -143,7 +143,10 @@ def _build_outcome(
     retry_after: float | None = None,
     delay: float = 0,
 ) -> OutcomeItem:
-    """Convert the fields of one reported outcome to its protocol item."""
+    """Convert a task outcome that an HTTP or gRPC worker has reported to the item that is sent to the broker.
+
+    ``id`` and the fencing token ``fence`` identify the lease. ``outcome`` determines which other arguments apply.
+    """
     lease = (id, int(fence))
     match outcome:
         case "completed":

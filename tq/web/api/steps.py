@@ -106,7 +106,11 @@ class StepTable:
 
 
 async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -> StepTable | None:
-    """Load the step table of a task, or return None if it has no steps. ``now`` is a Unix timestamp."""
+    """Load a task's step history for the web UI, or return None if it has no steps. ``now`` is a Unix timestamp.
+
+    At most ``PAGES_MAX`` pages are read, and only the last ``SHOWN_MAX`` steps are shown. The child tasks and
+    compensation (``undo``) tasks of those steps are fetched too, so that the table can show their states.
+    """
     client = context.client
     steps: list[StepInfo] = []
     cursor = None
@@ -168,10 +172,10 @@ async def _fetch_task(client: AsyncClient, id: str) -> TaskInfo | None:
 
 
 def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: float) -> list[StepRow]:
-    """Build one row for each step.
+    """Build the web UI's table row for each entry in a durable task's step history.
 
     ``tasks`` holds the tasks that the steps refer to, by ID. ``now`` is the current time, or the time at which the
-    durable task finished.
+    durable task finished. Rerunning from a step is offered only if no earlier step has a compensation (``undo``) task.
     """
     rows: list[StepRow] = []
     for step in steps:

@@ -110,10 +110,11 @@ class Chart:
 
 
 def trim_history(history: History) -> History:
-    """Remove the leading intervals that have no data, as after a start, and the last interval, which is incomplete.
+    """Return the cluster's activity history without the intervals that a chart should not show.
 
-    Empty intervals are kept if fewer than ``STEPS_MIN`` would remain, so that a new cluster's chart still has a useful
-    width.
+    The last interval is removed because it is incomplete. Leading intervals without data, as after a broker has
+    started, are removed too. Enough of them are kept to reach ``STEPS_MIN`` intervals, so that a new cluster's chart
+    still has a useful width.
     """
     first = next((index for index, value in enumerate(history.submitted) if value is not None), 0)
     first = max(0, min(first, len(history.submitted) - STEPS_MIN))
@@ -125,7 +126,11 @@ def trim_history(history: History) -> History:
 
 
 def build_chart(history: History) -> Chart:
-    """Build the chart of submissions, completions and failed attempts per second."""
+    """Build the chart of submissions, completions and failed attempts per second.
+
+    Adjacent intervals are merged so that a line has at most ``POINTS_MAX`` points. Events such as a leader change
+    become markers, whose positions are percentages of the chart's width.
+    """
     history = trim_history(history)
     interval_count = len(history.submitted)
     group_size = max(1, -(-interval_count // POINTS_MAX))

@@ -49,6 +49,10 @@ async def load_page(
 ) -> dict[str, Any]:
     """Return the template variables for the list of durable tasks.
 
+    For each waiting task, the broker's explanation (``facts``) is fetched to show what the task is waiting for. The
+    first page also summarizes divergences: tasks that are paused because their code no longer matches their step
+    history.
+
     Raises:
         InvalidRequest: A filter or the cursor is invalid.
         Unsupported: The brokers are too old to list durable tasks.
@@ -58,13 +62,13 @@ async def load_page(
     page: DurablePage = await fetch_or_none(list_tasks(counts=True, timeout=COUNT_TIMEOUT_S)) or await list_tasks()
     waiting = [task for task in page.tasks if task.durable_status in (DurableStatus.APPROVAL, DurableStatus.WAITING)]
     facts = await gather(*[partial(_fetch_facts, client, task.id) for task in waiting])
-    has_divergences = status in (None, DurableStatus.PAUSED) and cursor is None
+    shows_divergences = status in (None, DurableStatus.PAUSED) and cursor is None
     return {
         "tasks": page.tasks,
         "next": page.cursor,
         "counts": page.counts,
         "facts": {task.id: task_facts for task, task_facts in zip(waiting, facts, strict=True)},
-        "divergences": await _load_divergences(client, queue, type) if has_divergences else None,
+        "divergences": await _load_divergences(client, queue, type) if shows_divergences else None,
         "status_labels": STATUS_LABELS,
         "refresh_ms": REFRESH_MS,
     }

@@ -35,9 +35,11 @@ ID_TIME_CHARS: Final = 13
 async def load_page(
     context: RequestContext, id: str, cursor: str | None, now: float, *, is_refresh: bool
 ) -> dict[str, Any]:
-    """Return the template variables for a group's page.
+    """Return the template variables for a task group's page.
 
-    An automatic refresh (``is_refresh``) does not count the task types again, because members are only ever added.
+    A group whose members fit on one page gets a dependency graph and a timeline. A larger group gets member counts by
+    task type instead. An automatic refresh (``is_refresh``) does not count them again, because members are only ever
+    added.
 
     Raises:
         NotFound: The group does not exist.
@@ -50,7 +52,7 @@ async def load_page(
             lambda: client.explain(id),
             lambda: client.group_members(id, parts=0, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
         )
-    is_small = cursor is None and page.cursor is None
+    fits_on_one_page = cursor is None and page.cursor is None
     facts = cast(ExplainFacts, explanation.facts)
     blockers = facts.get("waits_for") or facts.get("failed_members") or []
     ids = [id for id, _state in blockers[:BLOCKERS_MAX]]
@@ -62,9 +64,9 @@ async def load_page(
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "finished_count": group.total
         - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES),
-        "graph": graph.build_graph(page.tasks) if is_small and page.tasks else None,
-        "timeline": timeline.build_group_timeline(page.tasks, now) if is_small else None,
-        "types": None if is_small or is_refresh or cursor else await _count_types(client, id),
+        "graph": graph.build_graph(page.tasks) if fits_on_one_page and page.tasks else None,
+        "timeline": timeline.build_group_timeline(page.tasks, now) if fits_on_one_page else None,
+        "types": None if fits_on_one_page or is_refresh or cursor else await _count_types(client, id),
         "members": page.tasks,
         "next": encode_cursor(page.cursor),
     }
@@ -75,10 +77,11 @@ async def _fetch_member(client: AsyncClient, id: str) -> TaskInfo | None:
 
 
 async def _find_dependents(client: AsyncClient, id: str, facts: ExplainFacts) -> list[TaskInfo]:
-    """Return the tasks that follow a group.
+    """Return up to ``DEPENDENTS_MAX`` tasks that depend on the group ``id``.
 
-    The brokers index a dependent only while it waits for the group or is skipped because of it. Other dependents are
-    searched among the tasks whose IDs were generated together with the group's, as in one workflow.
+    The broker's explanation (``facts``) lists only the dependents that are waiting for the group or were skipped
+    because of it. The other dependents are found by ID. IDs start with a timestamp, so the tasks that were submitted
+    together with the group share its ID prefix.
     """
     indexed = await gather(*[partial(_fetch_member, client, task_id) for task_id, _ in facts.get("dependents", ())])
     page = await client.list(id_prefix=id[:ID_TIME_CHARS], limit=GRAPH_MEMBERS_MAX)

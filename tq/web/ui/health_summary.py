@@ -196,7 +196,11 @@ def _compute_failed_percent(history: History) -> float | None:
 
 
 def _describe_trend(history: History, pending: int) -> str:
-    """Describe the backlog's change over five minutes. It is steady unless the last minute confirms the trend."""
+    """Describe how the number of pending tasks is changing, or return an empty string if there is too little data.
+
+    The backlog counts as shrinking or growing only if it has changed by more than the fraction ``TREND_CHANGE_MIN`` in
+    five minutes, and has moved in the same direction in the last minute. Otherwise it is steady.
+    """
     if not pending:
         return "no backlog"
     if len(history.waiting) <= TREND_INTERVALS or pending < TREND_TASKS_MIN:

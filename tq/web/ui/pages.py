@@ -343,8 +343,8 @@ class Pages:
     async def _show_queue(self, page: PageRequest) -> Response:
         """Render one queue's page. A queue that does not exist yet is shown as empty.
 
-        The path has ``~`` if the name is in the query instead, as for names with a slash. Problems are listed against a
-        healthy dummy cluster status, so that only those of this queue appear.
+        A name that contains a slash is passed in the query, with ``~`` in its place in the path. ``list_problems``
+        receives a dummy status of a healthy cluster, so that it reports only this queue's problems.
         """
         request, client = page.request, page.context.client
         name = request.path_params["name"]
@@ -368,7 +368,11 @@ class Pages:
         )
 
     async def _show_tasks(self, page: PageRequest) -> Response:
-        """Render one page of tasks. The ``within`` parameter is the maximum age of a task in seconds."""
+        """Render one page of the tasks that match the filters in the query.
+
+        The ``within`` parameter is the maximum age of a task in seconds, and is converted to the API's
+        ``created_since``. Links on the page keep ``within``, so that they stay relative to the current time.
+        """
         request = page.request
         parameters = {name: value for name, value in request.query_params.multi_items() if value}
         within = parameters.pop("within", "")
@@ -493,8 +497,9 @@ class Pages:
         )
 
     async def _show_workers(self, page: PageRequest) -> Response:
-        """Render the connected workers, each with its longest-running task. The list is None if the leader is
-        unavailable.
+        """Render the connected workers, each with its longest-running task.
+
+        Only the leader can list workers. If it is unavailable, the template receives None instead of a list.
         """
         all_workers = await fetch_or_none(page.context.client.workers(timeout=LEADER_TIMEOUT_S))
         workers, pagination = _paginate(page.request, sorted(all_workers or (), key=lambda worker: worker.name))
@@ -704,7 +709,8 @@ class Pages:
     async def _show_keys(self, page: PageRequest, new_key: Any = None) -> Response:
         """Render the API keys page. ``new_key`` is a key that was just created, whose secret is shown once.
 
-        The form already contains the secret of the next key, so that a double click creates only one key.
+        The secret for the next key is generated now and embedded in the form. Submitting the form twice, as with a
+        double click, therefore creates only one key.
         """
         keys = await page.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
         roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]

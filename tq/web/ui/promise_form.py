@@ -74,7 +74,11 @@ class PromiseForm:
 
 
 def build_form(task: TaskInfo) -> PromiseForm | None:
-    """Return the form for a promise, or None if the task is not a promise that is waiting to be completed."""
+    """Return the web form in which a user completes a promise, such as an approval.
+
+    The form's text is the ``question`` in the promise's payload, and its fields follow the JSON Schema of the expected
+    result. Returns None if the task is not a promise that is waiting to be completed.
+    """
     if task.reason != UNANSWERED:
         return None
     try:

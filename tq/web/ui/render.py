@@ -55,7 +55,11 @@ class Renderer:
     """
 
     def __init__(self, clock: Clock, root: str = "", log_url: str = "") -> None:
-        """``root`` is the path prefix of all URLs behind a proxy. ``log_url`` is the template from ``http.log_url``."""
+        """Load the static files and set up the Jinja environment.
+
+        ``root`` is the path prefix of all URLs behind a proxy. ``log_url`` is the URL template from ``http.log_url``. A
+        static file's URL includes a hash of its content, so that browsers fetch it again when it changes.
+        """
         self._clock = clock
         self.root = root
         self._log_url = log_url
@@ -181,7 +185,11 @@ class Renderer:
         return f"{self.root}/cluster"
 
     def _build_log_url(self, id: str, worker: str | None, timestamp: float | None) -> str | None:
-        """Return the URL of an attempt's logs, or None if ``http.log_url`` is unset or it has not started."""
+        """Return the URL of an attempt's logs in an external log viewer.
+
+        ``timestamp`` is when the attempt started. Returns None if the attempt has not started or ``http.log_url`` is
+        not set.
+        """
         if not self._log_url or timestamp is None:
             return None
         values = {

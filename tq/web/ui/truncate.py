@@ -55,10 +55,10 @@ def to_display_text(data: bytes, content_type: str | None) -> str | None:
 
 
 def to_editable_text(data: bytes, content_type: str | None) -> str | None:
-    """Return the complete data as text for a form, such that an edit changes nothing but the edited part.
+    """Return a complete payload as text for a form, or None if editing it in a browser could corrupt it.
 
-    JSON is indented only if that preserves its numbers and duplicate keys exactly. Returns None if the data is binary
-    or too long, or if it mixes line endings, which a browser would normalize.
+    JSON is indented only if that preserves its numbers and duplicate keys exactly. Data cannot be edited if it is
+    binary or too long. It also cannot be edited if it mixes line endings, which a browser would normalize.
     """
     text = to_display_text(data, content_type) if len(data) <= ITEM_BYTES_MAX else None
     if text is not None and content_type == JSON and _parse_verbatim(text) != _parse_verbatim(data):
