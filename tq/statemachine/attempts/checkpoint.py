@@ -36,7 +36,11 @@ def save_checkpoints(ctx: ApplyContext, command: Checkpoint) -> list[Any]:
 
 
 def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
-    """Store one checkpoint unless it is stale or superseded. Return its ReportItem."""
+    """Store the checkpoint of a running attempt, and return the response item for the worker.
+
+    The response is ``[STALE, state]`` if the task is not running under the fencing token ``fence``. It is ALREADY if
+    the stored checkpoint is at least as new, by fencing token and sequence ``number``. Otherwise it is APPLIED.
+    """
     txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -68,5 +72,6 @@ def delete(txn: Txn, task: t.Task) -> None:
     """Delete a finished task's checkpoint. The caller saves the task."""
     if task.flags & t.HAS_CHECKPOINT:
         txn.delete(Table.HISTORY, keys.checkpoint(task.id))
+        # The flag also marks a task that has step records, so it stays set while any exist.
         if not step_log.count_records(txn, task):
             task.flags &= ~t.HAS_CHECKPOINT

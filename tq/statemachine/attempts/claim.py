@@ -396,7 +396,11 @@ def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -
 
 
 def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], response: _ClaimResponse) -> list[bytes]:
-    """Return as many IDs as fit into the response. An empty response always accepts one task."""
+    """Return the leading task IDs whose specs and checkpoints fit into the size limit of a claim's response.
+
+    Each checkpoint is assumed to have the maximum size. An empty response always accepts one task, so that a large task
+    can still be claimed.
+    """
     total_bytes = response.count_bytes()
     unpack_u32 = keys.U32.unpack_from
     size_offset = FRONT_BYTES - 4
@@ -411,7 +415,11 @@ def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], response: _Claim
 
 
 def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
-    """Build a running task's grant, including the optional fields that it needs (see ``results.py``)."""
+    """Build the list that hands a leased task to its worker (see ``results.py`` for the layout).
+
+    Three optional fields can follow the fixed ones: the checkpoint, the results of parent tasks, and the current log
+    time. Only a task with step records gets the time. Unused trailing fields are omitted.
+    """
     grant = [
         spec, task.attempt, task.crashes, task.fence, ctx.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
     ]  # fmt: skip
@@ -425,7 +433,10 @@ def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
 
 
 def _repeat_last_grants(ctx: ApplyContext, session: Session) -> list[Grant]:
-    """Return the grants of the session's last successful claim that it still holds, in their original order."""
+    """Rebuild the response to a session's last successful claim, because the worker has sent that claim again.
+
+    That claim's leases are recognized by their consecutive fencing tokens. Leases that have ended since are left out.
+    """
     txn, fence_end = ctx.txn, session.first_fence + session.grant_count
     leases = sorted(
         (fence, id) for id, fence in read_leases(txn, session.id) if session.first_fence <= fence < fence_end

@@ -38,7 +38,11 @@ def truncate_error(error: list[str]) -> list[str]:
 
 
 def pack_error(error: list[str]) -> list[str]:
-    """Move the excess of a long message into the space that the traceback does not use."""
+    """Rearrange an error, ``[type, message, traceback]``, so that more of a long message survives truncation.
+
+    The state machine cuts the message at a fixed size even if the traceback is short. The excess is therefore moved to
+    the start of the traceback, after a marker that gives its length. ``unpack_error`` reverses this.
+    """
     error_type, message, traceback = error
     if _is_short(error) or len(message.encode()) <= _MESSAGE_BYTES:
         return error

@@ -36,7 +36,10 @@ class HeadCache:
         self._by_queue: dict[int, dict[bytes, _Head]] = {}
 
     def find_oldest(self, ctx: ApplyContext, queue: int) -> _Head | None:
-        """Return the head that has been pending longest in the queue, or None."""
+        """Return ``(pending since, position, READY row)`` for the queue's longest-waiting candidate, or None.
+
+        The candidates are the first task of each task type and priority that the worker can run.
+        """
         heads = self._by_queue.get(queue)
         if heads is None:
             heads = self._by_queue[queue] = dict(self._read(ctx, queue))

@@ -46,7 +46,10 @@ class _QueueHeads:
         self.stale: dict[int, None] = dict(types)
 
     def put(self, type_: int, position: Position) -> None:
-        """Record that a task was added to a lane at ``position``."""
+        """Update the cached first task of a lane (``type_``) if a task added at ``position`` sorts before it.
+
+        A lane that is marked as stale is skipped, because its first task will be read from the store anyway.
+        """
         if type_ in self.stale:
             return
         head = self.heads.get(type_)
@@ -57,7 +60,11 @@ class _QueueHeads:
             self.order.add((position, type_))
 
     def drop(self, type_: int, has_more: bool) -> None:
-        """Record that tasks were removed from a lane. ``has_more`` is whether it still has others."""
+        """Forget the cached first task of a lane (``type_``) from which tasks were removed.
+
+        If the lane still has tasks (``has_more``), it is marked as stale, so that the next claim reads its new first
+        task.
+        """
         head = self.heads.pop(type_, None)
         if head is not None:
             self.order.remove((head, type_))

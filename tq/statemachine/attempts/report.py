@@ -205,6 +205,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     Only what is still stored can be compared: the result until it expires, the truncated error, and the task's state as
     long as that follows from the outcome alone. A repeat matches unless one of these contradicts it.
     """
+    # A result that has expired cannot be compared, so it counts as a match.
     if outcome == Outcome.COMPLETE:
         result = ctx.txn.get(Table.RESULTS, task.id)
         return result is None or result == cbor.dumps(body)
@@ -213,6 +214,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
     _kind, _fence, attempt, _started, reported_ms, _worker, _outcome, error, _times = row
     is_latest_attempt = task.fence == fence and task.attempt + task.snoozes > 0  # A manual retry resets both counts.
     delay_ms = task.due_ms - reported_ms if is_latest_attempt and task.state is State.SCHEDULED else None
+    # The body is the requested delay. A recorded error means that the snooze was counted as a failure.
     if outcome == Outcome.SNOOZE:
         return delay_ms is None or error is not None or delay_ms == body
     if outcome != Outcome.FAIL:
@@ -223,6 +225,7 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
         and truncate_error(unpack_error(reported_error)) != error
     ):  # An older leader does not pack errors.
         return False
+    # After a later attempt or a cancellation, the task's reason and due time no longer reflect this failure.
     if not is_latest_attempt or task.state is State.CANCELLED:
         return True
     if _final_reason(body) != (task.reason if task.reason in _WORKER_REASONS else Reason.NONE):
@@ -233,7 +236,11 @@ def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome
 
 
 def _final_reason(body: list[Any]) -> Reason:
-    """Return why the body of a FAIL outcome rules out further attempts, or ``Reason.NONE`` if it does not."""
+    """Return why a reported failure must not be retried, or ``Reason.NONE`` if it may be.
+
+    ``body`` is ``[error, permanent, retry_after_ms]`` with an optional fourth flag. A permanent failure without that
+    flag is PERMANENT. With the flag, it is UNMET if the flag is true and FUTILE if it is false.
+    """
     _error, permanent, _retry_after_ms, *unmet = body
     if not permanent:
         return Reason.NONE
@@ -244,6 +251,7 @@ def _final_reason(body: list[Any]) -> Reason:
 
 def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, random_bits: int, position: int) -> None:
     """Change a running task's state according to the outcome of its current attempt."""
+    # These outcomes show that the task no longer needs to be paused for diverging from its step history.
     if outcome in (Outcome.FAIL, Outcome.FOLLOW, Outcome.WAIT, Outcome.CONTINUE):
         pause_record.clear(ctx, task)
     if outcome is Outcome.COMPLETE:
@@ -274,6 +282,8 @@ def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, r
         else:
             fail(ctx, task, history.FAILED, outcome, pause.NO_SUCH_RECORD_ERROR, random_bits, position)
     else:
+        # The worker gave the task back, or the task is being cancelled. A cancelled task that wanted to suspend will
+        # never collect the results of its children, so cancel them too.
         if outcome is Outcome.WAIT:
             queue_child_cancellations(
                 ctx, task, Suspension(task.fence, b"", *body).children, limits.CANCEL_GRACE_MS_DEFAULT
@@ -308,6 +318,7 @@ def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
     if task.is_cancelling:
         to_final(ctx, task, Event.RELEASE, State.CANCELLED)
     else:
+        # The attempt does not count, so its start must not count toward the queue's or the key's rate limit either.
         if ctx.queue_settings.limited:
             queue_limits.refund_rate(ctx, task.queue)
         if task.flags & t.LIMITED:

@@ -64,10 +64,10 @@ def fail(
 
 
 def is_possible_backoff(ctx: ApplyContext, task: Task, attempt: int, wait_ms: int) -> bool:
-    """Return whether the task's retry policy could have produced ``wait_ms`` after the given attempt failed.
+    """Return whether ``wait_ms`` is within the jitter range of the task's backoff after the given attempt.
 
-    Reading the policy is not charged to the entry's read budget. Release 0.1.0 does not make this check, and later
-    commands in the entry must behave the same on its nodes.
+    Reading the retry policy adds to ``ctx.read_bytes``, which limits how much work one log entry does. The counter is
+    restored because release 0.1.0 does not make this check, and nodes of all releases must stop at the same point.
     """
     read_bytes = ctx.read_bytes
     retry = _retry_policy(ctx, task)

@@ -36,7 +36,11 @@ _RUN_DIGITS_MAX = 18
 
 
 def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
-    """Queue the next run of a running task. Return the error that fails the task if the new spec is invalid."""
+    """Restart a running task with new arguments and an empty step history (continue-as-new).
+
+    ``body`` is ``[content type, payload]``. Returns None on success. If the new spec is invalid, nothing changes, and
+    the result is the ``[type, message, traceback]`` with which the task must fail.
+    """
     txn, spec = ctx.txn, read_spec(ctx, task.id)
     content_type, payload = body
     headers = dict(spec.headers)
@@ -46,12 +50,13 @@ def restart(ctx: ApplyContext, task: Task, body: list[Any]) -> list[str] | None:
         parse(raw)
     except TqError:
         return ["InvalidRequest", stored_text.CONTINUE_TOO_LARGE, ""]
+    # Keep the hash of the original submission, so that repeating that submission is still recognized as a duplicate.
     if original_content_hash(txn, task.id) is None:
         submitted = spec._replace(depends_on=read_edges(txn, task.id), inputs=inputs.read_inputs(txn, task.id))
         txn.put(Table.KEYS, keys.original_content(task.id), content_hash(submitted))
     txn.put(Table.SPECS, task.id, raw)
     task.spec_bytes = len(raw)
-    task.flags |= t.HAS_EXTENDED_OPTIONS  # The task now has its own lane, which the fast path of a claim ignores.
+    task.flags |= t.HAS_EXTENDED_OPTIONS  # Claims must handle this task individually, not in bulk.
     history.record(ctx, task, history.CONTINUED, Outcome.CONTINUE, None)
     _forget_run(ctx, task)
     to_pending(ctx, task, Event.CONTINUE)

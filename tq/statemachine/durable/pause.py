@@ -70,7 +70,11 @@ def pause_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
 
 
 def on_wake_timer(ctx: ApplyContext, task: Task) -> None:
-    """Make a suspended or paused task pending. An automatic try is likely to fail, so it goes behind other tasks."""
+    """Make a durable task pending when its wake-up timer fires.
+
+    A task that was paused because its code diverged from its step history will probably diverge again, so it goes to
+    the end of the queue. A task that was only suspended is resumed normally.
+    """
     if pause_record.is_paused(task):
         to_pending(ctx, task, Event.DEPENDENCY)
     else:

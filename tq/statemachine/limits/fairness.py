@@ -125,8 +125,10 @@ def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
 
 
 def _sweep(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
-    """Garbage-collect the rows of a few fair keys whose last task is in a round-robin round that has already been
-    served.
+    """Delete a few stale rows of fair keys, starting after the row ``after_key``.
+
+    A fair key's row records the round-robin round of its last task. Once that round is before ``current_round``, the
+    row no longer affects where new tasks are placed.
     """
     stop = keys.prefix_end(keys.fair_last(queue, priority))
     for key, last_round in ctx.txn.scan(Table.KEYS, after_key + b"\0", stop, _SWEEP_ROWS):

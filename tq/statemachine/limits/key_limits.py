@@ -231,7 +231,8 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
     if limit_ids.order_position != NO_POSITION:
         task.state_value = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
         return
-    # The values that the task specified may have been deleted since its submission.
+    # An idle key's concurrency and rate are deleted after a while. If the task was submitted earlier, restore any
+    # missing values from its spec.
     if task.created_ms < ctx.time_ms and limit_ids.counted_ids:
         spec = ctx.load_spec(task.id)
         if spec.concurrency_key is not None and not (limit := _load_limit(ctx, limit_ids.slots)).concurrency:
@@ -244,7 +245,12 @@ def enqueue(ctx: ApplyContext, task: Task) -> None:
 def _enqueue_first_time(
     ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes
 ) -> tuple[KeyLimitIds, int]:
-    """Queue a task for the first time since its submission or manual retry. Return its limit IDs and its status."""
+    """Queue a task with key limits for the first time since its submission or manual retry.
+
+    Tasks with the same order key run one at a time, so the task is ORDER_BLOCKED if an earlier one has not finished.
+    Otherwise it is queued under its concurrency and rate keys. Returns the limit IDs, which now include the task's
+    arrival position, and the status that tells whether the task is claimable.
+    """
     limit_ids = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, keys.POSITION.pack(*ctx.next_position()))
     if limit_ids.order != NO_LIMIT:
         is_first = find_order_holder(ctx.txn, limit_ids.order) is None
@@ -313,7 +319,7 @@ def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
 
 
 def refund_rate(ctx: ApplyContext, task: Task) -> None:
-    """Return the rate limit allowance that a task used when it started, because the task was released."""
+    """Stop counting a task's start toward its key's rate limit, because the worker gave the task back."""
     limit_ids = _task_limits(task)
     if limit_ids.rate != NO_LIMIT:
         _consume(ctx, _load_limit(ctx, limit_ids.rate), -1)
@@ -328,7 +334,11 @@ def on_task_end(ctx: ApplyContext, task: Task) -> None:
 
 
 def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
-    """Pass a finished task's order key to the next task that has it."""
+    """Remove a finished task from the tasks that share its order key, and unblock the next one.
+
+    Tasks with the same order key run one at a time. The next task may still have to wait for its concurrency or rate
+    key.
+    """
     if limit_ids.order == NO_LIMIT:
         return
     ctx.txn.delete(Table.KEYS, keys.limit_order(limit_ids.order, limit_ids.order_position))
@@ -356,7 +366,11 @@ def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:
 
 
 def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> bool:
-    """Return whether a task in READY may be granted. If one of its limits has closed, remove it from READY."""
+    """Return whether the concurrency and rate keys of a task that a claim has selected allow it to start now.
+
+    A limit can be reached while the task is still listed as claimable. In that case, the task is removed from the READY
+    table and waits for that limit.
+    """
     if all(limit.is_open(ctx.time_ms) for limit in _load_limits(ctx, limit_ids)):
         return True
     _reevaluate_head(ctx, id, lane_key, position, was_visible=True)
@@ -364,7 +378,10 @@ def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_ke
 
 
 def flush(ctx: ApplyContext) -> None:
-    """Write or delete the limits that this entry has loaded, and clear the entry's cache of them."""
+    """Save the per-key concurrency and rate limits that the current log entry has cached, and clear the cache.
+
+    A limit is written only if it has changed. The row of a limit that is no longer needed is deleted.
+    """
     for id, limit in ctx.key_limits.items():
         if _retain_limit(ctx, limit):
             row = limit.pack()
@@ -501,6 +518,7 @@ def _reevaluate_head(
         ctx.first_ready_change = b""
     blocker = _put_head(ctx, id, task_limits, lane_key, position)
     _set_status(ctx, id, _head_status(blocker), raw)
+    # The task is now blocked, so a task that waits for its other limit can become claimable in its place.
     if was_visible and blocker is not None:
         for limit in task_limits:
             if limit is not blocker:
@@ -524,7 +542,11 @@ def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[KeyLimit]:
 
 
 def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
-    """Take ``count`` slots or starts from a limit. A negative count returns them."""
+    """Count ``count`` task starts toward a key's concurrency limit or rate limit.
+
+    A negative count frees concurrency slots, or undoes starts for a rate limit. Waiting tasks are then blocked or
+    unblocked as needed.
+    """
     was_open = limit.is_open(ctx.time_ms)
     if not limit.is_rate:
         limit.running += count

@@ -94,15 +94,18 @@ def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
 
 
 def refund_rate(ctx: ApplyContext, queue: int) -> None:
-    """Return the rate limit allowance that a task used when it started, because the task was released."""
+    """Stop counting a task's start toward its queue's rate limit, because the worker gave the task back."""
     _consume_rate(ctx, queue, -1)
 
 
 def wake_claims(ctx: ApplyContext) -> None:
-    """Report the tasks of queues whose capacity may have grown as newly ready, and set timers for exhausted rates.
+    """Wake the workers that wait for a queue whose concurrency or rate limit now allows more tasks to start.
 
-    This runs at the end of an entry, and checks only queues whose counts or limits changed. It iterates in sorted
-    order, because the in-memory order depends on each node's history.
+    Workers are woken by listing the queue's pending tasks in ``ctx.newly_ready``. A queue that is still blocked by its
+    rate limit gets a timer instead.
+
+    This runs at the end of each log entry, for the queues whose task counts or limits changed. The queues are sorted so
+    that all nodes process them in the same order.
     """
     limited = ctx.queue_settings.limited
     for queue in sorted(
@@ -112,6 +115,7 @@ def wake_claims(ctx: ApplyContext) -> None:
         if not types:
             continue
         capacity = ctx.queue_limits.capacity(queue, ctx.time_ms)
+        # Capacity can have grown only if the limit changed, its timer fired, or fewer tasks are running than before.
         if capacity and (queue in ctx.changed_limit_queues or sum(map(ctx.counts.delta, running_keys(queue))) < 0):
             for type_ in sorted(types):
                 ctx.newly_ready[queue, type_] = ctx.ready_index.counts_by_lane[queue, type_]

@@ -23,6 +23,8 @@ def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[b
         path = {first: iter(parents[first])}  # The search path. Each node depends on the next.
         while path:
             node, remaining = next(reversed(path.items()))
+            # This is the first visit to the node. It counts as a component of its own until a cycle merges it with
+            # others.
             if node not in preorder:
                 preorder[node] = len(preorder)
                 stack.append(node)
@@ -31,10 +33,13 @@ def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[b
             if parent is None:
                 del path[node]
                 order.append(node)
+                # All parents have been visited. If the node is still a root, its component is complete.
                 if roots[-1] == node:
                     roots.pop()
                     _pop_component(stack, node, cycles, done)
             elif parent in preorder and parent not in done:
+                # The parent belongs to an unfinished component, so this edge closes a cycle. Merge the components on
+                # that cycle.
                 while preorder[roots[-1]] > preorder[parent]:
                     roots.pop()
                 if parent in path and node not in cycles:

@@ -119,7 +119,11 @@ class BulkJob:
 
 
 def start_job(ctx: ApplyContext, command: JobStart) -> object:
-    """Start a job and return its status. Repeating the operation ID does not start another job."""
+    """Start a bulk retry, purge or cancellation of the tasks that match a filter. Return its status or an error.
+
+    The job is only recorded here. Later JOB_STEP commands do the work. If a finished or running job already has this
+    operation ID, its status is returned and no new job starts.
+    """
     previous = find_response(ctx, command.operation, Op.JOB_START)
     if previous is not None:
         return previous
@@ -142,6 +146,7 @@ def start_job(ctx: ApplyContext, command: JobStart) -> object:
     job = BulkJob(
         command.verb, command.filter, command.limit, command.delay_ms, ctx.time_ms, ctx.index, list(map(int, states))
     )  # fmt: skip
+    # The legacy JOB_START command has neither a requester nor a cutoff time.
     if isinstance(command, JobBegin):
         job.by = command.by
         job.as_of_ms = ctx.time_ms if command.as_of_ms is None else min(command.as_of_ms, ctx.time_ms)
@@ -239,15 +244,16 @@ def target_states(verb: int, requested_states: tuple[State, ...] | None) -> list
 
 
 def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> bool:
-    """Return whether this header is of an unfinished task that existed at ``until_ms``."""
+    """Return whether the packed task header ``raw`` has one of ``states`` and was created no later than ``until_ms``."""
     return raw[t.STATE_OFFSET] in states and keys.unpack_u64(raw[t.CREATED_OFFSET : t.CREATED_OFFSET + 8]) <= until_ms
 
 
 def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
-    """Return whether a retry or purge must skip this finished task.
+    """Return whether a bulk retry or purge (``verb``) must skip this finished task.
 
-    That is the case if its result is still needed, if it is being compensated, or if it will be retried along with the
-    task that caused it to be skipped.
+    A purge skips a task whose compensations are pending or whose result is still needed. A retry skips a task that did
+    not end by a failure of its own (its reason is in ``NO_FAILURE``). A retry also skips a task whose dependencies do
+    not allow a retry.
     """
     if verb != JOB_RETRY:
         return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None
@@ -282,7 +288,11 @@ def _finish(ctx: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped
 
 
 def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
-    """Process up to ``budget`` finished tasks. Return the reason the job ended, or None."""
+    """Examine the next ``budget`` finished tasks for a bulk job, and retry or purge those that match its filter.
+
+    The job scans one final state at a time, oldest task first. Returns LIMIT or FINISHED if the job is done, or None if
+    another slice is needed.
+    """
     while job.states_left and budget:
         state = job.states_left[0]
         rows = ctx.txn.scan(Table.ENDED, *job.ended_range, budget)
@@ -299,6 +309,8 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
                 continue  # It was retried along with an earlier task.
             if matcher.reads_specs:
                 ctx.read_bytes += task.spec_bytes
+            # A fencing token encodes the log index at which the attempt started. Skip tasks that ran after the job
+            # began.
             if task.fence // limits.FENCE_ORDINALS > job.index or not _matches(ctx, matcher, id, raw):
                 continue
             job.matched += 1
@@ -311,6 +323,7 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
             job.done += 1
             if job.done == job.limit:
                 return LIMIT
+        # Fewer rows than requested means that this state has no more tasks. Continue with the next state.
         if len(rows) < budget:
             del job.states_left[0]
             job.last_key = b""
@@ -319,7 +332,11 @@ def _retry_or_purge_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, bud
 
 
 def _cancel_slice(ctx: ApplyContext, job: BulkJob, matcher: Matcher, budget: int) -> str | None:
-    """Cancel up to ``budget`` tasks within a bounded scan. Return the reason the job ended, or None."""
+    """Scan the next tasks for a bulk cancellation, highest ID first, and cancel up to ``budget`` that match its filter.
+
+    Returns LIMIT or FINISHED if the job is done, or None if another slice is needed. For a cancellation,
+    ``job.delay_ms`` is the grace period of running tasks.
+    """
     scan_limit = budget * CANCEL_SCAN_FACTOR
     rows = ctx.txn.scan_back(Table.TASKS, b"", job.last_key or None, scan_limit)
     for id, raw in rows:

@@ -50,7 +50,11 @@ def cancel_one(ctx: ApplyContext, id: bytes, grace_ms: int) -> list[Any]:
 
 
 def cancel_task(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
-    """Cancel a task. For a finished task, this only starts any delayed compensation early."""
+    """Cancel a task in any state.
+
+    A task that is not running yet is cancelled immediately, along with the child tasks that it waits for. A running
+    task gets ``grace_ms`` to stop. A finished task keeps its state, but its delayed compensations start now.
+    """
     if task.state in QUEUED_STATES:
         cancel_children(ctx, task, grace_ms)
         to_final(ctx, task, Event.CANCEL, State.CANCELLED)
@@ -66,7 +70,8 @@ def cancel_children(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
     These are the children that a suspended durable task awaits, or the task to which it delegated its result.
     """
     suspension = suspension_record.read(ctx.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    # The task has not run since it was suspended, or its runs have only diverged.
+    # The stored list of awaited children is valid in two cases. An unchanged fencing token means that the task has not
+    # run since it was suspended. A pause record means that its later runs only failed to replay its step history.
     if suspension is not None and (suspension.fence == task.fence or pause_record.read(ctx.txn, task.id) is not None):
         queue_child_cancellations(ctx, task, suspension.children, grace_ms)
         return
@@ -98,6 +103,8 @@ def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: in
     if task is None:
         group.cancel(ctx, item, grace_ms)  # type: ignore[arg-type]  # The item is a group.
         return
+    # A child that has not started waits for its own dependencies, which may now be unneeded too. For a child that is
+    # suspended or has delegated, ``cancel_task`` handles the awaited tasks.
     if (
         task.state is State.WAITING
         and not suspension_record.is_suspended(task)
@@ -109,7 +116,10 @@ def cancel_if_orphaned(ctx: ApplyContext, id: bytes, since_ms: int, grace_ms: in
 
 
 def _request_cancellation(ctx: ApplyContext, task: Task, grace_ms: int) -> None:
-    """Ask the worker to stop the task. A repeated request can only shorten the grace period."""
+    """Ask the worker to stop a running task, and set a timer that cancels the task after ``grace_ms``.
+
+    ``task.state_value`` holds the end of the grace period. A repeated request can only move that time earlier.
+    """
     t.check_transition(task.state, Event.CANCEL, State.RUNNING)
     until = ctx.time_ms + grace_ms
     if task.is_cancelling:

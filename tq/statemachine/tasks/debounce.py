@@ -30,7 +30,11 @@ from tq.store.txn import ReadTxn, Txn
 
 
 def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
-    """Return the time at which a new debounced task may start."""
+    """Return the time at which a new debounced task may start.
+
+    That is normally one debounce delay from now. If a maximum wait is set, it is no later than that long after the
+    first submission with this debounce key. Bytes 16 to 24 of the key's row hold the time of that submission.
+    """
     assert spec.debounce is not None
     _key, wait_ms, at_most_ms = spec.debounce
     due = now_ms + wait_ms
@@ -84,7 +88,10 @@ def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:
 
 
 def leave_chain(txn: Txn, id: bytes) -> None:
-    """Remove a replaced task from its chain when it is retried or purged."""
+    """Delete the link from a debounced task to the task that replaced it, because the old task is retried or purged.
+
+    Tasks that replaced each other form a *chain*. The chain's count of replaced tasks is decremented.
+    """
     chain = txn.get(Table.KEYS, keys.replaced(id))
     assert chain is not None, f"task {id.hex()} is marked as replaced but has no replacement"
     txn.delete(Table.KEYS, keys.replaced(id))

@@ -62,7 +62,11 @@ class IdResolver:
         return debounce.find_replacement(self._txn, self._targets.get(id) or id)
 
     def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Map those of ``ids`` that now refer to another task to that task. This is ``resolve`` for many IDs."""
+        """Return ``{submitted ID: actual ID}`` for each of ``ids`` that stands for a different task.
+
+        The ID of a duplicate stands for the original task. The ID of a debounced task stands for its latest
+        replacement.
+        """
         items = {id: item for id in ids if (item := self._targets.get(id)) and item != id}
         replacements = debounce.find_replacements(self._txn, [items.get(id, id) for id in ids])
         return replacements | {id: replacements.get(item, item) for id, item in items.items()}

@@ -50,7 +50,11 @@ _ORIGINAL_FIELDS: Final = slice(3, 17)  # The fields of Spec from queue to resul
 
 
 def content_hash(spec: Spec) -> bytes:
-    """Hash everything but the task's ID. For a promise, hash only its type and queue."""
+    """Hash a task's content without its ID, so that a repeated submission can be told from a conflicting one.
+
+    For a promise, only the type and queue count. Options that later releases added are hashed only if they are set, so
+    the hashes of older tasks do not change.
+    """
     if spec.promise:
         spec = Spec(spec.id, spec.type, b"", spec.queue, promise=True)
     extended = later_options(spec)
@@ -69,10 +73,10 @@ def original_content_hash(txn: ReadTxn, id: bytes) -> bytes | None:
 
 
 def purge_task(ctx: ApplyContext, task: Task, *, is_explicit: bool = False) -> None:
-    """Replace a finished task with a tombstone.
+    """Delete a finished task and all its rows. Leave a tombstone, by which a late resubmission is recognized.
 
-    ``is_explicit`` means that a user purged this task by ID. A promise with a key then leaves no tombstone, so that a
-    wrong result can be replaced.
+    ``is_explicit`` means that a user purged this task by ID. A promise whose ID was derived from a key then leaves no
+    tombstone, so that the user can create the promise again and replace a wrong result.
     """
     txn = ctx.txn
     task_inputs: Inputs = ()
@@ -116,7 +120,12 @@ def put_tombstone(ctx: ApplyContext, item: Task | Group, content: bytes, key: by
 
 
 def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False) -> None:
-    """Purge a task that is past its retention or over the limit, unless it is still needed."""
+    """Purge a finished task whose retention has ended, or extend the retention if the task is still needed.
+
+    A task is still needed if it belongs to a group, if something else refers to it, or if its compensations are
+    pending. ``is_over_capacity`` means that the task is expiring early because too many finished tasks are stored.
+    """
+    # Older state formats keep their simpler rule, so that old logs replay identically.
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
         is_referenced = task.member is not None and inputs.find_purge_blocker(ctx.txn, task) is not None
     else:
@@ -131,7 +140,7 @@ def expire_task(ctx: ApplyContext, task: Task, *, is_over_capacity: bool = False
             and outermost.state in FINISHED_STATES
             and not retention_refs.find_referrer(ctx, outermost, is_over_capacity=True)
         ):
-            group.purge(ctx, outermost)  # A group is purged as a whole.
+            group.purge(ctx, outermost)  # Members cannot be purged singly, so purge the whole group.
     if is_referenced or undo.is_pending(ctx.txn, task):
         extend_retention(ctx, task)
     else:
@@ -149,9 +158,10 @@ def expire_tombstone(ctx: ApplyContext, id: bytes) -> None:
 
 
 def enforce_retention(ctx: ApplyContext, limit: int) -> int:
-    """Purge or skip up to ``limit`` expired tasks and return how many were handled.
+    """Purge finished tasks that are too old or exceed the number to retain, oldest first.
 
-    Large payloads can exhaust the read budget before the limit is reached.
+    Returns how many tasks were purged or skipped, at most ``limit``. The work also stops when this log entry has read
+    its maximum number of bytes.
     """
     done = 0
     scan_positions = _read_scan_positions(ctx.txn)
@@ -164,9 +174,11 @@ def enforce_retention(ctx: ApplyContext, limit: int) -> int:
         if not task.flags & t.OWN_RETENTION:
             is_old = task.state is State.DEAD or task.ended_ms + ctx.settings.finished_keep_ms <= ctx.time_ms
             expire_task(ctx, task, is_over_capacity=not is_old)
+            # ``expire_task`` sets OWN_RETENTION if it kept the task because the task is still needed.
             if ctx.state_format < WORKFLOW_RULES_FORMAT or not task.flags & t.OWN_RETENTION:
                 done += 1
                 continue
+        # A task with OWN_RETENTION is purged separately, by a timer. Move the stored scan position past it.
         if task.ended_ms >= ctx.time_ms:
             break  # Other tasks that end in this millisecond could still sort before it.
         position = scan_positions[task.state] = keys.pack_ended(task.state, task.ended_ms, id)

@@ -59,8 +59,10 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
         debounce.leave_chain(ctx.txn, task.id)
     task.attempt = task.crashes = task.snoozes = 0
     task.reason = Reason.NONE
+    # If the task had delegated its result to other tasks, retry those instead of running the task again.
     if not delegation.retry_delegates(ctx, task, delay_ms, retry_task):
         delegation.clear(ctx, task)
+        # ``dependencies.retry`` returns True if it has handled the task. Otherwise, queue the task directly.
         if not dependencies.retry(ctx, task, delay_ms):
             spec = read_spec(ctx, task.id)
             expires_in_ms = (
@@ -68,6 +70,7 @@ def retry_task(ctx: ApplyContext, task: Task, delay_ms: int, *, is_alone: bool =
             )
             due = ctx.time_ms + delay_ms
             enqueue(ctx, task, expires_in_ms, spec.deadline_ms, Event.RETRY, due, is_promise=spec.promise)
+    # Reopen the promises of a durable task that were closed when it ended.
     if task.flags & t.HAS_CHECKPOINT:
         for promise in references.take_closed_promises(ctx, task):
             retry_task(ctx, promise, 0)
@@ -89,7 +92,11 @@ def save_response(ctx: ApplyContext, operation: bytes, op: Op, response: object)
 
 
 def find_response(ctx: ApplyContext, operation: bytes, op: Op) -> object | None:
-    """Return the stored response, a Conflict if another type of command used the ID, or None."""
+    """Return the stored response to an earlier request with this operation ID, or None if there is none.
+
+    Returns a Conflict if the ID was used for a command other than ``op``. That includes a bulk job that is still
+    running and therefore has no stored response yet.
+    """
     raw = ctx.txn.get(Table.OPERATIONS, operation)
     if raw is not None:
         kind, response = cbor.loads(raw)

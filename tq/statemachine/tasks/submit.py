@@ -98,6 +98,7 @@ _REJECTIONS: Final = frozenset(
 def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
     """Create a batch of tasks, and return one response item for each. The item 0 means created and pending.
 
+    # The quick parser accepts only the simplest specs. Parse fully, and check whether any option affects the broker.
     If all tasks are new and have no special options, they are written in bulk. Otherwise ``_submit_general`` validates
     them one by one. A task's *kind* is its ``(type, queue, priority)``.
     """
@@ -112,6 +113,8 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
         plain = [spec[0] for spec in parsed], [(spec[1], spec[3], spec[4]) for spec in parsed]
     ids, kinds = plain
     txn = ctx.txn
+    # A bulk write is possible only if no ID is repeated or already used by a task, a purged task or a group. The new
+    # queue and type names must also fit, and no queue setting may affect the tasks.
     if (
         len(set(ids)) < len(ids)
         or txn.get_many(Table.TASKS, ids)
@@ -129,7 +132,10 @@ def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
 
 
 def has_name_capacity(ctx: ApplyContext, kinds: list[Kind]) -> bool:
-    """Return whether the name tables can hold the new queue and type names."""
+    """Return whether the cluster's limits on distinct queue names and task type names allow these new tasks.
+
+    Each item of ``kinds`` is a task's ``(type, queue, priority)``.
+    """
     queues, types = ctx.queues.numbers, ctx.types.numbers
     distinct = set(kinds)
     new_queues = {queue for _, queue, _ in distinct if queue not in queues}
@@ -138,7 +144,11 @@ def has_name_capacity(ctx: ApplyContext, kinds: list[Kind]) -> bool:
 
 
 def _is_unaffected_by_settings(ctx: ApplyContext, kinds: list[Kind]) -> bool:
-    """Return whether no queue default, fairness rule or length limit affects these tasks."""
+    """Return whether new tasks can be created without applying any queue setting.
+
+    Each item of ``kinds`` is a task's ``(type, queue, priority)``. The result is False if a queue has default task
+    options, uses round-robin order, or would exceed its maximum length.
+    """
     settings = ctx.queue_settings
     if not settings.with_defaults and not settings.length_limits and not settings.fair_ordinals:
         return True
@@ -150,6 +160,7 @@ def _is_unaffected_by_settings(ctx: ApplyContext, kinds: list[Kind]) -> bool:
         if number in settings.with_defaults or number in settings.fair_ordinals:
             return False
         length_limit = settings.length_limits.get(number)  # type: ignore[arg-type]
+        # ``length_limit`` is ``(maximum length, keys of the counters that add up to the length)``.
         if length_limit is not None and _queue_length(ctx, length_limit[1]) + count > length_limit[0]:
             return False
     return True
@@ -246,7 +257,10 @@ def _new_task(ctx: ApplyContext, spec: Spec, spec_bytes: int) -> Task:
 
 
 class _Overlay:
-    """What the batch has accepted so far. ``created`` maps each ID to ``(spec, raw, state)``."""
+    """The tasks and keys that a submitted batch has accepted so far but not yet written to the store.
+
+    ``created`` maps each ID to ``(spec, raw, state)``.
+    """
 
     def __init__(self, txn: ReadTxn, reword: Callable[[str], str] = stored_text.reword) -> None:
         self.reword = reword  # Applied to each rejection that comes from ``stored_text``.
@@ -267,7 +281,10 @@ class _Overlay:
 
 
 def submit_groups(ctx: ApplyContext, command: SubmitGroups) -> list[list[SubmitItem]]:
-    """Submit tasks and groups atomically."""
+    """Create tasks and groups atomically. Return ``[response items of the tasks, response items of the groups]``.
+
+    Everything is validated before anything is written. If any task or group is rejected, nothing is created.
+    """
     overlay = _Overlay(ctx.txn)
     parsed = [_parse_or_reject(ctx, raw) for raw in command.specs]
     specs = {spec.id: spec for spec in parsed if isinstance(spec, Spec)}
@@ -326,7 +343,11 @@ def _reject_batch(items: list[SubmitItem], indirect: set[int]) -> list[SubmitIte
 
 
 def _refresh_states(ctx: ApplyContext, overlay: _Overlay, items: list[SubmitItem]) -> None:
-    """Update the states in the response, which are final only once the whole batch has been created."""
+    """Replace the state in each new task's response item with the state that is now stored.
+
+    The states were predicted during validation. They can differ if the batch has dependencies, which may already be
+    met, or debounced tasks, which may replace each other.
+    """
     if overlay.edge_count or overlay.has_debounced:
         for item in items:
             if item and item[SUBMIT_ITEM_ID] in overlay.created:
@@ -510,7 +531,11 @@ def _conflict_item(state: State, id: bytes, message: str) -> SubmitItem:
 
 
 def _find_state(txn: ReadTxn, overlay: _Overlay, id: bytes) -> State | None:
-    """Return the state of a task, group or tombstone, or None if the ID is unknown."""
+    """Return the state of the task or group with this ID, or None if the ID is unknown.
+
+    The search covers stored items, purged items that left a tombstone, and items that the current batch has accepted
+    but not yet written (``overlay``).
+    """
     created = overlay.created.get(id)
     if created is not None:
         return created[2]
@@ -541,15 +566,18 @@ def _find_unique_holder(txn: ReadTxn, overlay: _Overlay, key: str) -> bytes | No
 def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, raw: bytes) -> bool:
     """Return whether the existing task ``id`` has the same content as ``spec``, ignoring the ID."""
     created = overlay.created.get(id)
+    # The task was accepted earlier in this batch. ``[1:]`` drops the ID, which is the first field of a spec.
     if created is not None:
         return created[0][1:] == spec[1:] or (spec.promise and content_hash(created[0]) == content_hash(spec))
     original = original_content_hash(txn, id)
+    # The task has continued as new, which changed its spec. Compare with its original submission.
     if original is not None:
         return original == content_hash(spec)
     stored = txn.get(Table.SPECS, id)
     if stored is not None and spec.promise:
         return content_hash(parse(stored)) == content_hash(spec)
     if stored is not None:
+        # Dependencies and inputs are stored separately from the spec.
         if (read_edges(txn, id), read_inputs(txn, id)) != (spec.depends_on, spec.inputs):
             return False
         return stored == raw or parse(stored)[1:] == _without_dependencies(spec)[1:]
@@ -561,7 +589,11 @@ def _has_same_content(txn: ReadTxn, overlay: _Overlay, id: bytes, spec: Spec, ra
 
 
 def _reserve_names(ctx: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError | None:
-    """Reserve capacity for a task's queue and type names if they are new. Return an error if there is none."""
+    """Count a task's queue name and type name toward the cluster's limits on distinct names, if they are new.
+
+    ``overlay`` collects the new names of the current batch. If either name exceeds its limit, an error is returned and
+    neither name is counted.
+    """
     if spec.queue not in ctx.queues.numbers:
         if not ctx.queues.has_capacity(len(overlay.queues - {spec.queue}) + 1):
             return name_limit_error("queue", spec.queue)
@@ -578,11 +610,16 @@ def _reserve_names(ctx: ApplyContext, overlay: _Overlay, spec: Spec) -> TqError 
 
 
 def _check_queue_length(ctx: ApplyContext, overlay: _Overlay, queue: str) -> SubmitItem | None:
-    """Return the rejection if the queue is full, otherwise None."""
+    """Return a QUEUE_FULL response item if the queue has reached its ``max_length``, otherwise None.
+
+    The length includes the tasks that the current batch has already accepted (``overlay``). The rejection is cached for
+    the rest of the batch.
+    """
     cached = overlay.full_queue_items.get(queue)
     if cached is not None or not ctx.queue_settings.length_limits:
         return cached
     length_limit = ctx.queue_settings.length_limits.get(ctx.queues.numbers.get(queue))  # type: ignore[arg-type]
+    # ``length_limit`` is ``(maximum length, keys of the counters that add up to the length)``.
     if length_limit is None:
         return None
     length = _queue_length(ctx, length_limit[1]) + overlay.lengths.get(queue, 0)

@@ -385,11 +385,13 @@ def unpack(id: bytes, raw: bytes) -> Task:
 
 
 def is_prefetchable(raw: bytes) -> bool:
-    """Return whether this header's task may be granted to a worker that will start it a few milliseconds later.
+    """Return whether a task may be sent to a worker that has no free slot yet. ``raw`` is the task's packed header.
 
-    The start time must not matter: the task has no limit or unique key, cannot expire, and has a timeout much longer
-    than the wait. A task that was on a crashed worker is excluded because it may have caused the crash. That way it
-    delays no other tasks, and is not charged twice for crashes that another task caused.
+    A prefetched task waits briefly at the worker, so its exact start time must not matter. It must have no key limit,
+    unique key, expiry or deadline. Any timeout must be much longer than the wait.
+
+    A task that was on a crashed worker is never prefetched, because it may have caused the crash. This rule keeps it
+    from delaying other tasks, and from being blamed again for a crash that another task causes.
     """
     flags, crashes = FLAGS_CRASHES.unpack_from(raw)
     if crashes or flags & ~PREFETCHABLE_FLAGS:

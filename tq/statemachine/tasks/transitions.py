@@ -87,7 +87,11 @@ def enqueue(
     *,
     is_promise: bool = False,
 ) -> None:
-    """Queue a task that is new, was retried, or has no more dependencies to wait for."""
+    """Start a task's expiry and deadline timers, and make it pending, or scheduled if ``due`` is in the future.
+
+    This is called for a task that is new, was retried, or has no more dependencies to wait for. A promise never runs on
+    a worker, so it stays WAITING until it is completed or expires.
+    """
     if is_promise and expires_in_ms is None:
         expires_in_ms = limits.PROMISE_MS_DEFAULT
     start_time_limits(ctx, task, expires_in_ms, deadline_ms)
@@ -173,7 +177,10 @@ def to_running(ctx: ApplyContext, task: Task, session: bytes, worker: str, fence
 
 
 def to_completed(ctx: ApplyContext, task: Task, event: Event, result: list[Any]) -> None:
-    """Complete a task. ``result`` is ``[content type, bytes]``."""
+    """Mark a task as completed and store its ``result``, which is ``[content type, bytes]``.
+
+    The result's TTL starts now, unless another task still needs the result as an input.
+    """
     if not inputs.has_consumer(ctx.txn, task):
         start_result_ttl(ctx, task, ctx.time_ms)
     to_final(ctx, task, event, State.COMPLETED)
@@ -217,10 +224,12 @@ def to_final(
         task.flags |= t.OWN_RETENTION
         task.state_value = ctx.time_ms + own_keep_ms
         txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
+    # Count the task toward the limit on retained finished tasks. Dead tasks are exempt from that limit.
     elif state is not State.DEAD:
         ctx.counts.add(keys.COUNT_FINISHED, 1)
     save(ctx, task)
     ctx.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_NAMES[reason])
+    # HAS_CHECKPOINT is also set for a durable task with step records, which may have promises and compensations.
     if task.flags & t.HAS_CHECKPOINT:
         references.close_promises(ctx, task)
     if state is State.COMPLETED:
@@ -232,7 +241,11 @@ def to_final(
 
 
 def notify_children(ctx: ApplyContext, task: Task | Group, kind: int) -> None:
-    """Record a notification for the dependents. It is delivered at the end of this entry or later."""
+    """Queue a notification that tells the dependents of a task or group that it has ENDED or was RETRIED (``kind``).
+
+    The notification is delivered at the end of this log entry or in a later one. If debouncing replaced the task, the
+    notification also carries the ID of the replacement.
+    """
     notification = [kind, task.id, int(task.state), task.reason, None]
     if kind == ENDED and task.reason == Reason.REPLACED:
         notification.append(debounce.find_replacement(ctx.txn, task.id))
@@ -260,10 +273,14 @@ def release_input(ctx: ApplyContext, id: bytes, consumer: bytes) -> None:
 
 
 def _start_retention(ctx: ApplyContext, id: bytes, *, counts_from_end: bool = False) -> None:
-    """Start the retention of a result that is no longer needed, counting from now or from the task's end."""
+    """Set the purge timer and result TTL of a finished task whose result no other task needs any more.
+
+    The retention period counts from now, or with ``counts_from_end`` from the time at which the task ended.
+    ``state_value`` stores the purge time.
+    """
     parent = load(ctx, id)
     if parent is None or parent.state not in FINAL_STATES:
-        return  # A group's members are checked when they expire.
+        return  # An unfinished task has no retention yet. For a group, each member is checked when it expires.
     ctx.txn.put(Table.KEYS, keys.freed(id), keys.pack_u64(ctx.time_ms))
     parent.state_value = max(
         ctx.time_ms,
@@ -276,7 +293,11 @@ def _start_retention(ctx: ApplyContext, id: bytes, *, counts_from_end: bool = Fa
 
 
 def pause_retention(ctx: ApplyContext, task: Task) -> None:
-    """Stop the retention and result TTL of a finished task that another task will need."""
+    """Keep a finished task and its result from expiring, because another task will need the result.
+
+    The task's purge timer is deleted. If the task had the default retention instead, it stops counting toward the limit
+    on retained tasks. The OWN_RETENTION flag makes the periodic purge skip it.
+    """
     txn = ctx.txn
     if task.flags & t.OWN_RETENTION:
         txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
@@ -302,7 +323,11 @@ def retain_for(ctx: ApplyContext, task: Task, wait_ms: int) -> None:
 
 
 def recheck_delay_ms(ctx: ApplyContext, item: Task | Group) -> int:
-    """Return how long to wait before checking again whether the item is referenced."""
+    """Return how long to postpone the purge of a finished task or group that is still referenced.
+
+    The delay is at least the item's retention period. In newer state formats it grows with the item's age, up to a cap,
+    so that an item that stays referenced is checked less often.
+    """
     wait_ms = max(retention_ms(ctx, item, item.state), limits.NEEDED_KEEP_MS_MIN)
     if ctx.state_format < WORKFLOW_RULES_FORMAT:
         return wait_ms
@@ -374,11 +399,13 @@ def _change_state(ctx: ApplyContext, task: Task, event: Event, new: State) -> No
     if old is not None:
         _leave_state(ctx, task, is_granted=new is State.RUNNING)
         ctx.counts.add(keys.count_state(task.queue, old, _band(task, old)), -1)
+    # These reasons only describe why the task was waiting.
     if old is State.WAITING and task.reason in (*SUSPENDED_REASONS, Reason.UNANSWERED):
         task.reason = Reason.NONE
     if old is State.RUNNING and new is not State.COMPLETED:
         task.session, task.worker = b"", ""  # The history records them. Only a completed task keeps them here.
     task.state = new
+    # A debounced task that starts or ends can no longer be replaced.
     if task.flags & t.HAS_EXTENDED_OPTIONS and old in QUEUED_STATES and new not in QUEUED_STATES:
         debounce.release_key(ctx, task)
     ctx.counts.add(keys.count_state(task.queue, new, _band(task, new)), 1)
@@ -436,6 +463,7 @@ def _end_lease(ctx: ApplyContext, task: Task) -> None:
     ctx.released.append((task.id, task.fence))
     if task.timeout_ms:
         txn.delete(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started_ms + task.timeout_ms, task.id))
+    # For a running task, ``state_value`` is the end of the grace period of a requested cancellation, or 0.
     if task.state_value:
         txn.delete(Table.TIMERS, keys.timer(Timer.GRACE, task.state_value, task.id))
         task.state_value = 0
