@@ -144,7 +144,11 @@ def _defer(ctx: ApplyContext, task: Task, pause: Pause, command: Resolve) -> TqE
 
 
 def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action, call: str, by: str) -> TqError | None:
-    """Record a valid resolution for a task that is not running, and make the task pending if it is paused."""
+    """Carry out an operator's decision about a task whose code diverged from its step history.
+
+    Every action except a plain retry is appended to the step history, so that later replays follow it. A paused task
+    then becomes pending. Returns an error if the history is full. The task must not be running.
+    """
     if action is not Action.RETRY:
         name = call if action in ACTIONS_WITH_CALL else divergence.recorded
         if not step_log.append_resolution(ctx, task, encode_resolution(action, divergence.position, name, by)):
@@ -159,6 +163,10 @@ def _apply(ctx: ApplyContext, task: Task, divergence: Divergence, action: Action
 
 
 def _backoff_ms(task: Task, tries: int) -> int:
-    """Return the delay before the next try. Up to a quarter is subtracted, to spread the tasks of one deploy."""
+    """Return the delay before a paused task is tried again. The delay doubles with each try, up to a maximum.
+
+    Up to a quarter is subtracted as jitter, taken from the last byte of the task ID. Tasks that one deploy paused
+    together are therefore not all tried together.
+    """
     delay_ms = min(BACKOFF_MS_MIN << min(tries - 1, BACKOFF_MS_MAX.bit_length()), BACKOFF_MS_MAX)
     return delay_ms - delay_ms * task.id[-1] // (4 * 256)

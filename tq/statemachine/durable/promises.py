@@ -33,7 +33,10 @@ _NO_SESSION: Final = bytes(limits.ID_BYTES)
 
 
 def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
-    """Complete or fail a promise, creating it if necessary. Return ``[SettleOutcome, state]`` or an error."""
+    """Complete or fail a promise. Return ``[SettleOutcome, state]`` or an error.
+
+    If the promise has not been submitted yet, it is created and kept long enough for the later submission to find it.
+    """
     existing = _find_promise(ctx, command.promise)
     if isinstance(existing, TqError):
         return existing
@@ -41,9 +44,11 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
+    # The task is not an unanswered promise. Only an exact repeat of its outcome is accepted.
     if task.reason != Reason.UNANSWERED:
         return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
     task.worker = command.by
+    # A promise has no worker. The header's worker field records who completed it, with a placeholder session.
     if outcome == Outcome.COMPLETE:
         task.session = _NO_SESSION
         to_completed(ctx, task, Event.ANSWER, body)
@@ -57,7 +62,11 @@ def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
 
 
 def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
-    """Look up a promise by its ID or encoded spec. Return None if it does not exist yet and may be created."""
+    """Look up the promise to complete. ``promise`` is either its ID or its encoded spec.
+
+    Returns None if a spec was given and the promise never existed, so the caller may create it. Returns an error for an
+    unknown ID, an invalid spec, a purged promise, or an ID that belongs to a different type or queue.
+    """
     if len(promise) == limits.ID_BYTES:
         return load(ctx, promise) or task_not_found(ctx.txn, promise)
     try:
@@ -92,9 +101,10 @@ def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
 
 
 def _check_repeat(ctx: ApplyContext, task: Task, outcome: int, body: Any) -> TqError | None:
-    """Handle an attempt to complete a task that is not an open promise.
+    """Validate a request to complete a task that has already finished or is not a promise.
 
-    Returns None if it is a promise that already has exactly this outcome, and an error otherwise.
+    Returns None if the task is a promise that already has exactly this outcome, so the request is a harmless repeat.
+    Returns an error in every other case.
     """
     id = task.id.hex()
     if not read_spec(ctx, task.id).promise:

@@ -20,7 +20,12 @@ _IDS_POSITION: Final = 4
 
 
 def read_ids(record: bytes) -> list[bytes]:
-    """Return the IDs in a record of a submission or a wait. Any other bytes refer to nothing."""
+    """Return the task, group and promise IDs in an encoded step record that describes a submission or a wait.
+
+    The result is empty for other kinds of records, for malformed or large records, and for records with more than
+    IDS_MAX IDs.
+    """
+    # Avoid decoding other records: byte 0 is the CBOR array header, and byte 1 is the record's kind.
     if not 2 < len(record) <= _RECORD_BYTES_MAX or record[1] != _TASKS_KIND or record[0] not in _SHORT_ARRAY_HEADERS:
         return []
     try:

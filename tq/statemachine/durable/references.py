@@ -61,10 +61,10 @@ def add(ctx: ApplyContext, task_id: bytes, record: bytes) -> None:
 
 
 def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
-    """Flag the task or promise ``id``, so that retention checks who refers to it before purging it.
+    """Flag the item ``id`` as referenced by a step of ``task_id``, so that it is not purged while that task needs it.
 
-    If it is an open promise that belongs to ``task_id``, that is recorded so that it is cancelled when the task
-    finishes. Returns whether a task, promise or group with this ID exists.
+    If the item is an unanswered promise that was created for ``task_id``, it is also registered for cancellation when
+    that task finishes. Returns whether a task, promise or group with this ID exists.
     """
     raw = ctx.txn.get(Table.TASKS, id)
     if raw is None:
@@ -81,7 +81,11 @@ def _mark_referenced(ctx: ApplyContext, task_id: bytes, id: bytes) -> bool:
 
 
 def close_promises(ctx: ApplyContext, task: Task) -> None:
-    """Queue the cancellation of the open promises that a finished task owns, unless another task waits for them."""
+    """Queue the cancellation of the unanswered promises that a finished task created for itself.
+
+    A promise that another task waits for is not cancelled. Each promise is marked, so that a retry of the task can
+    reopen it.
+    """
     if ctx.state_format < DURABLE_FORMAT:
         return
     open_ids = [id for id, _value in _owned_promises(ctx, task) if is_open_promise(ctx.txn, id)]
@@ -117,10 +121,11 @@ def is_open_promise(txn: ReadTxn, id: bytes) -> bool:
 
 
 def was_awaited(txn: ReadTxn, id: bytes, *, was_open: bool) -> bool:
-    """Return whether anyone may still have been waiting for a promise when it finished.
+    """Return whether any task may still have been waiting for a promise when it was completed.
 
-    That is not so if its outcome created it, or if all tasks that refer to it had finished earlier. ``was_open`` means
-    that the promise is known to have existed before its outcome arrived.
+    The result is False if the promise did not exist until its outcome arrived, or if every task that refers to it had
+    finished earlier. If no task refers to it, or too many to check, the result is True. ``was_open`` means that the
+    caller saw the promise before its outcome arrived.
     """
     raw = txn.get(Table.TASKS, id)
     if raw is None:

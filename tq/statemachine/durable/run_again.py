@@ -43,7 +43,10 @@ _HOLD_BACK_MS: Final = 1
 
 
 def run_again(ctx: ApplyContext, command: RunAgain) -> object:
-    """Create the successor and copy the chosen step records to it. Return its state or an error."""
+    """Rerun a finished task as a new task (the *successor*) that reuses the step records in ``command.rows``.
+
+    Returns the successor's state or an error. A repeated command returns the stored response.
+    """
     saved_response = retry_purge.find_response(ctx, command.id, Op.RUN_AGAIN)
     if saved_response is not None:
         return saved_response
@@ -63,6 +66,7 @@ def run_again(ctx: ApplyContext, command: RunAgain) -> object:
         step_copy.copy_records(ctx, task, successor, command.rows)
         undo.transfer(ctx, task, successor)
         save(ctx, successor)
+    # The successor was submitted with a tiny delay, so that it was not queued before it had its step records.
     if successor.state is State.SCHEDULED:
         to_pending(ctx, successor, Event.DUE)
     retry_purge.save_response(ctx, successor.id, Op.RUN_AGAIN, int(successor.state))
@@ -88,7 +92,14 @@ def _validate(ctx: ApplyContext, task: Task, spec: Spec, record_numbers: list[in
 
 
 def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spec:
-    """Build the successor's spec. It depends on the old task's inputs and on its final compensation."""
+    """Build the spec of the new task that reruns the finished ``task``.
+
+    The new task receives the same parent results. It waits for the old task's last compensation, which could otherwise
+    undo its work. Options that belong to the original submission, such as the idempotency key, are removed.
+
+    If there is nothing to wait for, a minimal delay keeps the new task from being queued before its step records are
+    copied.
+    """
     task_inputs = inputs.read_inputs(ctx.txn, task.id)
     final_undo = undo.find_final_undo(ctx.txn, task)
     parents = {parent for parent, _parameter in task_inputs} | ({final_undo} if final_undo is not None else set())

@@ -38,10 +38,10 @@ from tq.store.txn import ReadTxn
 
 
 def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
-    """Add a signal to a task's mailbox, first submitting the task if the command carries a spec and it is absent.
+    """Add a signal to a task's mailbox. Return ``[receiver's ID, is_new, has_started]`` or an error.
 
-    Returns ``[receiver's ID, is_new, has_started]`` or an error. ``is_new`` is false for a repeated signal, and
-    ``has_started`` means that this signal submitted the task.
+    ``command.to`` is a task ID, a unique key, or a task spec with a unique key. A spec is submitted first if no task
+    holds its key, and ``has_started`` is then true. ``is_new`` is false if the same signal was sent before.
     """
     try:
         address, spec = parse_receiver(command.to)
@@ -64,6 +64,7 @@ def send_signal(ctx: ApplyContext, command: Signal) -> list[Any] | TqError:
         return task
     message = Message(command.name, 0, ctx.time_ms, command.content_type, command.data, None if has_started else start)
     rejection = _validate(ctx, task, command.queue) or _deliver(ctx, task, message)
+    # An unused spec was stored with the signal, to start a new task if the receiver completes without reading it.
     if rejection is not None:
         return rejection
     retry_purge.save_response(ctx, operation, Op.SIGNAL, [content, task.id, has_started])
@@ -145,6 +146,7 @@ def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
     entry_format, ctx.format = ctx.format, ctx.state_format
     item: Any = submit(ctx, Submit([spec]))[0]
     ctx.format = entry_format
+    # ``item`` is ``[outcome, state, ID, error]``, or the shorthand 0 for a task that was created and is pending.
     if item == 0 or item[0] == SubmitOutcome.CREATED:
         return must_load(ctx, parse(spec).id)
     if item[0] in (SubmitOutcome.DUPLICATE, SubmitOutcome.CONFLICT):
@@ -154,10 +156,12 @@ def _start(ctx: ApplyContext, spec: bytes) -> Task | TqError:
 
 def _validate(ctx: ApplyContext, task: Task, queue: str) -> TqError | None:
     """Return why the task cannot receive a signal, or None."""
+    # ``queue`` is the queue in which the sender expects the receiver to be, or empty for any queue.
     if queue and ctx.queues.name_of(task.queue) != queue:
         return Conflict("cannot send the signal: another task took over the unique key meanwhile. Send it again")
     if task.state in FINAL_STATES:
         return InvalidState(f"cannot send a signal to task {task.id.hex()}: it is already {task.state.name.lower()}")
+    # A task with a fencing token has run, so it cannot be a promise and its spec need not be read.
     if not task.fence and read_spec(ctx, task.id).promise:
         return InvalidState(f"cannot send a signal to {task.id.hex()}: it is a promise. Complete it instead")
     return None

@@ -39,6 +39,7 @@ def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numb
     txn, header = ctx.txn, step_log.read_header(ctx.txn, task)
     _finish(ctx, task.id)  # The task may itself be a recent successor.
     numbers = record_numbers
+    # Records of a durable history refer to each other by number, so fillers replace the omitted ones.
     if header.is_durable:
         chosen = set(record_numbers)
         numbers = [number if number in chosen else FILLER for number in range(record_numbers[-1] + 1)]
@@ -66,7 +67,11 @@ def on_timer(ctx: ApplyContext, successor: bytes) -> None:
 
 
 def release(ctx: ApplyContext, task: t.Task) -> None:
-    """End the copies into and out of a task whose step log is about to be deleted."""
+    """Prepare for the deletion of a task's step records by ending all copies that involve them.
+
+    An unfinished copy into this task is dropped. Each copy from this task into a rerun is completed now, while the
+    records still exist.
+    """
     if ctx.state_format < DURABLE_FORMAT or not task.flags & t.HAS_CHECKPOINT:
         return
     _take(ctx, task.id)
@@ -82,7 +87,10 @@ def _finish(ctx: ApplyContext, successor: bytes) -> None:
 
 
 def _take(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
-    """Delete the rows of a pending copy and return it, or return None if there is none."""
+    """Remove and return the saved progress of copying step records into the rerun task ``successor``.
+
+    The copy's timer is deleted too. Returns None if no copy is in progress.
+    """
     copy = read_pending_copy(ctx.txn, successor)
     if copy is not None:
         ctx.txn.delete_many(Table.KEYS, [keys.pending_copy(successor), keys.copy_reader(copy.source, successor)])
@@ -91,7 +99,10 @@ def _take(ctx: ApplyContext, successor: bytes) -> PendingCopy | None:
 
 
 def _copy_slice(ctx: ApplyContext, successor: bytes, copy: PendingCopy, budget_bytes: int) -> None:
-    """Copy records until the budget is used up, and store what remains as a pending copy."""
+    """Copy the next step records from a finished task to its rerun (``successor``), up to about ``budget_bytes``.
+
+    If records remain, the progress is saved and a timer continues the copy in a later log entry.
+    """
     txn, number, size_bytes, cost_bytes = ctx.txn, copy.copied_count, 0, 0
     while number < len(copy.numbers) and cost_bytes < budget_bytes:
         value = copy.read_source_row(txn, number)

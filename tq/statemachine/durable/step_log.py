@@ -89,7 +89,11 @@ _PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous un
 
 
 def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
-    """Apply a REMEMBER command. Return ``[log time, one ReportItem per record]``, or an error for an invalid undo."""
+    """Append the step records that running tasks sent. Return ``[log time, one response item per record]``.
+
+    A record can carry the spec of its compensation task (undo). These specs are validated first. If one is invalid,
+    nothing is stored and the error is returned.
+    """
     items: list[list[Any]] = command.items
     try:
         for item in items:
@@ -127,6 +131,7 @@ def _append_step(
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
     is_durable = header.is_durable or (ctx.format >= DURABLE_FORMAT and is_durable_row(record))
     write_header(txn, id, Header(number + 1, size_bytes, undo_count, is_durable=is_durable))
+    # A new step shows that the task is no longer stuck at a mismatch between its code and its history.
     if header.is_durable:
         pause_record.clear(ctx, task)
     receipt = signal_record.find_receipt(record) if is_durable else None
@@ -228,6 +233,7 @@ def read_page(
     while read_bytes < budget_bytes or len(records) < rows_min:
         is_in_range = number < limits.STEP_LOG_ROWS_MAX  # The cursor comes from a client and can be any number.
         value = txn.get(Table.HISTORY, keys.step_log_row(id, number)) if is_in_range else None
+        # A rerun task inherits records from the original task. Read those that are not copied yet from the original.
         if value is None and (copy := copy or read_pending_copy(txn, id)) is not None and number < len(copy.numbers):
             value = copy.read_source_row(txn, number)
         if value is None:

@@ -49,6 +49,7 @@ NO_PROGRESS_ERROR: Final = ["NoProgress", stored_text.NO_PROGRESS, ""]
 def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | None:
     """Return the error that the task fails with if waiting for these items would deadlock, or None."""
     ids = [id for id, _is_child in items]
+    # Only a task that has dependents, is in a group or has a key limit can block others.
     if not task.flags & _AWAITABLE_FLAGS and task.id not in ids:
         return None  # Nothing can be waiting for this task.
     deadlock = deadlocks.DeadlockDetector(ctx.txn, task.id).find_deadlock(*ids) if ids else None
@@ -91,6 +92,7 @@ def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
         else:
             txn.put(Table.KEYS, keys.child(id, ENDED, position, task.id, ON_DONE), b"")
     emit(ctx, EventKind.WAITING, task, len(ids))
+    # If the task stays suspended, ``state_value`` is 1 because the first notification is enough to resume it.
     if is_due:
         resume(ctx, task)
     else:
@@ -105,7 +107,10 @@ def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> boo
 
 
 def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) -> None:
-    """Delete the rows of the task's last wait, but keep retaining the items in ``still_awaited``."""
+    """Delete the record of what a durable task last waited for, and unregister it from those tasks and groups.
+
+    The task also stops keeping those items from being purged, unless it needs them for another reason.
+    """
     txn = ctx.txn
     suspension = suspension_record.read(txn, task.id) if task.flags & t.HAS_PARENTS else None
     if suspension is None:
@@ -115,5 +120,7 @@ def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) 
     for id in suspension.ids:
         txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))
         row = keys.dependent(id, task.id)
+        # Keep the reference if the task waits for the item again or depends on it. A non-empty row was written for
+        # another purpose, such as the task's step history, so it stays too.
         if id not in still_awaited and id not in parents and not txn.get(Table.KEYS, row):
             txn.delete(Table.KEYS, row)

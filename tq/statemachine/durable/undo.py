@@ -66,9 +66,10 @@ def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
 
 
 def start_early(ctx: ApplyContext, task: Task) -> None:
-    """Skip the ``undo_after`` delay of a finished task, because cancelling it shows that it will not be retried.
+    """Start a failed task's delayed compensation now, because cancelling the task shows that it will not be retried.
 
-    A timed-out attempt still gets one lease to notice that it has lost the task.
+    If the last attempt timed out, its worker may still be running a step. Compensation then waits until one lease
+    period after the timeout, by when the worker has noticed.
     """
     header = step_log.read_header(ctx.txn, task)
     if not header.undo_ms or header.is_undone or _is_failure_final(task):
@@ -118,10 +119,11 @@ def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
 
 
 def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) -> InvalidState | None:
-    """Return why a rerun of a finished task cannot reuse exactly these step records, or None if it can.
+    """Return an error if a rerun of a finished task cannot reuse exactly these step records, or None if it can.
 
-    The rerun (the successor) must not build on a step that another task compensates, and must not repeat a step whose
-    compensation (undo) has yet to run.
+    Steps can have compensations (undos). The rerun must not reuse a step that was compensated or that an earlier rerun
+    took over. It also must not repeat a step whose compensation has yet to run. No rerun is allowed while the task or
+    an earlier rerun may still be compensating.
     """
     header = step_log.read_header(txn, task)
     if not header.undo_count:
@@ -157,7 +159,10 @@ def transfer(ctx: ApplyContext, task: Task, successor: Task) -> None:
 
 
 def find_final_undo(txn: ReadTxn, task: Task) -> bytes | None:
-    """Return the ID of the compensation task that runs last, or None if it does not exist."""
+    """Return the ID of the compensation task that runs last, or None if that task does not exist.
+
+    Compensations run in reverse order, so the last one belongs to the earliest step that has one.
+    """
     header = step_log.read_header(txn, task)
     row = (
         txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, header.record_count))

@@ -244,16 +244,16 @@ def target_states(verb: int, requested_states: tuple[State, ...] | None) -> list
 
 
 def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> bool:
-    """Return whether the packed task header ``raw`` has one of ``states`` and was created no later than ``until_ms``."""
+    """Return whether the packed task header ``raw`` has one of ``states`` and was created by ``until_ms``."""
     return raw[t.STATE_OFFSET] in states and keys.unpack_u64(raw[t.CREATED_OFFSET : t.CREATED_OFFSET + 8]) <= until_ms
 
 
 def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
     """Return whether a bulk retry or purge (``verb``) must skip this finished task.
 
-    A purge skips a task whose compensations are pending or whose result is still needed. A retry skips a task that did
-    not end by a failure of its own (its reason is in ``NO_FAILURE``). A retry also skips a task whose dependencies do
-    not allow a retry.
+    A purge skips a task whose compensations are pending or whose result is still needed. A retry skips a task that was
+    unneeded or was replaced by debouncing (``NO_FAILURE``). A retry also skips a task that was compensated, or whose
+    dependencies still cannot be met.
     """
     if verb != JOB_RETRY:
         return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None

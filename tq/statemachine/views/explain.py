@@ -154,6 +154,7 @@ def _explain_dependencies(txn: ReadTxn, task: Task, now_ms: int, facts: WireFact
         for parent, condition, state in states
         if state is not None and state not in FINAL_STATES
     ]
+    # Drop the dependencies that the caller may not see. If none remains, do not reveal any details.
     if (
         is_visible is not None
         and unfinished
@@ -375,7 +376,11 @@ def _explain_finished(
 
 
 def _describe_progress(task: Task, facts: WireFacts, outcome: str) -> str:
-    """Describe how far the task had got. ``outcome`` is the one that an interrupted attempt would have."""
+    """Return a phrase that tells how far a task had got when it was cancelled or reached its deadline.
+
+    ``outcome`` is the history outcome of an attempt that this event interrupted. If the task was not running then, the
+    phrase gives the number of earlier attempts.
+    """
     for row in facts["history"]:
         if row["outcome"] == outcome and row["ended_ms"] == task.ended_ms:
             return f"while attempt {row['attempt']} of {task.attempts_max} was running on {row['worker']}"

@@ -162,6 +162,7 @@ def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     row = find_last_error(txn, task)
     if row is not None:
         at_ms, error = row[history.ROW_ENDED_MS], stored_text.reword_error(row[history.ROW_ERROR], task.timeout_ms)
+    # A task can be dead without a failed attempt, for example after its deadline. Report why it ended instead.
     elif task.state is State.DEAD and format_version.load(txn) >= END_ERRORS_FORMAT:
         at_ms, error = task.ended_ms, t.final_state_error(task)
     else:

@@ -238,7 +238,12 @@ class Matcher:
         return cached
 
     def _may_match(self, raw: bytes) -> bool:
-        """Return False if the packed header already rules out the worker or error filter."""
+        """Return False if a task's packed header alone shows that it fails the worker or error filter.
+
+        True means that the slower checks must decide. An error is found in the attempt history, or derived from a
+        failed task's final state. The header of a running or completed task ends with its worker's name. For any other
+        task, the worker is found only in the history.
+        """
         has_history = raw[t.HISTORY_OFFSET : t.HISTORY_OFFSET + 4] != _NO_HISTORY
         has_error = has_history or (self._has_end_errors and raw[t.STATE_OFFSET] in STATE_GROUPS["failed"])
         if (self._error is not None or self._location is not None) and not has_error:
@@ -255,7 +260,11 @@ class Matcher:
         return not self.reads_specs or self._matches_spec(task)
 
     def _matches_worker(self, task: t.Task) -> bool:
-        """Return whether the worker is running the task or ran it last."""
+        """Return whether the worker in the filter is running the task or was the last to run it.
+
+        The header identifies the worker of a running or completed task. For any other task, the latest attempt in the
+        history is used. History rows for rejected stale reports are not attempts.
+        """
         if task.session:
             return task.session == self._session if self._session is not None else task.worker == self._worker
         if self._worker is None:
@@ -290,7 +299,10 @@ class Matcher:
             yield row
 
     def _matches_spec(self, task: t.Task) -> bool:
-        """Check the tag and payload. A byte search rules out most tasks without parsing."""
+        """Return whether a task's tags and payload match the filter.
+
+        The encoded spec is searched as bytes first, which rules out most tasks without parsing it.
+        """
         raw = self._txn.get(Table.SPECS, task.id)
         assert raw is not None, f"task {task.id.hex()} has no spec"
         self.row_reads += 1

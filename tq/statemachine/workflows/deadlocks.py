@@ -52,7 +52,12 @@ class DeadlockDetector:
             remaining += [child.id for child in dependency_edges.iter_children(txn, current, VISITS_MAX)]
 
     def find_deadlock(self, *ids: bytes) -> str | None:
-        """Return a description of the deadlock that waiting for ``ids`` would cause, or None."""
+        """Describe the deadlock that would result if this detector's task waited for ``ids``, or return None.
+
+        The search follows everything that ``ids`` wait for, up to a fixed number of items. There is a deadlock if it
+        reaches one of ``self.waiters``, which are the task itself and the items that wait for it. There is also one if
+        it reaches a task that needs an order key that one of those waiters holds.
+        """
         seen: set[bytes] = set()
         remaining = list(reversed(ids))
         while remaining and len(seen) < VISITS_MAX + len(ids) - 1:
@@ -78,10 +83,11 @@ class DeadlockDetector:
         return self._find_order_key_deadlock(set(ids))
 
     def _find_order_key_deadlock(self, ids: set[bytes]) -> str | None:
-        """Describe a deadlock in which one of ``ids`` needs an order key that a task waiting for it would hold.
+        """Describe a deadlock on an order key, or return None if none is found.
 
-        Members of the groups among ``ids`` count too. Only the last tasks queued for each key are checked. Returns None
-        if no deadlock is found.
+        Tasks with the same order key run one at a time. There is a deadlock if one of ``ids``, or a member of one of
+        these groups, is queued behind a key holder that would be waiting for it. Only the last tasks queued for each
+        key are checked.
         """
         for limit, holder in self.order_key_holders.items():
             prefix = keys.limit_order(limit)

@@ -57,7 +57,10 @@ def missing_target_error(id: bytes) -> tuple[str, str]:
 
 
 def delegate(ctx: ApplyContext, task: Task, id: bytes, parameter: str) -> None:
-    """Make a running task wait for another task or group."""
+    """End a task's run and make it wait for the task or group ``id``, whose result will become its own.
+
+    The target and its result are kept until the task has received the result in ``parameter``.
+    """
     history.record(ctx, task, history.FOLLOWED, Outcome.FOLLOW, None)
     task.attempt -= 1  # The same attempt continues when the task runs again.
     clear(ctx, task)
@@ -120,9 +123,10 @@ def retry_delegates(ctx: ApplyContext, task: Task, delay_ms: int, retry: RetryFu
 
 
 def _find_incomplete(ctx: ApplyContext, id: bytes) -> list[bytes] | None:
-    """Return a task or group and everything that kept it from completing, dependencies first.
+    """Return the IDs to retry so that the task or group ``id`` can complete: its unmet dependencies, then itself.
 
-    Return None if any of them was purged or compensated.
+    Returns None if a retry cannot succeed, for example because one of them was purged or compensated. Also returns None
+    if there are more than RETRY_SCAN_MAX.
     """
     visited: dict[bytes, None] = {}
     remaining = [id]
@@ -150,6 +154,7 @@ def _retry_delegate(ctx: ApplyContext, id: bytes, delay_ms: int, retry: RetryFun
             group.retry(ctx, found_group, delay_ms)  # Rejected if there is nothing to retry.
     elif task.state in FINAL_STATES and task.state is not State.COMPLETED:
         parents = unmet_parents(ctx.txn, task)
+        # A retry now would only skip the task again. Arrange for it to be restored when its parent resumes.
         if parents and task.state is State.SKIPPED:
             set_skip_cause(ctx, task, parents[0])  # The parent is a group, which resumes at the end of the entry.
         else:

@@ -85,9 +85,10 @@ def begin_waiting(ctx: ApplyContext, task: Task, spec: Spec) -> None:
 
 
 def retry(ctx: ApplyContext, task: Task, delay_ms: int | None) -> bool:
-    """Evaluate the edges of a finished task again. Return False if it has none or they were already met.
+    """Check a retried task's dependencies again, so that the task waits, is queued or is skipped.
 
-    ``delay_ms`` applies if the task does not have to wait. None means the task's own delay.
+    Returns False without a change if the task has no dependencies or they were all met before. ``delay_ms`` is the
+    delay if the task can be queued now. With None, the task's own delay applies.
     """
     if not is_unreleased(ctx.txn, task):
         return False
@@ -97,7 +98,10 @@ def retry(ctx: ApplyContext, task: Task, delay_ms: int | None) -> bool:
 
 
 def transfer_children(ctx: ApplyContext, replacement: bytes, task: Task) -> None:
-    """Retain a task's replacement until all of the task's children have moved to it."""
+    """Keep the task that replaces a debounced ``task`` from being purged until the dependents have moved to it.
+
+    The dependents are moved later, when the notification that ``task`` has ended is delivered.
+    """
     if task.flags & t.HAS_CHILDREN:
         mark_parent(ctx, replacement)
         ctx.txn.put(Table.KEYS, keys.input_consumer(replacement, task.id), b"")
@@ -250,7 +254,11 @@ def _put_edges(ctx: ApplyContext, child: bytes, times: bytes, previous: Edges, e
 
 
 def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> bool:
-    """Move an edge to the parent's replacement. Return whether the child already had that edge."""
+    """Replace a child's dependency on a debounced ``parent`` with a dependency on ``replacement``.
+
+    If the child takes the parent's result as an input, it now takes the replacement's result. Returns whether the child
+    already depended on the replacement with the same condition.
+    """
     txn = ctx.txn
     raw = txn.get(Table.KEYS, keys.parents(child.id))
     assert raw is not None, f"task {child.id.hex()} has no dependency record"
@@ -268,7 +276,10 @@ def _redirect_edge(ctx: ApplyContext, child: Task, parent: bytes, condition: int
 
 
 def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition: int, replacement: bytes) -> None:
-    """Make a child depend on the task that replaced its debounced parent."""
+    """Make a waiting ``child`` depend on ``replacement``, the task that replaced its debounced ``parent``.
+
+    The child either has an ordinary dependency on the parent or has delegated its result to the parent.
+    """
     txn = ctx.txn
     is_duplicate = False
     delegated = inputs.read_delegate(txn, child.id)
@@ -283,6 +294,8 @@ def _follow_replacement(ctx: ApplyContext, child: Task, parent: bytes, condition
         release_input(ctx, parent, child.id)
         inputs.save_delegate(txn, child.id, replacement, delegated[1])
     task = must_load(ctx, replacement)
+    # There is nothing new to wait for if the replacement has finished or the child already depends on it. ON_DONE is
+    # met by any outcome, so a duplicate dependency is simply counted as met.
     if task.state in FINAL_STATES or is_duplicate:
         _resolve_edge(
             ctx, child, SkipCause(replacement, ON_DONE if is_duplicate else condition, task.state), task.reason
@@ -349,7 +362,7 @@ def _record_skip_cause(ctx: ApplyContext, task: Task, cause: SkipCause) -> None:
 
 
 def set_skip_cause(ctx: ApplyContext, task: Task, parent: bytes) -> None:
-    """Make a retry of ``parent`` restore this skipped task, whatever caused the skip."""
+    """Record ``parent`` as the reason why this task was skipped, so that retrying ``parent`` also retries the task."""
     cause = read_skip_cause(ctx.txn, task.id)
     if cause is not None and cause.parent != parent:
         _delete_skip_cause(ctx.txn, task)

@@ -105,7 +105,11 @@ class RootCauseFinder:
         return self._failed_members[cause.parent]
 
     def _find_failed_member(self, group_id: bytes) -> bytes | None:
-        """Return a failed task among a group's first members, or else a skipped one."""
+        """Return the ID of a task that kept a group from completing, or None if none is found.
+
+        Only the first members are searched, including nested groups. A failed task is preferred to a skipped one. Tasks
+        that were unneeded or replaced by debouncing (``NO_FAILURE``) are ignored.
+        """
         skipped = None
         for row in group.read_members(self._txn, group_id, b"", _CAUSES_MAX):
             raw = self._txn.get(Table.TASKS, row.id)
@@ -128,7 +132,11 @@ class RootCauseFinder:
 
 
 def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
-    """Return the edges that a waiting task still waits for."""
+    """Return ``(parent ID, condition)`` for each task or group that a waiting task still waits for.
+
+    For a suspended durable task, the candidates are the items that it awaits. For a task that delegated its result, the
+    candidate is its delegate. For any other task, the candidates are its dependencies.
+    """
     position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     edges: Iterable[tuple[bytes, int]]
     if suspension_record.is_suspended(task):
@@ -211,10 +219,15 @@ def count_edges_ahead(txn: ReadTxn, task: Task, max_count: int) -> int | None:
 
 
 def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
-    """Return an error if the finished task was compensated or would be skipped again."""
+    """Return the error that forbids retrying a finished task, or None if it may be retried.
+
+    A retry is rejected if the task's steps were compensated or taken over by a rerun. It is also rejected if one of the
+    task's dependencies cannot be met, because the task would be skipped immediately.
+    """
     if undo_error := undo.validate_retry(txn, task):
         return undo_error
     result = None if not is_unreleased(txn, task) else evaluate(txn, with_replacements(txn, read_edges(txn, task.id)))
+    # ``evaluate`` returns a tuple only for a dependency that cannot be met.
     if not isinstance(result, tuple):
         return None
     (parent, condition, state), _reason = result
@@ -291,9 +304,13 @@ def evaluate(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tupl
 
 
 def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
-    """Return the parents that a waiting task waits for, or that would cause a finished task to be skipped if retried.
+    """Return the IDs of the parents that keep a task from running.
 
-    Return None if it would always be skipped, because a parent is gone or completed when it had to fail.
+    For a waiting task, these are the parents that it still waits for. For a finished task, they are the parents whose
+    outcome would make a retry of the task be skipped.
+
+    Returns None if retrying the parents cannot help, because a parent no longer exists or succeeded when it had to
+    fail.
     """
     if task.state is State.WAITING:
         return [parent for parent, _on in unresolved_edges(txn, task)]

@@ -295,7 +295,10 @@ def mark_retried_alone(ctx: ApplyContext, member: Membership) -> None:
 
 
 def transfer_membership(ctx: ApplyContext, task: Task, member: Membership) -> Membership:
-    """Take a task's membership for its replacement. The caller saves both tasks."""
+    """Remove a debounced task from its group, and return a membership at the same position for its replacement.
+
+    The caller saves both tasks. Saving the replacement adds it to the group's counts.
+    """
     group = must_load(ctx, member.group)
     group.counts[member.counted_as] -= 1
     group.member_rows -= 1
@@ -308,6 +311,7 @@ def remove_member(ctx: ApplyContext, member: Membership) -> None:
     """Remove a member that is being purged."""
     group = must_load(ctx, member.group)
     group.member_rows -= 1
+    # If the group stays, keep the member's position as a placeholder, so that the group's results stay in order.
     if ctx.state_format >= WORKFLOW_RULES_FORMAT and not group.is_purging:
         group.placeholder_rows += 1
     else:

@@ -35,7 +35,11 @@ EVICTED_GROUPS_MAX: Final = 10
 
 
 def finish_entry(ctx: ApplyContext) -> None:
-    """Deliver notifications, run group work, and write the touched groups at the end of an entry."""
+    """Process the effects of a log entry on dependent tasks and groups, then save the groups that it loaded.
+
+    Dependents of finished tasks are updated first, followed by queued work such as cancelling a group's members. Both
+    share a fixed budget. Work that does not fit stays queued for a later entry.
+    """
     budget = limits.DEPENDENTS_SLICE
     done = 1
     while budget > 0 and done:
@@ -62,10 +66,12 @@ def on_timer(ctx: ApplyContext, id: bytes) -> None:
             group.purge(ctx, record)
         else:
             group.set_timer(ctx, record, recheck_delay_ms(ctx, record))
+    # The next two branches handle a finished group in older state formats.
     elif record.state in FINAL_STATES and inputs.find_consumer(ctx.txn, id) is not None:
         group.set_timer(ctx, record, max(ctx.settings.finished_keep_ms, limits.NEEDED_KEEP_MS_MIN))
     elif record.state in FINAL_STATES:
         record.is_purging = True
+    # The group is still open. It counts as idle only once all its members have finished.
     elif record.unfinished_count:
         group.set_timer(ctx, record, record.open_ms)
     else:
@@ -124,9 +130,10 @@ def _to_final(ctx: ApplyContext, record: Group, state: State) -> None:
 
 
 def _evict_groups(ctx: ApplyContext) -> None:
-    """Purge the groups that expire soonest if there are too many finished tasks.
+    """Purge a few finished groups early if more finished tasks are stored than ``finished_keep_tasks`` allows.
 
-    This runs when a group ends. It is needed because task retention skips group members (see ``retention_refs``).
+    Group members are purged only together with their group, so the normal purge of tasks cannot enforce that limit for
+    them. The groups closest to expiry go first. Dead, nested and still referenced groups are skipped.
     """
     txn = ctx.txn
     excess = txn.count(Table.ENDED) - ctx.counts.by_state[State.DEAD] - ctx.settings.finished_keep_tasks
@@ -248,6 +255,7 @@ def _delete_placeholder(ctx: ApplyContext, id: bytes, position: bytes) -> None:
 
 
 def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool = False) -> None:
+    """Retry one member of a group, which is a task or a nested group, if it failed and can run again."""
     task = load(ctx, id)
     if task is None:
         group.retry(ctx, group.must_load(ctx, id), delay_ms, is_alone=is_alone)
@@ -255,7 +263,7 @@ def _retry_member(ctx: ApplyContext, id: bytes, delay_ms: int, *, is_alone: bool
         task.state in retry_purge.RETRYABLE
         and task.reason not in NO_FAILURE
         and dependency_edges.validate_retry(ctx.txn, task) is None
-    ):  # Otherwise it is restored along with the task that caused its skip.
+    ):  # A task whose dependency is still unmet is retried along with that dependency.
         retry_purge.retry_task(ctx, task, delay_ms, is_alone=is_alone)
 
 

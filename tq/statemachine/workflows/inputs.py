@@ -63,7 +63,11 @@ def read_inputs(txn: ReadTxn, id: bytes) -> Inputs:
 
 
 def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
-    """Return whether the result of this task or group is no longer available."""
+    """Return whether the result of this task or group is no longer available.
+
+    A completed task's result is gone once it has expired. A group's result is gone once any member was purged, which
+    leaves fewer stored members than counted ones. An unknown ID also counts as gone.
+    """
     raw = txn.get(Table.TASKS, parent)
     if raw is None:
         parent_group = group.read(txn, parent)
@@ -138,9 +142,11 @@ def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
 
 
 def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
-    """Return a task that still needs this finished task or group and so prevents its manual purge, or None.
+    """Return the ID of a task that prevents the manual purge of this finished task or group, or None.
 
-    A task that was skipped because of it does not count, except in older state formats, which retain it only briefly.
+    A task prevents the purge if it needs the item's result, or if it is an unfinished durable task that submitted or
+    awaits the item. If the item did not complete, skipped tasks do not count as needing its result. Older state formats
+    check only whether any task needs the result.
     """
     if format_version.load(txn) < WORKFLOW_RULES_FORMAT:
         return find_consumer(txn, id)
@@ -154,9 +160,10 @@ def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
 
 
 def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
-    """Return an unfinished durable task that submitted this task or group, or that awaited it last.
+    """Return the ID of an unfinished durable task that submitted the item ``id`` or awaited it in its latest wait.
 
-    A group belongs to the owner of its first member.
+    Returns None if there is no such task. Only tasks record who submitted them (KEPT_FOR), so for a group the search
+    descends to its first member.
     """
     current = id
     for _ in range(limits.GROUP_DEPTH_MAX):

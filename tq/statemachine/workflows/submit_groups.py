@@ -239,7 +239,11 @@ class GroupSubmission:
     def _check_tombstone(
         self, request: GroupRequest, resolved: dict[bytes, bytes], content: bytes, state: int
     ) -> tuple[SubmitOutcome, State, bytes]:
-        """Accept a repeated request for a purged group, or raise Conflict if the ID is being reused."""
+        """Handle a request whose group ID belongs to a purged item, and return ``(DUPLICATE, state, ID)`` for a repeat.
+
+        ``content`` and ``state`` are the hash and final state that were kept for the purged item. Raises Conflict if
+        that item was a task or a group with another name, or if the request has new members.
+        """
         is_other = (
             content != group.content_hash(request.name)
             if request.name is not None
@@ -250,7 +254,11 @@ class GroupSubmission:
         return SubmitOutcome.DUPLICATE, State(state), request.id
 
     def _check_membership(self, id: bytes, call_id: bytes, existing: Group | None) -> bytes | None:
-        """Return the group that this member belongs or belonged to, or None if it is free to join one."""
+        """Return the ID of the group to which the member ``id`` belongs, or None if the member is free to join one.
+
+        ``call_id`` is the ID that was submitted, which differs from ``id`` for a duplicate. ``existing`` is the group
+        being extended, or None for a new group. Raises Conflict if the member has no group but may not join this one.
+        """
         if id in self._planned_groups:
             return self._planned_groups[id]
         if id in self._created or self.is_new(id):
@@ -273,6 +281,7 @@ class GroupSubmission:
             )
         if task is not None:
             raise Conflict(f"group member {call_id.hex()} duplicates an existing task in a different queue")
+        # The member was purged. Assume that it belonged to this group and that the request is a repeat.
         if existing is not None:
             return existing.id
         raise Conflict(f"group member {call_id.hex()} duplicates a task that was purged")
@@ -280,7 +289,11 @@ class GroupSubmission:
     def _match_existing_group(
         self, request: GroupRequest, resolved: dict[bytes, bytes], other_groups: set[bytes], new: dict[bytes, bool]
     ) -> tuple[SubmitOutcome, State, bytes]:
-        """Treat the request as a duplicate of the group that has exactly these members, or raise Conflict."""
+        """Handle a request with members that already belong to ``other_groups``. Return ``(DUPLICATE, state, ID)``.
+
+        The request is a duplicate only if a single group has the same name and exactly these members. Any other overlap
+        raises Conflict.
+        """
         existing = group.load(self._ctx, min(other_groups))
         if (
             existing is None
@@ -355,7 +368,11 @@ class GroupSubmission:
         return own_group is not None and _is_within(self._ctx, own_group, existing.id)
 
     def _find_risky_dependency(self, id: bytes, new: Iterable[bytes]) -> bytes | None:
-        """Return an existing ancestor of the new members that may be waiting for the group."""
+        """Return a dependency of the ``new`` members that may itself be waiting for the group ``id``, or None.
+
+        Adding a member with such a dependency could deadlock the group. The search follows dependencies through the
+        items of this request until it reaches items that already exist.
+        """
         seen: set[bytes] = set()
         remaining = list(new)
         while remaining:
@@ -460,7 +477,11 @@ class GroupSubmission:
 
 
 def inherit_membership(ctx: ApplyContext, previous: bytes, spec: Spec) -> Membership | None:
-    """Transfer a debounced task's membership to its replacement, if that is possible."""
+    """Move the debounced task ``previous`` out of its group, and return the membership for the task that replaces it.
+
+    Returns None without a change if ``previous`` is not in a group or the group was cancelled. It also returns None if
+    the new task (``spec``) needs an order key whose holder waits for the group, because that would deadlock.
+    """
     task = must_load(ctx, previous)
     if task.member is None:
         return None
