@@ -266,14 +266,17 @@ class App(CopiedByReference):
     def durable_task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
 
     def durable_task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
-        """Register a function that uses steps, sleeps or waits as a task whose replay is checked.
+        """Register a durable task: a function that resumes after a crash without repeating its stored steps.
 
-        No step, submission, sleep or wait starts until the function has replayed its whole step history. If the code or
-        its inputs no longer match that history, the task pauses instead of repeating a step. It continues when you
-        deploy matching code or resolve the divergence. Use ``patched`` for planned changes.
+        tq stores the outcomes of the task's steps, submissions, sleeps and waits in a step history. To resume the task,
+        a worker runs the function from the beginning and returns the stored outcomes. This is called a replay. No new
+        operation starts until the whole history has been replayed.
 
-        A task keeps the rules under which its history began, so you can switch between this decorator and ``task``
-        while tasks are unfinished.
+        If the code or its inputs no longer match the history, the task pauses instead of repeating a step. The task
+        continues when you deploy matching code or resolve the mismatch. Use ``patched`` for planned code changes.
+
+        You can switch a function between this decorator and ``@app.task`` while tasks are unfinished. Each task keeps
+        the replay rules of the decorator that was in use when its history began.
 
         Args:
             function: A ``def`` or ``async def`` function.
@@ -555,7 +558,7 @@ class App(CopiedByReference):
 
         Args:
             client: An object with the methods of ``Client``. Coroutines use its ``async_client`` attribute, if it has
-                one. The ``with`` statement binds this same object.
+                one. ``with app.use(client) as name`` assigns ``client`` to ``name``.
         """
         self._client_overrides.append(client)
         try:
@@ -571,8 +574,11 @@ class App(CopiedByReference):
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
         """Call the client method named ``verb`` from a coroutine, and return its result.
 
-        This event loop's ``AsyncClient`` is used if there is one. Otherwise the blocking client runs in a thread. A
-        submission into a transactional outbox needs no network I/O, so it runs inline and its writes are awaited.
+        The call uses the current event loop's ``AsyncClient`` if the app has one. Otherwise, the blocking client runs
+        in a thread.
+
+        A submission to a transactional outbox only writes database rows. It therefore runs in the calling thread, and
+        this method awaits those writes.
         """
         client = self._current_async_client()
         if client is None:

@@ -82,7 +82,10 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
 
     @property
     def error(self) -> TqError | None:
-        """The reason why this call in a batch was not accepted, or None. If set, the handle's methods raise it."""
+        """The error with which this task was rejected when it was submitted in a batch, or None.
+
+        If there is an error, the handle's methods raise it.
+        """
         return self._submitted.error
 
     def __repr__(self) -> str:
@@ -110,7 +113,8 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             TaskExpired: The task did not start in time.
             TaskSkipped: The task did not run because a dependency was not met.
             WaitTimeout: The task did not finish within ``timeout``. It is not cancelled. Outside a durable task, the
-                message includes the reason from ``explain``, which can take up to one more second.
+                error message also explains why the task is unfinished. Fetching that explanation can take up to one
+                more second.
             NotFound: The task is unknown, or the task or its result is no longer retained.
             BrokerUnavailable: No broker responded.
         """
@@ -185,7 +189,8 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     def events(self, *, timeout: float | None = None) -> Events:
         """Subscribe to the task's future events, such as its start and its completion.
 
-        On a ``GroupHandle``, this delivers the group's own events, such as ``group_ended``, not those of its members.
+        A ``GroupHandle`` delivers only events about the group itself, such as ``group_ended``. It does not deliver the
+        events of the group's members.
 
         Args:
             timeout: How many seconds to wait for each event before the iteration ends. By default, there is no limit.
@@ -199,9 +204,9 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     def stream(self, after: int | None = None) -> Stream:
         """Iterate over the partial results that the task sends with ``current().stream(part)``.
 
-        The leader retains recent partial results in memory, and any of them can be lost. Iterate over
-        ``stream(...).events()`` to also receive offsets, and markers for restarted steps and lost parts. A group has no
-        partial results, so use this method only on a task's handle.
+        The cluster's leader keeps recent partial results only in memory, so any of them can be lost. For more detail,
+        iterate over ``stream(...).events()``. That iterator also yields each result's offset, and reports when a step
+        restarted or results were lost. A group has no partial results, so use this method only on a task's handle.
 
         Args:
             after: The offset of the last event that you received, or 0 for all retained partial results. By default,
@@ -337,14 +342,16 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     # ---- Internal ------------------------------------------------------------------------------------
 
     def result_here(self, timeout: float | None) -> T:
-        """Wait for the result without ever suspending the calling task."""
+        """Wait for the result while keeping the worker slot, even if the caller is a durable task that could be
+        suspended.
+        """
         self._raise_if_rejected()
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
         return self._extract_result(info)
 
     async def aresult_here(self, timeout: float | None) -> T:
-        """Await the result without ever suspending the calling task."""
+        """Await the result while keeping the worker slot, even if the caller is a durable task that could be suspended."""
         self._raise_if_rejected()
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)

@@ -92,10 +92,11 @@ class Promise(CopiedByReference, Generic[R]):
         """Prepare a request for the promise's value. Await it, or call its ``result()`` in a ``def`` function.
 
         Args:
-            question: A serializable value, such as a prompt, for the person or service that completes it.
+            question: A serializable value, such as a prompt, for the person or service that completes the promise.
             key: A string that identifies the request, such as an order ID. All callers with the same key share one
-                value, which may be supplied before anyone waits for it. Without a key, each call is a separate request,
-                which is cancelled if it is still open when the durable task that made it finishes.
+                value, which may be supplied before anyone waits for it. Without a key, each call creates a separate
+                request. If a durable task finishes while such a request is still waiting for its value, the request is
+                cancelled.
 
         Returns:
             A ``Workflow`` whose result is the value. Use ``aresult(timeout=...)`` to limit the wait.
@@ -149,7 +150,8 @@ class Promise(CopiedByReference, Generic[R]):
     def settle(self, key: str, result: R) -> Settled:
         """Supply the value like ``complete``, and also report whether a task was waiting for it.
 
-        A value with a misspelled key is accepted like an early one. Check ``was_awaited`` to notice the mistake.
+        tq accepts a value before any task waits for it, so a misspelled key does not raise an error. To detect that
+        mistake, check ``was_awaited`` on the returned object.
 
         Args:
             key: The key that the tasks pass to ``task(key=...)``.

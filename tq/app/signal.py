@@ -31,7 +31,8 @@ class Signal(Generic[T]):
 
     Declare it with ``App.signal``. Each task has a mailbox that keeps its signals until it receives them, so you can
     send a signal before the task waits for it. Signals with the same name are received in the order in which the
-    cluster stored them. Each is received by one call, and a replay of that call returns the same value.
+    cluster stored them. Each signal is delivered to one ``receive`` call. When the task is replayed, that call returns
+    the same value again.
 
     Attributes:
         name: The signal's name, which the CLI and the HTTP and gRPC APIs use.
@@ -53,16 +54,16 @@ class Signal(Generic[T]):
         return f"<Signal {self.name}>"
 
     def receive(self, timeout: float | None = None) -> T:
-        """Wait for the current task's next signal with this name, and return its value. In a coroutine, use
-        ``areceive``.
+        """Wait for the current task's next signal with this name, and return its value.
 
         A long wait suspends the task. A signal whose value does not have the declared type is discarded with a warning.
-        To wait for several things, pass the signal to ``first``.
+        To wait for this signal and other events at the same time, pass the signal to ``first``. In a coroutine, use
+        ``areceive``.
 
         Args:
-            timeout: The maximum time to wait, in seconds. It survives replays, and a signal counts if the cluster
-                stored it in time. With 0, only a signal that has already arrived is returned. By default, there is no
-                limit.
+            timeout: The maximum time to wait, in seconds. A replay does not restart the timeout. A signal is on time if
+                the cluster stored it before the timeout elapsed. With 0, only a signal that has already arrived is
+                returned. By default, there is no limit.
 
         Raises:
             WaitTimeout: No signal arrived in time. A signal that arrives later stays in the mailbox.
@@ -117,10 +118,16 @@ class Signal(Generic[T]):
         return await arun_effects(self._send(to, value, idempotency_key))
 
     def send_with_start(self, call: Workflow[R], value: T, *, idempotency_key: str | None = None) -> TaskHandle[R]:
-        """Send a signal to the task that holds a call's unique key, and submit the call first if no task holds it.
+        """Send a signal to a task, and submit that task first if it does not exist.
 
-        If the task completes without receiving the signal, tq submits the call then and moves the signal to the new
-        task. The other arguments, the result and the exceptions are those of ``send`` and ``Task.submit``.
+        The receiver is the task that holds the unique key of ``call``. If no task holds that key, tq submits ``call``
+        and sends the signal to the new task.
+
+        An existing task may complete without receiving the signal. In that case, tq also submits ``call``, and moves
+        the signal to the new task.
+
+        The other arguments and the return value are the same as for ``send``. The exceptions of ``send`` and
+        ``Task.submit`` apply.
 
         Args:
             call: One call of a task that has the ``unique`` option, such as ``cart.task("customer-17")``.
@@ -134,7 +141,10 @@ class Signal(Generic[T]):
         return await arun_effects(self._send_with_start(call, value, idempotency_key))
 
     def check_raw(self, value: Any) -> None:
-        """Raise ``InvalidRequest`` if bytes or None do not fit the type. The default codec passes them unchecked."""
+        """Raise ``InvalidRequest`` if the value is bytes or None and the signal's declared type does not allow that.
+
+        This check is needed because the default codec does not validate such values.
+        """
         codec, hint = self.app.codec, self.hint
         if isinstance(codec, JsonCodec) and hint is not Any and (value is None or isinstance(value, bytes)):
             try:

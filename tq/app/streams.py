@@ -155,8 +155,8 @@ class StreamEvent:
     Attributes:
         kind: ``part`` for a partial result. ``restart`` means that a step has started again, so discard the earlier
             parts with this ``step_id``. ``gap`` means that parts may have been lost.
-        offset: Pass it as ``after`` to resume after this event. It is None for a gap, and if the broker is older than
-            0.4.0.
+        offset: The event's position in the stream. Pass it to ``stream(after=...)`` to resume after this event. It is
+            None for a ``gap`` event, and for all events from a broker older than 0.4.0.
         value: The partial result, or None for a marker.
         step_id: The ID of the step that sent the part or restarted, or None for the task function itself.
     """

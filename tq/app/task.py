@@ -153,8 +153,8 @@ class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
                 submitted.
             BatchRefused: Some calls were not accepted. The exception's ``items`` has a handle for every call, each with
                 its ``outcome`` and ``error``. Unless ``atomic`` is set, the calls without an error were submitted.
-            Backpressure: The batch fit into one request, which the overloaded broker rejected.
-            BrokerUnavailable: The batch fit into one request, and no broker responded in time.
+            Backpressure: The broker is overloaded. Raised only if all calls fit into one request.
+            BrokerUnavailable: No broker responded in time. Raised only if all calls fit into one request.
 
         Example:
             ```python

@@ -24,8 +24,8 @@ class Cluster(Simulation):
     The nodes are named ``"n1"``, ``"n2"`` and so on. Methods that take a node also accept ``"leader"``. They raise
     ``InvalidRequest`` for an unknown name, and ``InvalidState`` for ``"leader"`` while there is no leader.
 
-    The checkers of tq's own simulator monitor the run. A violation of the replicated log's invariants or of tq's
-    guarantees fails the test.
+    The simulation continuously checks the invariants of the replicated log and tq's guarantees. Any violation fails the
+    test.
     """
 
     def __enter__(self) -> Cluster:
@@ -228,7 +228,7 @@ def cluster(
         start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC.
         check: Whether to repair all faults at the end of the block, and then verify that the nodes agree and that tq's
             guarantees held. This takes a few milliseconds per task.
-        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+        answers: A mapping from promises to the values that complete them automatically, such as ``{approval: True}``.
 
     Returns:
         A ``Cluster``, to be used in a ``with`` block.

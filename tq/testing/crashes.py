@@ -81,15 +81,17 @@ class _CrashRun(MemoryBroker):
 def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping[Any, Any] = {}, **kwargs: Any) -> None:
     """Check that a durable task has the same outcome wherever its worker crashes.
 
-    The task first runs without a crash. It then runs once for each write to its step history and once for its final
-    result, and each time the worker is killed just before that write. Every run uses a new in-memory broker, where
-    sleeps pass instantly. The task's own side effects are real, and are repeated in every run.
+    The task first runs without a crash. The task then runs again once for each write that it makes, including every
+    write to its step history and its final result. In each of these runs, the worker is killed just before a different
+    write. Every run uses a new in-memory broker, where sleeps pass instantly. The task's own side effects are real, and
+    are repeated in every run.
 
     Args:
         task: A function decorated with ``@app.durable_task`` or ``@app.task``.
         *args: The task's positional arguments.
-        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``. For a
-            signal, give the list of values to send right after the submission, as in ``{item_added: ["a", "b"]}``.
+        answers: A mapping from promises to the values that complete them automatically, such as ``{approval: True}``.
+            You can also map a signal to a list of values, such as ``{item_added: ["a", "b"]}``. Those values are sent
+            right after the task is submitted.
         **kwargs: The task's keyword arguments.
 
     Raises:

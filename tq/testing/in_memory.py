@@ -171,7 +171,7 @@ def memory_broker(
         start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC. Pass
             ``datetime.now(UTC)`` if the code under test also reads the real clock.
         check: Whether to verify tq's guarantees against what clients and handlers observed, at the end of the block.
-        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+        answers: A mapping from promises to the values that complete them automatically, such as ``{approval: True}``.
 
     Returns:
         A ``MemoryBroker``, to be used in a ``with`` block.
@@ -202,15 +202,17 @@ def inline(
     serialization, deduplication, retries and timeouts work as in production. Delays and backoffs pass instantly, in
     virtual time.
 
-    A task submitted by another task runs when the submitting task finishes or waits for it. If it has a delay, it runs
-    only when the test calls ``advance`` or waits for it. ``submit`` returns after at most 1,000 task runs or 30 virtual
-    days, even if work remains. It also returns when the task waits for a signal, and sending one runs the task again.
+    If a task submits a child task, the child runs when the parent finishes or waits for the child. A child with a delay
+    runs only when the test calls ``advance`` or waits for that child.
+
+    ``submit`` returns early, with work remaining, after 1,000 task runs or 30 virtual days. It also returns when the
+    task starts waiting for a signal. Sending the signal resumes the task.
 
     Args:
         app: The ``App`` whose tasks to run.
         seed: The random seed. The same seed and the same test produce the same run.
         start: The initial virtual time, as a timezone-aware ``datetime``. Defaults to 2026-01-01 UTC.
-        answers: Values that complete promises automatically, by promise, as in ``{approval: True}``.
+        answers: A mapping from promises to the values that complete them automatically, such as ``{approval: True}``.
 
     Yields:
         An ``Inline`` object, which controls virtual time.

@@ -19,14 +19,15 @@ def assert_replays(
 ) -> None:
     """Check that an app's current code matches a task's exported step history.
 
-    The task function runs until it has matched the history. No step runs and no broker is needed, but code outside
-    steps does run.
+    The task function is replayed until it has made every call that the history records. Steps return their stored
+    results instead of running, so no broker is needed. Code outside steps does run.
 
     Args:
         app: The ``App`` that defines the task.
         history: The path of a file from ``tq replay APP --export DIRECTORY``, or the result of
             ``Client.export_history``.
-        patience: Seconds to wait for the call of the next record before the code counts as diverged. Defaults to 2.
+        patience: How many seconds to wait for the function to make the next recorded call. After that time, the check
+            fails. Defaults to 2.
 
     Raises:
         AssertionError: The code diverges from the history, fails, or does not define the task.

@@ -150,9 +150,9 @@ class Worker:
         When its leases expire, its tasks count as crashed and become available to other workers.
 
         Args:
-            when: ``"now"`` kills the worker immediately. If one of its own ``def`` tasks makes the call, that task
-                stops there. ``"handled"`` kills the worker after its next task function returns or raises, but before
-                the broker receives the outcome. The task then runs again, which tests whether it is idempotent.
+            when: ``"now"`` kills the worker immediately. If a ``def`` task on this worker calls ``kill``, that task
+                stops at the call. ``"handled"`` kills the worker after its next task function returns or raises, but
+                before the broker receives the outcome. The task then runs again, which tests whether it is idempotent.
         """
         if when == "handled":
             self._kill_when = "handled"

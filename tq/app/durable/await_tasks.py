@@ -274,8 +274,10 @@ def _is_definitive(error: TqError) -> bool:
 def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[bool]:
     """Retry the awaited task whose failure failed the calling task, and return whether the wait should restart.
 
-    This applies only if the calling task was itself retried after that failure. If its worker died before reporting the
-    failure, the history has no later failed attempt, and the awaited task is left alone.
+    Retrying the calling task should also retry the awaited task, or the caller would fail again with the same error.
+
+    The caller may instead be running again because its worker died before reporting the failure. The caller then has no
+    failed attempt since the wait was recorded, and the awaited task is not retried.
     """
     if not (yield from _has_failed_since(operation, handle, operation.recorded_ms)):
         return False

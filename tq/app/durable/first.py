@@ -84,13 +84,15 @@ def first(*candidates: Candidate) -> First:
 
     Await the call in an ``async def`` function. In a ``def`` function, call it without ``await``.
 
-    The winner is decided by the broker's clock, so it does not matter when a worker looks, and every replay has the
-    same winner. A long wait suspends the task. Losing tasks keep running, and a losing signal stays unread.
+    The winner is the candidate that became ready first according to the broker's clock, even if the worker checks much
+    later. Every replay has the same winner. A long wait suspends the calling task. Losing tasks keep running, and a
+    losing signal stays unread.
 
     Args:
-        *candidates: Each is a prepared call or promise (``approval.task(...)``), which is submitted; a task handle; a
-            signal; or a timer, given as seconds, a ``timedelta`` or a timezone-aware ``datetime``. If several are
-            ready at the same time, the earlier argument wins, but a timer loses.
+        *candidates: The things to wait for. Each is a prepared call or promise (``approval.task(...)``), a task handle,
+            a signal or a timer. Prepared calls and promises are submitted. A timer is a number of seconds, a
+            ``timedelta`` or a timezone-aware ``datetime``. In a tie, the earlier argument wins, except that a timer
+            loses to any other kind of candidate.
 
     Returns:
         The index of the winning argument and its value.
@@ -195,8 +197,9 @@ def _find_winner(
 ) -> Effects[int]:
     """Wait for the earliest candidate of a race, and record and return its argument index.
 
-    The start of a new race is recorded first, so that its timers survive replays, where recorded timer values take
-    precedence. ``timers.duration`` and ``timers.moment`` are each ``(milliseconds, argument index)`` or None.
+    The first run records the start time and the timers of the ``first()`` call. A replay uses the recorded values, so
+    the timers do not restart. ``timers.duration`` and ``timers.moment`` are each ``(milliseconds, argument index)`` or
+    None.
     """
     step_log, sources = operation.step_log, [contender.source for contender in contenders.values()]
     for_ms, until_ms = timers.duration and timers.duration[0], timers.moment and timers.moment[0]
@@ -208,6 +211,7 @@ def _find_winner(
             operation.append(step_record.encode_tasks(operation.key, "first", ids, for_ms, until_ms, is_open=True))
             yield flush_step_log(step_log)
         started_ms = step_log.stored_ms
+    # Each deadline is (time on the broker's clock, argument index of the timer).
     deadlines = (
         []
         if timers.duration is None

@@ -11,13 +11,14 @@ from tq.worker.durable.step_log import StepLog
 
 
 def patched(name: str) -> bool:
-    """Return whether the current task should take the new path of a planned change.
+    """Return whether the current task should run the new code of a change that you deploy while tasks are unfinished.
 
-    The result is False in a task that had passed this point before the change was deployed, and True in all others. It
-    is stored, and the first result applies to every call with this name in the task. Do not ``await`` the call.
+    The result is False if the task had already passed this point in the function before you deployed the change.
+    Otherwise, the result is True. tq stores the first result, and returns it for every later call with this name in the
+    same task. Outside a worker, the result is always True. Do not ``await`` the call.
 
-    Keep the call until the tasks that reached it have finished. A durable task that has adopted the patch pauses on a
-    worker whose code lacks the call. Outside a worker, the result is True.
+    Keep the call in your code until the tasks that reached it have finished. A durable task that has received True
+    pauses if it is replayed by code that lacks the call.
 
     Args:
         name: Identifies the change within the task.

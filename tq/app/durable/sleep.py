@@ -31,8 +31,8 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
     replays the task function from the beginning, so put earlier side effects into steps. Outside a worker, this is an
     ordinary sleep.
 
-    If you change the duration, a sleep that is in progress does not restart. It ends at its recorded time, or at its
-    recorded start plus the new duration if that is later.
+    If you change the duration, a sleep that is in progress does not restart. The sleep ends at the later of two times:
+    its original end, and its original start plus the new duration.
 
     Args:
         until: A number of seconds, a ``timedelta``, or a timezone-aware ``datetime`` at which to resume.

@@ -295,22 +295,24 @@ def step(
     the stored result without running the function. Put side effects and non-deterministic work (time, randomness,
     queries) into steps. Outside a worker, a step is an ordinary function call.
 
-    A step runs at least once: it runs again if it raises, or if its worker dies before the result is stored. Pass
-    ``current().step_id``, which stays the same, as the idempotency key of an external effect.
+    A step runs at least once: it runs again if it raises, or if its worker dies before the result is stored.
+    ``current().step_id`` is the same each time, so pass it to external services as an idempotency key.
 
     A call is identified by the function's name and its arguments (or ``key``). If you change either, an unfinished
     ``@app.durable_task`` pauses, and a plain ``@app.task`` runs the step again.
 
     Args:
         function: A ``def`` or ``async def`` function whose result can be serialized like a task's result.
-        key: Identifies a call instead of its arguments. Either a value, or a function that takes some or all of the
-            arguments. Use it for calls that cost money, and for arguments that are large or not serializable.
+        key: The value that identifies a call, in place of the call's arguments. You can also pass a function that
+            computes the value from some or all of the arguments. Use a key for calls that cost money, and for arguments
+            that are large or not serializable.
         undo: The compensation: a task with the same parameters as the function. If the durable task does not complete,
             tq submits the compensations of its steps in reverse order.
         name: Identifies the step instead of the function's qualified name. After you rename a function, pass its old
             name, so that unfinished tasks still find their stored results.
-        retry: Tries the step again if it raises, with the same ``step_id``. The task sees only the last try's error.
-            Failed tries are counted across crashes, and a long backoff suspends the task. Defaults to one try.
+        retry: The policy for trying the step again when it raises. Every try has the same ``step_id``, and the task
+            sees only the last try's error. The count of failed tries survives crashes. A long backoff suspends the
+            task. Defaults to one try.
         timeout: The time limit for one try, in seconds, after which the try fails with ``TimeoutError``. A ``def`` step
             with a timeout runs in its own thread, which may still be blocked when the next try starts.
 

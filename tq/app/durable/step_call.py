@@ -163,9 +163,12 @@ class DurableOperation(Call):
         return True
 
     def _match(self, *, is_step: bool) -> None:
-        """Bind this operation to its history entry, if it has one, and with ``is_step`` make it the branch's last step.
+        """Find this operation's entry in the step history, if an earlier run recorded one.
 
-        If another call has already taken the entry with this key, the key of the next equal call is tried.
+        Repeated equal calls have numbered keys. If the entry with this call's key was already matched to another call,
+        the next number is tried.
+
+        With ``is_step``, the next step in this branch of the task function records this operation as its predecessor.
         """
         self._is_matched = True
         step_log = self.step_log
@@ -180,8 +183,11 @@ class DurableOperation(Call):
     def _await_start(self, *, is_step: bool) -> Effects[None]:
         """Wait until the operation's recorded outcome is due, or until the operation may start if it has none.
 
-        A recorded cancellation (``CUT``) that does not recur is dropped in favour of the entry before it. A call that
-        is held back during the replay may be bound to an entry meanwhile, so the checks are repeated.
+        A replay delivers outcomes in their recorded order, and can hold back a call that has no record until the replay
+        ends. A held call may be matched to a history entry while it waits, so the loop then checks the call again.
+
+        A ``CUT`` record means that an earlier run cancelled this call. If the cancellation does not happen again, the
+        call continues from the record before the ``CUT``.
         """
         while True:
             entry = self.entry
@@ -207,8 +213,12 @@ class DurableOperation(Call):
     def _cancel_start(self, error: BaseException) -> Effects[None]:
         """Handle a cancellation that arrived while the operation was waiting to start.
 
-        If an earlier run was cancelled here too (``CUT``), the cancellation waits for its recorded turn. Any other
-        cancellation during a replay is not recorded. One that arrives after the replay is recorded as a new outcome.
+        If an earlier run recorded a cancellation here too (``CUT``), this cancellation is delayed until its recorded
+        position among the outcomes, so that the replay keeps the same order.
+
+        Any other cancellation during a replay is not recorded.
+
+        A cancellation after the replay is a new outcome, and is recorded.
         """
         entry = self.entry
         if entry is not None and entry.step.kind is Kind.CUT:
@@ -240,7 +250,11 @@ class DurableOperation(Call):
             yield from self._wait(ticket)
 
     def _check_open(self) -> None:
-        """Raise if the run is stopping, or if it only checked the code against a failed attempt and is done."""
+        """Raise an exception that stops the task function if this run must not continue.
+
+        That is the case when the run is stopping. It is also the case when the run existed only to compare the code
+        with a failed attempt's history, and that comparison has finished.
+        """
         if self._sequencer.is_check and self._sequencer.is_stopped and not self.step_log.is_stopping:
             raise create_stop_error()
         self.step_log.check_open()
@@ -294,8 +308,9 @@ class DurableOperation(Call):
     def replay(self) -> Any:
         """Return the recorded result, or raise the recorded error.
 
-        A durable task's error stays pending, so that the next attempt retries the step unless the function handles the
-        error. An error that was handled before is final.
+        In an ``@app.durable_task``, a recorded error is provisional until the task function catches it and continues.
+        If the error fails the attempt instead, the next attempt runs the step again. An error that an earlier run
+        caught is final, so every replay raises it.
         """
         assert self.entry is not None
         record = self.entry.step
@@ -319,8 +334,8 @@ class DurableOperation(Call):
     def perform(self, effects: Effects[T]) -> Effects[T]:
         """Run the operation, record its error if it raises one, and return its value when its turn comes.
 
-        Concurrent branches receive outcomes in recorded order, so that a replay sees the same order. A sleep has no row
-        for its end, so the end is listed in the next row.
+        Concurrent branches receive outcomes in recorded order, so that a replay sees the same order. The end of a sleep
+        has no history record of its own. It is noted in the next record that the task writes.
         """
         self._started_ms = self.step_log.now_ms
         try:
@@ -335,6 +350,7 @@ class DurableOperation(Call):
 
     def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True, **extras: Any) -> None:
         """Queue one of this operation's records, with the data by which a replay matches it."""
+        # The second byte of an encoded record is its kind.
         self._is_sleeping = record[1] == Kind.SLEEP
         self.step_log.append(record, undo, continues=continues, **self._extras(), **extras)
 
@@ -382,8 +398,11 @@ class DurableOperation(Call):
     def deliver_error(self, error: BaseException) -> Effects[BaseException]:
         """Record an error or cancellation, wait for its turn among concurrent outcomes, and return what to raise.
 
-        In a durable task, a step's error is replaced with its deserialized copy, as on a replay. The error then stays
-        pending until the function handles it, and only then does a plain task store it.
+        In an ``@app.durable_task``, a step's error is replaced with a copy restored from the record, so that the first
+        run and its replays see the same exception.
+
+        The error is then tracked until the task function catches it and continues. A plain ``@app.task`` stores the
+        record only at that point.
         """
         record = self._failure or self._record_failure(error)
         if record is None:
@@ -420,6 +439,7 @@ class DurableOperation(Call):
         if is_cancellation(error):
             self._timeout_depth = expired_timeout_depth()
             record = step_record.encode_cut(self.key, self.name, self.elapsed_ms)
+        # The operation never started, so the error is not its outcome.
         elif self._started_ms is None:
             return None
         else:
@@ -548,6 +568,7 @@ class StepCall(DurableOperation):
 
     def record_undo(self, undo: BoundTask[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Record the step's start and its compensation, unless an earlier run did. Raises ``InvalidRequest``."""
+        # A `BEGUN` record means that an earlier run already stored the compensation.
         if self.entry is None or Kind.BEGUN not in (self.kind, self.entry.first.kind):
             self.record_start(self.key, self.name, to_text(self.step_id()), undo.spec(*args, **kwargs))
 

@@ -59,8 +59,13 @@ async def asubmit(workflow: Workflow[Any], by: AttemptRef | None = None) -> Any:
 def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[Any]:
     """Submit a workflow and return its handle, in the way that the calling code requires.
 
-    Outside a task or inside a step, nothing is recorded. In a task without a step log, the submission is only noted. In
-    a durable task, it is recorded, and a replay gets the same handle back.
+    Outside a task or inside a step, nothing is recorded.
+
+    A task that has no step history yet may still call a step later. Its submission is therefore kept in memory, and the
+    first step stores it.
+
+    If the task has a step history, or the workflow has a compensation, the submission is recorded. A replay then gets
+    the same handle back.
     """
     context = context_outside_step()
     if context is None:
@@ -196,9 +201,13 @@ def _was_submitted_before(
 ) -> Effects[bool]:
     """Return whether a conflict only means that an earlier run submitted this workflow, perhaps with other headers.
 
-    A conflict on an ID that tq derived, or on a promise, always does. For an ID that the user chose, the existing
-    task's type and payload are compared. A conflict that names no task does if the batch's first new group has existed.
-    A conflict with any other task, as through an idempotency key, is real.
+    A replay can repeat a submission with different headers, which the broker rejects as a conflict. The answer depends
+    on the task that the conflict names:
+
+    - No task: True if the batch's first new group exists or was recently purged.
+    - A task outside this workflow, such as one with the same idempotency key: False.
+    - A promise, or a node whose ID tq derived: True.
+    - A task whose ID the user chose: True if the existing task has the same type and payload.
     """
     existing_id = conflict.detail.get("id")
     if existing_id is None:
@@ -265,10 +274,11 @@ def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
 
 
 def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
-    """Return the IDs that an earlier run used.
+    """Return the ID that an earlier run used for each node of the workflow, in node order.
 
-    The first stored ID is that of the last node, or of an existing task with the same unique key. IDs that are not
-    stored are derived.
+    The step record lists IDs in a different order: the last node, the other nodes that the handle refers to, and then
+    any group members. If a unique key deduplicated the submission, the first ID belongs to the existing task. A node
+    without a stored ID gets its ID computed again.
     """
     ids = _derive_ids(operation, workflow)
     for index, id in zip(
@@ -281,8 +291,11 @@ def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[st
 def _random_member_ids(workflow: Workflow[Any], ids: list[str]) -> list[bytes]:
     """Return the IDs of a workflow's group members if a replay needs them to write the same outbox row again.
 
-    The list is empty without an outbox. It is also empty for a workflow that takes several rows, whose IDs would not
-    fit into the history. Its repeated rows are rejected and reported instead.
+    A replay writes a submission to the transactional outbox again, and must use the same IDs to avoid duplicates.
+    Without an outbox, no IDs are needed and the list is empty.
+
+    The list is also empty for a workflow that is too large for one outbox row, because its IDs would not fit into the
+    step history. If a replay writes such a workflow again, the repeated rows are rejected and reported.
     """
     if current_outbox() is None or len(ids) > limits.BATCH_TASKS_MAX:
         return []
@@ -374,6 +387,8 @@ def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list
         return operation.replay()  # type: ignore[no-any-return]
     if not is_recorded:
         return (yield from _perform_submission(operation, _send_and_record_batch(app, operation, specs, atomic)))
+    # An earlier run made this call. A dry run never submits, and stored IDs prove that the broker accepted the batch.
+    # With an outbox, the rows must be written again, because their transaction may have been rolled back.
     if operation.step_log.is_dry_run or (operation.ids and current_outbox() is None):
         ids = operation.ids or [to_bytes("id", _derive_id(operation, index)) for index in range(len(specs))]
         return [Submitted(id, "", None) for id in ids]
@@ -425,9 +440,10 @@ def _send_batch(
 
 
 def _as_child(spec: TaskSpec, id: str, parent_id: str) -> TaskSpec:
-    """Give a batch's task its derived ID, and retain its result for the parent.
+    """Return a batch's task spec with the replay-stable ``id``, and with its result retained for the parent task.
 
-    A task with an ID or an idempotency key of its own may be submitted by others too, so its content must not change.
+    A spec that already has an ID is returned unchanged. A spec with an idempotency key gets only the ID. Other callers
+    may submit those same tasks, and different content would cause a conflict.
     """
     if spec.id:
         return spec

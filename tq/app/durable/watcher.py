@@ -50,11 +50,15 @@ def watch(
     until_ms: int | None,
     finish: Callable[[int | None], Effects[T]],
 ) -> Effects[T]:
-    """Wait for the earliest source, or until the log time ``until_ms``. The task may be suspended meanwhile.
+    """Wait until one of the awaited tasks or signals (``sources``) is ready, or until a deadline.
+
+    The calling task may be suspended during the wait. All waits on one event loop share a watcher, which polls the
+    broker for them. A wait outside an event loop gets its own watcher.
 
     Args:
-        finish: Receives the index of the earliest source, or None for the deadline, and returns the wait's value. No
-            other wait ends before it returns.
+        until_ms: The deadline on the broker's clock, or None for no deadline.
+        finish: Receives the index of the source that was ready first, or None if the deadline came first. It returns
+            the wait's value. No other wait ends before it returns.
     """
     step_log, wait = operation.step_log, _Wait(operation, sources, until_ms)
     watchers, key = step_log.waits.watchers, threading.get_ident()
@@ -179,9 +183,11 @@ class _Watcher:
     def _poll(self, poller: _Wait) -> Effects[None]:
         """Do one round of polling on behalf of all waits, once the function has nothing else to run.
 
-        The earliest wait is ended if it is ready. Otherwise the task may be suspended, but only after every awaited
-        task or signal (*source*) has been read once, or during an outage. If it is not suspended, the round sleeps when
-        only timers remain, long-polls a single source, or reads many sources in bulk at a limited rate.
+        The earliest wait is ended if it is ready. Otherwise, the task may be suspended, provided that every awaited
+        task and signal has been checked once or the broker is unavailable.
+
+        If the task keeps running, the next action depends on what is awaited. With only timers, the round sleeps. With
+        a single task or signal, it long-polls the broker. With several, it checks them in batches at a limited rate.
         """
         yield from poller.operation.until_blocked()
         if self._step_log.is_closed or self._step_log.is_stopping:
@@ -217,10 +223,14 @@ class _Watcher:
         return None
 
     def _release_earliest(self) -> Effects[bool]:
-        """End the wait with the earliest ready source or deadline, and return False if nothing has changed.
+        """End the wait whose awaited task, signal or deadline became ready first.
 
-        A deadline counts only after all sources have been read up to its time, because one of them may have been ready
-        before it. A signal is checked again, because another branch may have received it.
+        A deadline ends its wait only after all awaited tasks and signals have been checked up to the deadline's time,
+        because one of them may have been ready earlier. A signal is checked again, because another branch of the task
+        function may have received it.
+
+        Return True if a wait ended or the candidates changed, so that the caller starts a new polling round. Return
+        False if no wait can end yet.
         """
         if self._earliest_ms() is None:
             return False
@@ -244,14 +254,22 @@ class _Watcher:
         return True
 
     def _scan_in_ms(self, *, is_urgent: bool) -> int:
-        """Return the time until all sources may be read again. The pause grows while nothing happens."""
+        """Return the milliseconds until the broker may be asked about all awaited tasks and signals again.
+
+        The pause between these scans grows with the number of waits. It also grows with the time that the task has been
+        idle, unless ``is_urgent`` indicates that a deadline is due.
+        """
         pause_ms = SCAN_MS_MIN + len(self._unresolved) // SOURCES_PER_SCAN_MS
         if not is_urgent:
             pause_ms = max(pause_ms, min(self._step_log.waits.idle_ms // 4, POLL_MS_MAX))
         return self._scanned_ms + pause_ms - self._step_log.now_ms
 
     def _long_poll(self, wait: _Wait, wait_ms: int) -> Effects[None]:
-        """Let the broker hold the request for the only source, so that the wait ends without delay."""
+        """Wait up to ``wait_ms`` for the only awaited task or signal, using a request that the broker holds open.
+
+        The broker responds as soon as the task or signal is ready. A wait that is added meanwhile takes over the
+        polling, and is woken when this request ends.
+        """
         self._is_long_polling = True
         try:
             self._note(wait, 0, (yield from wait.sources[0].peek(wait_ms / 1000)))
@@ -279,7 +297,11 @@ class _Watcher:
             self._read_through_ms = started_ms
 
     def _read(self, waits: Sequence[_Wait]) -> Effects[None]:
-        """Read the pending sources of these waits. Tasks are read in bulk, and only finished ones are fetched."""
+        """Check which of the tasks and signals that these waits are waiting for have become ready.
+
+        A batched request first returns only the states of the tasks. Each task that is not reported as unfinished, and
+        each signal, is then checked with a request of its own.
+        """
         pending = [(wait, index, wait.sources[index]) for wait in waits for index in sorted(wait.pending)]
         unfinished = yield from _find_unfinished(source for _wait, _index, source in pending)
         for wait, index, source in pending:

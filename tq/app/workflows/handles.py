@@ -159,10 +159,10 @@ class WorkflowHandle(TaskHandle[R]):
         return (yield from self.result_from(info, timeout))
 
     def result_from(self, info: TaskInfo, timeout: float | None = None) -> Effects[R]:
-        """Return the result of the finished workflow whose last task ``info`` describes.
+        """Return the result of a finished workflow. ``info`` is the status of the workflow's last task.
 
-        If that task was skipped, the error of the earlier task that failed is raised instead. Only the override for
-        groups uses ``timeout``.
+        If the last task was skipped because an earlier task failed, raise the earlier task's error. ``timeout`` is
+        unused here, and exists for the override in ``GroupHandle``.
         """
         if info.state == "skipped":
             yield from self._raise_first_failure()
@@ -272,7 +272,8 @@ class GroupHandle(WorkflowHandle[list[T]]):
     def retry_failed(self, *, delay: float = 0) -> str:
         """Retry the members that finished unsuccessfully, such as dead or cancelled tasks.
 
-        Tasks that were skipped because of those members wait for their dependencies again.
+        A dependent task that was skipped because such a member did not complete goes back to waiting for its
+        dependencies.
 
         Args:
             delay: How many seconds to wait before the members may start.

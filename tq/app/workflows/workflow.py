@@ -235,9 +235,9 @@ class Workflow(AttributeHints, Generic[R_co]):
     def submit(self) -> WorkflowHandle[R_co]:
         """Submit the workflow without waiting for it to finish.
 
-        A workflow of up to 1,000 tasks is submitted atomically. A larger one takes several requests. If one of them
-        fails, the tasks that were already submitted are cancelled. In a durable task they are kept instead, and the
-        next attempt submits the rest.
+        A workflow of up to 1,000 tasks is submitted atomically. A larger one takes several requests. If one of those
+        requests fails, the tasks that were already submitted are cancelled. The exception is a workflow that a durable
+        task submits: its submitted tasks are kept, and the durable task's next attempt submits the rest.
 
         Returns:
             A ``WorkflowHandle``, or a ``GroupHandle`` if the workflow ends in a group.
@@ -399,9 +399,9 @@ class Group(Workflow[list[T]]):
     def then(self, step: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Return a workflow that runs another task with the group's results, after all members have finished.
 
-        The task receives a list in the order of the calls, or a set or tuple if its parameter is declared as one. To
-        read results that do not fit into memory page by page, declare the parameter as ``Iterable[T]``, or as
-        ``AsyncIterable[T]`` in an ``async def`` function.
+        The task receives a list in the order of the calls, or a set or tuple if its parameter is declared as one. If
+        the results are too large to fit into memory, declare the parameter as ``Iterable[T]``, or as
+        ``AsyncIterable[T]`` in an ``async def`` function. The task then fetches the results one page at a time.
 
         The arguments and exceptions are those of ``Workflow.then``.
         """
