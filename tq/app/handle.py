@@ -342,16 +342,14 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     # ---- Internal ------------------------------------------------------------------------------------
 
     def result_here(self, timeout: float | None) -> T:
-        """Wait for the result while keeping the worker slot, even if the caller is a durable task that could be
-        suspended.
-        """
+        """Wait for the result without giving up the calling task's worker slot. The caller is never suspended."""
         self._raise_if_rejected()
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
         return self._extract_result(info)
 
     async def aresult_here(self, timeout: float | None) -> T:
-        """Await the result while keeping the worker slot, even if the caller is a durable task that could be suspended."""
+        """Await the result without giving up the calling task's worker slot. The caller is never suspended."""
         self._raise_if_rejected()
         with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)

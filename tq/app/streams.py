@@ -150,7 +150,7 @@ def _message_size(message: Message) -> int:
 
 @attrs.frozen
 class StreamEvent:
-    """A partial result with its position, or a marker, as returned by ``handle.stream().events()``.
+    """An item from ``handle.stream().events()``: a task's partial result, or a marker for a restart or lost results.
 
     Attributes:
         kind: ``part`` for a partial result. ``restart`` means that a step has started again, so discard the earlier

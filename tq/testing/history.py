@@ -134,6 +134,7 @@ class HistoryRecorder:
                 continue  # The broker rejects this spec too.
             if spec.promise:
                 self._unchecked.add(spec.id.hex())
+            # The reply item is 0 for a newly created task, a list for any other outcome, and None without a reply.
             answer, holder = ("created", None) if item == 0 else (None, None)
             if isinstance(item, list):
                 answer = SUBMIT_OUTCOMES[item[SUBMIT_ITEM_OUTCOME]]
@@ -149,8 +150,8 @@ class HistoryRecorder:
         operation = OPERATION_NAMES.get(type(message)) or message.verb
         items = getattr(call.reply, "items", None)
         if isinstance(message, m.BeginJob) or message.ids is None or not self._groups.isdisjoint(message.ids):
-            # A change by filter or group may affect any task.
-            # Bulk jobs use milliseconds.
+            # A request that selects tasks by filter or group may affect any task. Bulk operations use milliseconds, so
+            # the recorded end is rounded up to the next millisecond and converted to nanoseconds.
             self._bulk_changes.append((operation, request.start, (self._now_ms() + 1) * 1_000_000))
             return
         for position, id in enumerate(message.ids):
@@ -186,6 +187,10 @@ class HistoryRecorder:
     # ---- handlers ---------------------------------------------------------------------------------------------
 
     def record_start(self, worker: str, attempt: RunningAttempt) -> None:
+        """Record that a worker started an attempt, for the guarantee checks at the end of the simulation.
+
+        If the task's headers show that the broker created it, the first attempt also records the task's submission.
+        """
         context = attempt.context
         if not context.headers.keys().isdisjoint(BROKER_SUBMITTED_HEADERS) and attempt.id not in self._broker_submitted:
             self._broker_submitted.add(attempt.id)
@@ -204,7 +209,14 @@ class HistoryRecorder:
         self.records.grants.append(grant)
 
     def _record_broker_submit(self, attempt: RunningAttempt) -> None:
-        """Record a submission that the broker made some time earlier: a scheduled run, a compensation or a rerun."""
+        """Add a submission record for a task that the broker created: a scheduled run, a compensation or a rerun.
+
+        No client submitted such a task, so the guarantee checkers would otherwise report it as invented. Its options
+        are unknown, so the record allows for a delay, an expiry and a deadline.
+
+        A possible cancellation is recorded too. A schedule's next run may cancel the task, and the checkers reject a
+        cancellation that nobody requested.
+        """
         spec = Spec(attempt.id, attempt.context.type, attempt.payload, attempt.context.queue)
         submit = _submit_record(self.next_timestamp(), self.next_timestamp(), None, encode(spec), spec, "created", None)
         self.records.submits.append(attrs.evolve(submit, timed=True, expires=True, deadline=True))
@@ -213,6 +225,7 @@ class HistoryRecorder:
         )  # The schedule's next run may cancel it.
 
     def record_outcome(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Record how a task function ended, as an outcome that the broker may or may not have received."""
         if outcome[OUTCOME_KIND] == MISMATCHED:  # It becomes a failure if no other worker takes the task.
             outcome = (FAIL, outcome[OUTCOME_BODY])
         if outcome[OUTCOME_KIND] in OUTCOME_NAMES:
@@ -224,8 +237,10 @@ class HistoryRecorder:
             )
 
     def record_sent(self, messages: list[m.Message]) -> None:
-        """Record the effects of a worker's messages: links between tasks, and progress that resets the
-        attempt count.
+        """Record the facts in a worker's outgoing messages that the guarantee checkers must allow for.
+
+        A task that waits for another task or delegates to it can be cancelled and retried together with that task. A
+        step write that counts as progress resets the task's attempt count.
         """
         for message in messages:
             if isinstance(message, m.TaskResult):
@@ -243,7 +258,8 @@ class HistoryRecorder:
     def find_violations(self, txn: ReadTxn, tombstone_keep_ms: int) -> list[str]:
         """Check the history against the final state, and return a description of each violation.
 
-        Tasks that are older than a tombstone's lifetime may legitimately be missing.
+        A task that is missing from the final state is left out of the checks if it was purged. It is also left out if
+        it is older than ``tombstone_keep_ms``, because the broker may no longer have a record of the purge.
         """
         retention_start = (self._now_ms() - tombstone_keep_ms) * 1_000_000
         history = self.records
@@ -272,8 +288,10 @@ class HistoryRecorder:
         return [str(violation) for violation in check(checked, drained=False)]
 
     def _effective_submit(self, submit: history_records.Submit) -> history_records.Submit:
-        """Return the submission with its queue's settings applied, and its dependencies replaced by
-        their successors.
+        """Return a submission record adjusted for things that the submission itself does not show.
+
+        Queue settings can make the task expire or affect when it runs. A task that it depends on may have been replaced
+        through debouncing, in which case the dependency refers to the last replacement.
         """
         return attrs.evolve(
             submit,

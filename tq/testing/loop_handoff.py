@@ -198,7 +198,10 @@ class HandoffLoop(ABC):
         return had_external or self._had_external
 
     def _is_waiting_for_external(self) -> bool:
-        """Return whether external work is in progress that is not itself waiting for the simulation."""
+        """Return whether the loop should keep waiting in real time for a socket or thread that a coroutine awaits.
+
+        Threads that are blocked on the simulation do not count, because waiting for them would not let them finish.
+        """
         scheduler = self.runtime.scheduler
         return self._awaited_external > scheduler.late_count and not scheduler.has_ready_waiter
 
@@ -249,10 +252,13 @@ class HandoffLoop(ABC):
         return (MONOTONIC_START_MS + self.runtime.now_ms) / 1000
 
     def on_idle(self, deadline_s: float) -> float:
-        """Hand control back until the loop's next turn. Called when all of its tasks are waiting.
+        """Pause the event loop and let the simulation run. The loop calls this when all of its coroutines are waiting.
 
-        Returns the number of real seconds for which the loop may poll for I/O. While external work is pending, it
-        returns a short interval without handing control back.
+        If a coroutine is waiting for a real socket or thread, the loop keeps control instead, for up to
+        ``EXTERNAL_WAIT_S_MAX`` real seconds. That prevents virtual time from running ahead of the real work.
+
+        ``deadline_s`` is the time of the loop's next timer. The result is the number of real seconds for which the loop
+        may poll for I/O.
         """
         external = self.external_work()
         self._has_external_work = external > 0

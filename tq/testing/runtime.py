@@ -229,8 +229,11 @@ class SimRuntime(SimCluster):
                 del self._deadlines_ms[thread_id]
 
     def _sleep_in_handler(self, seconds: float | None, is_set: Callable[[], bool]) -> bool:
-        """Advance time for a ``def`` handler that sleeps. Raises ``EndlessHandler`` if it overruns the test for too
-        long.
+        """Advance virtual time for a sleeping ``def`` task function, and return whether ``is_set`` became true.
+
+        The function runs in the test's thread, so the test cannot continue until the function returns. If the function
+        sleeps more than ``OVERRUN_SLEEPS_MAX`` times in a row after the time that the test asked to advance to, this
+        raises ``EndlessHandler`` instead of letting the test hang.
         """
         self._overrun_sleeps = self._overrun_sleeps + 1 if self.is_overrun() else 0
         if self._overrun_sleeps > OVERRUN_SLEEPS_MAX:
@@ -324,7 +327,8 @@ class SimRuntime(SimCluster):
                         return False
                     deadlines_ms = [other.at_ms for other in self.async_deadlines if other.at_ms is not None]
                     first_ms = min(deadlines_ms, default=None)
-                    # Otherwise another wait has expired and must notice that first.
+                    # If the earliest deadline has already passed, its coroutine must see the timeout before time
+                    # advances.
                     if first_ms is None or first_ms > self.now_ms:
                         self._advance(first_ms)
         finally:
@@ -357,7 +361,9 @@ class SimRuntime(SimCluster):
     def _run_handler(self) -> bool:
         """Run one ``def`` handler, or give an event loop a turn. Return False if there is nothing to run.
 
-        Past the time that the test asked for, a ``def`` handler starts only if another handler is waiting for it.
+        A sleeping ``def`` handler can advance the clock beyond the time that the test asked for. From then on, no new
+        ``def`` handler starts during that sleep. One still starts if the running handler is waiting for something else,
+        such as a child task's result.
         """
         thread_id = threading.get_ident()
         is_overrun = self.is_overrun() and self._sleeping_depths.get(thread_id, 0) == len(self.sync_handlers.stack)
@@ -372,6 +378,10 @@ class SimRuntime(SimCluster):
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
     def _node_due_ms(self) -> int | None:
+        """Return the virtual time at which a broker node next has work, or None.
+
+        A single node has no peers, so its Raft heartbeat timer is ignored. This lets the clock skip idle periods.
+        """
         due_ms = super()._due_ms()
         if self.is_single_node and due_ms is not None and due_ms > self.now_ms:
             for host in self.hosts.values():
@@ -380,7 +390,12 @@ class SimRuntime(SimCluster):
         return due_ms
 
     def _schedule_next_tick(self) -> None:
-        """Postpone a single node's next tick until something is due, so that idle time can be skipped."""
+        """Schedule a single node's next periodic tick as late as possible, so that the clock can skip idle time.
+
+        The node keeps its normal tick rate while a bulk operation or workflow has work left. It ticks every
+        ``LEASE_TICK_MS`` while a lease or session could expire because no simulated worker renews it. Otherwise, it
+        ticks at its next timer or request deadline, and at least every ``IDLE_TICK_MS``.
+        """
         for host in self.hosts.values():
             broker = host.broker
             if broker is None or not broker.is_serving or host.is_paused:
@@ -422,7 +437,10 @@ class SimRuntime(SimCluster):
 
     @contextmanager
     def driving(self) -> Iterator[None]:
-        """Hold exclusive access to the simulation, except while waiting. Raises ``InvalidState`` if it ends."""
+        """Give the calling thread exclusive access to the simulation for the duration of the block.
+
+        Other threads get a turn only while this thread waits. Raises ``InvalidState`` if the simulation ends.
+        """
         is_from_handler = self.is_in_handler and not self._is_handler_thread
         with self.scheduler.call(is_from_handler):
             yield

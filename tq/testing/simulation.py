@@ -87,6 +87,10 @@ class Simulation:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Stop the simulation, and check tq's guarantees if ``check`` is set and the block did not raise.
+
+        An exception from the block or from the check gets a note with the seed, so that the run can be reproduced.
+        """
         try:
             for worker in self._workers:
                 worker.close()
@@ -299,7 +303,11 @@ class Simulation:
         )
 
     def _is_done(self) -> bool:
-        """Return whether every task has finished, apart from open promises."""
+        """Return whether every task has finished, ignoring promises that are still waiting for their value.
+
+        The broker stores such a promise as a task in the ``waiting`` state with the reason ``UNANSWERED``. A task that
+        waits for any other reason is unfinished. Without a leader, the result is False.
+        """
         leader = self._runtime.leader()
         if leader is None or self._runtime.count_unfinished() > self._runtime.count_tasks(State.WAITING):
             return False
@@ -314,6 +322,10 @@ class Simulation:
     # ---- final checks ---------------------------------------------------------------------------------
 
     def _check_guarantees(self) -> None:
+        """Compare what clients and workers observed with the leader's final state, and raise if tq broke a guarantee.
+
+        Nothing is checked if there is no leader.
+        """
         leader = self._runtime.leader()
         if leader is not None:
             broker = self._runtime.broker(leader)

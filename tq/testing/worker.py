@@ -202,6 +202,7 @@ class Worker:
 
     @property
     def sessions(self) -> dict[bytes, int]:
+        """A mapping from this worker's session ID to its number of leases. Empty if the worker sends no heartbeats."""
         if not self.is_up or self._is_frozen or self.core.session is None:
             return {}
         return {self.core.session: len(self.core.attempts.leased)}
@@ -224,6 +225,7 @@ class Worker:
         return bool(held.get(self.core.session))
 
     def due_ms(self) -> int | None:
+        """Return the virtual time of the worker's next timer, or None if no timer needs to run."""
         if not self.is_up or self._is_frozen:
             return None
         wake_ms = self.core.wake_ms()
@@ -278,7 +280,7 @@ class Worker:
         return self._pump_heartbeats() or moved
 
     def _dispatch_attempts(self) -> None:
-        """Start and stop handlers as the core has requested, and collect its log events."""
+        """Start and stop the task functions that ``WorkerCore`` has queued, and move its log events to ``notes``."""
         attempts = self.core.attempts
         while attempts.to_start:
             attempt = attempts.to_start.pop(0)
