@@ -209,6 +209,7 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
             "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", {}, group.retrying
         )
     task_filter = build_group_filter(group)
+    # Each option gets a `{}` placeholder, which `quote_command` fills with the quoted value.
     options = " ".join(f"--{name} {{}}" for name in task_filter)
     text = f"{pluralize(group.dead, 'dead task')}: {cause}{share_note}"
     if group.compensated:
@@ -244,9 +245,7 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
     problems: list[Problem] = []
 
     def report(code: str, urgency: Urgency, text: str, action: str, command: str, since: float | None = None) -> None:
-        """Add a problem for this queue. It counts as affecting all of the queue's tasks, unless the queue is only
-        paused.
-        """
+        """Add a problem that affects all of this queue's tasks. A deliberate pause counts as affecting none."""
         affected = 0 if code == "paused" else queue.length
         problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
@@ -310,9 +309,7 @@ def _merge_no_worker_problems(queues: Sequence[Queue]) -> Problem:
 def _find_unserved_types(queue: Queue, workers: Sequence[Worker]) -> list[str]:
     """Return the pending task types that none of the queue's workers can run.
 
-    The list is empty if any worker's type list was truncated (``left_out``), because that worker may run any type.
-
-    Returns none if a worker's type list was truncated, because the answer is then unknown.
+    If a worker's list of types was truncated (``left_out``), that worker might run any type, so the result is empty.
     """
     if any("left_out" in worker.more for worker in workers):
         return []

@@ -377,7 +377,9 @@ class JsonStream(io.TextIOBase):
 
 
 def _is_inside_traceback(text: str) -> bool:
-    """Return whether the text is an incomplete traceback, which is printed line by line and ends with an unindented
-    line.
+    """Return whether the text is a traceback that has not been printed completely yet.
+
+    A traceback is printed line by line. It ends with the exception's message, which is the first unindented line after
+    the header.
     """
     return text.startswith(TRACE) and text.rstrip("\n").rpartition("\n")[2].startswith((" ", TRACE))

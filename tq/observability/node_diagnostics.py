@@ -133,10 +133,10 @@ def find_rejection(status: ClusterStatus, name: str) -> str | None:
 
 
 def is_down(node: NodeStatus) -> bool:
-    """Return whether a node is unavailable.
+    """Return whether a node should be reported as down.
 
-    An unreachable node that is catching up on the leader's data (``copy``) does not count, because it may only be too
-    busy to respond.
+    That is the case if it is unreachable. The exception is a node that is copying the leader's data to catch up
+    (``copy``), because it may only be too busy to respond.
     """
     return not node.get("reachable") and not node.get("copy")
 
@@ -331,6 +331,7 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
         )
         yield Problem("time_zones", "today", text, action="upgrade tzdata", command="pip install -U tzdata")
     versions = {str(node["version"]) for node in nodes if node.get("version")}
+    # Nodes with the same version number may still run different revisions of the code.
     if len(versions) == 1:
         versions = {f"{node['version']} ({node['revision']})" for node in nodes if node.get("revision")}
     if len(versions) > 1:
@@ -342,7 +343,11 @@ def _check_cluster(status: ClusterStatus) -> Iterator[Problem]:
 
 
 def _check_peer_lists(nodes: Sequence[NodeStatus]) -> Iterator[Problem]:
-    """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
+    """Yield problems for nodes whose ``cluster.peers`` setting differs from the cluster's actual members.
+
+    One problem covers members that are missing from the setting. Another covers listed nodes that are not members. A
+    listed node that is waiting to be added is not a problem.
+    """
     ids = {node["id"] for node in nodes if not _has_status(node, "removed")}
     newcomer_ids = {newcomer["id"] for node in nodes for newcomer in node.get("newcomers") or ()}
     configured = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
@@ -371,8 +376,9 @@ def _format_union(names: Mapping[str, set[str]]) -> str:
 
 
 def _check_newcomers(status: ClusterStatus) -> Iterator[Problem]:
-    """Yield the problems for nodes that are waiting to be added: one for all reachable nodes, and one for each other
-    node.
+    """Yield problems for the nodes that are running but have not been added to the cluster yet.
+
+    The reachable ones share one problem, because one command adds them all. Each unreachable one gets its own problem.
     """
     ready = [str(node["id"]) for node in list_newcomers(status) if node["reachable"]]
     if ready:
@@ -403,18 +409,21 @@ def _format_add_command(status: ClusterStatus) -> str:
 
 
 def _advise_on_down_node(node: NodeStatus, cluster: _ClusterView) -> tuple[str, str]:
-    """Return the action and the command for an unreachable node.
+    """Return what an operator should do about an unreachable node, and the command for it.
 
-    Removing, replacing and restoring all give up the node's data directory, so each is offered with its condition.
+    Removing a node, replacing it and restoring the cluster all discard the node's data. The advice therefore suggests
+    them only for the case that the node or its disk is permanently lost.
     """
     name, kind = node["id"], cluster.get_rejection_kind(node)
     remove = quote_command("tq cluster remove {}", name)
+    # Other nodes can still reach it, so it is running.
     if cluster.list_connected_to(name):
         return "check its load and the network", STATUS_COMMAND
     if kind == RejectionKind.DUPLICATE:
         return "stop the duplicate broker and start the original one", STATUS_COMMAND
     if _has_status(node, "votes") and not cluster.has_quorum:
         return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE_COMMAND
+    # The node is running with an empty data directory.
     if kind == RejectionKind.EMPTY:
         return "mount its disk. Only if the disk is permanently lost, replace it", quote_command(
             "tq cluster add {}", name
@@ -499,6 +508,7 @@ def _check_node(node: NodeStatus, cluster: _ClusterView) -> list[Problem]:
     for warning in node.get("warnings") or []:
         report("warning", "today", warning)
     for peer, connection in sorted((node.get("peers") or {}).items()):
+        # A peer that is down is reported once as its own problem, not by every node.
         if cluster.is_reachable.get(peer) is False:
             continue
         if connection.get("refused"):

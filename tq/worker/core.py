@@ -308,6 +308,8 @@ class WorkerCore:
                 messages.append(self._backlog.create_request(self._next_rid()))
             messages += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
         if self._reports.has_unsent:
+            # While prefetched tasks remain, more outcomes will follow soon. Wait for them, unless a claim is being sent
+            # anyway.
             self._add_reports(messages, now_ms, REPORT_LINGER_MS if len(self.prefetch) and not claims else 0)
         if side_channel.is_busy and self.session is not None:
             messages += side_channel.take_messages(self._next_rid, self.session, now_ms)
@@ -361,6 +363,7 @@ class WorkerCore:
             return
         self._register_rid = self._next_rid()
         settings = self._settings
+        # The worker announces the features that it supports as additional task types.
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
         messages.append(
             m.RegisterWorker(
@@ -395,7 +398,8 @@ class WorkerCore:
         claim.rid = self._next_rid()
         claim.sent_ms = now_ms
         assert self.session is not None
-        # The claim was built for a broker that supports prefetching.
+        # This claim is being resent, and the current broker cannot prefetch. Ask only for the tasks that can start now,
+        # and for at least one.
         if claim.is_prefetching and not self.attempts.supports_prefetch:
             claim.max_n = claim.slots = max(1, claim.slots)
         wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
@@ -403,8 +407,9 @@ class WorkerCore:
         messages.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
 
     def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
-        """Append TASK_RESULT requests for the unsent outcomes. New outcomes wait ``linger_ms`` to be batched with
-        others.
+        """Append the requests that report unsent attempt outcomes to the broker.
+
+        New outcomes are held back for ``linger_ms``, so that more of them fit into one request.
         """
         session = self.session or self._next_session  # The broker validates the fence, so any session ID works.
         batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
@@ -472,7 +477,7 @@ class WorkerCore:
         """Handle the end of a session. Its leases are gone, and other workers may already be running its tasks."""
         if session != self.session:
             return
-        if self.state is WorkerState.CLOSING:  # Usually the waiting claim's view of this worker's own deregistration.
+        if self.state is WorkerState.CLOSING:  # Expected, because this worker is closing the session itself.
             self._set_stopped()
             return
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
@@ -506,11 +511,12 @@ class WorkerCore:
         self.attempts.accept_grants(grants)
 
     def _on_empty_claim(self, claim: PendingClaim) -> None:
-        """Delay the next claim if claims keep returning no tasks immediately, which means that other workers are
-        faster.
+        """Handle a request for tasks (a claim) that returned none, and delay the next claim if this keeps happening
+        quickly.
 
-        A claim that waited for at least half of its long poll only shows that the queues are empty. Otherwise the delay
-        starts with the second empty claim in a row, grows exponentially, and has jitter.
+        A claim that waited for at least half of its long poll only shows that the queues are empty, so there is no
+        delay. A claim that returns sooner means that other workers took the tasks first. From the second such claim in
+        a row, the next one is delayed with exponential backoff and jitter.
         """
         now_ms = self._clock.monotonic_ms()
         if now_ms - claim.sent_ms >= limits.CLAIM_WAIT_MS_MAX // 2:
@@ -552,6 +558,7 @@ class WorkerCore:
             return
         now_ms = self._clock.monotonic_ms()
         self.state = WorkerState.DRAINING
+        # Suspend waiting durable tasks immediately, so that they do not delay the shutdown.
         self.side_channel.suspend_after_ms = 0
         self.attempts.release_prefetched(now_ms)
         self._drain_until_ms = now_ms + self._settings.drain_ms
@@ -583,7 +590,11 @@ class WorkerCore:
         self.state = WorkerState.STOPPED
 
     def on_worker_rejected(self, error: TqError) -> None:
-        """Handle a permanent rejection by all brokers. It stops only a worker that has never had a session."""
+        """Handle an error with which the brokers permanently reject this worker, such as an invalid API key.
+
+        A worker that has never registered is misconfigured, so it stops. A worker that has registered before keeps
+        retrying, because an operator is likely to fix the cause. Each distinct error is logged once.
+        """
         if not self.has_registered:
             self.fail(error)
         elif error.message not in self._logged_rejections:

@@ -188,6 +188,7 @@ class WorkerDriver:
         if core.session is not self._session:
             self._session = core.session
             if self._session is not None:
+                # A session has opened, which confirms that the worker is connected to the right cluster.
                 self._addresses.pin.is_confirmed = True
                 self.on_session()
         if core.log_events:
@@ -196,8 +197,10 @@ class WorkerDriver:
             self._connection_scope.cancel()
 
     def _tick_now(self) -> None:
-        """Step the core immediately from a task other than ``run``, and wake ``run`` earlier if a new timer requires
-        it.
+        """Run one step of the worker's core immediately, without waiting for the main loop in ``run``.
+
+        The connection's trio task calls this. If the step sets an earlier timer, the main loop's sleep is shortened to
+        match.
         """
         core = self._core
         self._tick()
@@ -290,6 +293,7 @@ class WorkerDriver:
                     messages = await connection.read()
                     for message in messages:
                         core.on_message(message)
+                        # A full batch of step records was stored. Let its tasks continue before handling more replies.
                         if message.__class__ is RememberReply and len(message.items) >= STEP_BATCH_TASKS:
                             await self._yield_to_handlers()
                         elif message.__class__ is Nodes:

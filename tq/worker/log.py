@@ -113,9 +113,10 @@ def warn_needs_upgrade(context: Context, error: NeedsUpgrade) -> None:
 
 
 def warn_unused_steps(context: Context) -> None:
-    """Warn if a task completed without replaying some stored steps, which may have been repeated in every run.
+    """Warn if a task completed without using some of its stored step results. Those steps may have run more than once.
 
-    The check is skipped if the function was not called, as when a workflow that it returned has finished.
+    The check is skipped if this run did not call the task function, in which case ``context.codec`` is None. That
+    happens when the run only finishes a task whose returned workflow has ended.
     """
     names = context.step_log.unused_step_names if context.step_log is not None and context.codec is not None else []
     if names:

@@ -69,9 +69,10 @@ def interrupt(error: Exception) -> NoReturn:
 
 
 def report_failure(error: Exception) -> None:
-    """Log that a log call raised, or raise ``error`` again if it came from a signal handler.
+    """Write an error to the log, saying that one of the application's log calls raised an exception.
 
-    The line and the error's message are omitted, because neither has been redacted.
+    The original line and the exception's message are omitted, because the application has not redacted them. An
+    exception from a signal handler is meant to interrupt the task, so it is raised again instead.
     """
     if _is_from_signal_handler(error):
         raise error

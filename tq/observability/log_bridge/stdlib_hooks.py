@@ -96,7 +96,11 @@ def install() -> None:
 
 
 def _is_not_being_delivered(record: logging.LogRecord) -> bool:
-    """Stop ``logging`` from writing a record that has no handler, because ``_finish`` writes it."""
+    """Return False for the record that tq's logging hooks are currently handling in this thread.
+
+    This is a filter for ``logging.lastResort``, which writes records that have no handler. tq writes those records
+    itself, so they would otherwise appear twice.
+    """
     return _thread.delivery is None or _thread.delivery.record is not record
 
 
@@ -160,6 +164,7 @@ def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any
             call_handlers(logger, record)
         finally:
             _thread.delivery = outer
+        # The logger has only NullHandlers and does not propagate, so the application wants it silent.
         if is_cut_off and attached:
             return
         values = _finish(delivery, record, original)
@@ -178,12 +183,14 @@ def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
 
 
 def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
-    """Write a record to the worker's log if none of its handlers writes to the console, and return the values to
-    capture.
+    """Complete a log call after the application's handlers have run, and return the values to store with a task's
+    error.
 
-    Captured values are stored with the task's error if the attempt fails, so they must not reveal anything that the
-    application redacted. A handler's version that differs from ``original``, the record as it was logged, is therefore
-    preferred. Return None if the record was filtered out, or if its final form cannot be observed.
+    If no handler writes to the console, this function writes the record to the worker's log.
+
+    The returned values must not reveal anything that the application redacted. ``original`` is the record as it was
+    logged. If a handler wrote something different, that handler's version is used. Return None if the record was
+    filtered out, or if tq cannot see what was finally written.
     """
     redacted = None
     if delivery.others and (logged := _try_values(original)) is not None:
@@ -191,13 +198,16 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
         redacted = next((item for item in reversed(versions) if item is not None and _differs(item, logged)), None)
 
     console = delivery.console
+    # A console handler accepted the record, so it only remains to choose the values to store.
     if console is not None:
         values = console.shown or _try_values(console.record)
         if values is None or (console.shown is None and console.text is None) or _has_own_emit(console.handler):
             return None
+        # The console showed the record unchanged, but another handler redacted it.
         if redacted is not None and not _differs(_as_written(console) or values, _try_values(original) or values):
             return redacted
         return console.shown or {**values, FORMATTED: console.text}
+    # There is a console handler, but its level or filters rejected the record.
     if any(map(_is_console, delivery.handlers)):
         return None
 
@@ -245,7 +255,11 @@ def _as_written(accepted: _Accepted) -> Values | None:
 
 
 def _differs(written: Values, logged: Values) -> bool:
-    """Return whether a value was changed or removed. Only strings are compared, because ``==`` may raise."""
+    """Return whether a handler changed or removed any of the values that were logged, which suggests that it redacted
+    them.
+
+    Values are compared by identity or as strings, because an application's ``__eq__`` may raise.
+    """
     return any(
         written.get(name) is not value
         and not (isinstance(written.get(name), str) and str(written[name]) == safe_str(value))
@@ -312,6 +326,7 @@ def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str
     if not _is_console(handler):
         text = accepted.text = format_(record)
         return text
+    # tq's format can replace only that of a stream handler which got the record directly, not through a queue.
     may_use_ours = is_direct and isinstance(handler, logging.StreamHandler)
     if not (may_use_ours and _has_default_format(handler)):
         text = accepted.text = format_(record)

@@ -105,7 +105,10 @@ it.
 
 
 def no_successor(_attempt: RunningAttempt) -> None:
-    """Return None, so that an executor without prefetched tasks never starts another attempt by itself."""
+    """Return None, meaning that no task is waiting to take over a finished attempt's slot.
+
+    This is the default ``take_successor`` callback of the executors.
+    """
 
 
 class Executor(Protocol):

@@ -63,7 +63,10 @@ class Inputs:
         return [self.parameters, self.rows, self.cursor]
 
     def parents(self) -> tuple[Parent, ...]:
-        """Return the dependencies as ``Parent`` objects, without the rows that only open a group."""
+        """Return the tasks that this task depends on, as ``Parent`` objects.
+
+        A ``GROUP`` row only marks the start of a group of tasks, so it is left out.
+        """
         return tuple([self.parse_parent(row) for row in self.rows if row[INPUT_STATE] != GROUP])
 
     def parse_parent(self, row: list[Any]) -> Parent:
@@ -100,6 +103,7 @@ class GroupAssembler:
             depth = row[INPUT_DEPTH] if len(row) > INPUT_DEPTH else 0
             if not depth:
                 yield from self.finish()
+            # This row is outside any deeper groups, so those are complete.
             del self._open_groups[depth:]
             is_group = row[INPUT_STATE] == GROUP
             item = [] if is_group else self._decode(row, depth)

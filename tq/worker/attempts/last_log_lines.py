@@ -24,12 +24,17 @@ class LastLinesSender:
         self._pending: dict[int, list[Any]] = {}  # by fence
 
     def enqueue(self, attempt: RunningAttempt) -> None:
-        """Queue the attempt's last lines, unless they are empty or were already sent."""
+        """Queue an attempt's most recent log lines for the broker, which stores them with a timeout or crash error.
+
+        Nothing is queued if the broker does not support this, if there are no lines, or if the same lines were already
+        sent.
+        """
         if not self.is_supported:
             return
         lines = attempt.last_lines()
         if lines and lines != attempt.sent_lines:
             attempt.sent_lines = lines
+            # Attach the lines to an empty `[type, message, traceback]` error, and send only its traceback.
             self._pending[attempt.fence] = [attempt.id, attempt.fence, attach_log(["", "", ""], lines)[2]]
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:

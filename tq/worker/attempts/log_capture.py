@@ -69,6 +69,7 @@ class LogCapture:
 
 def _render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     """Render a line such as ``12:03:04.123 warning shop: slow order=7``."""
+    # The application's own formatter has already rendered this line.
     if isinstance(fields.get(FORMATTED), str):
         return _truncate(escape_controls(COLOUR.sub("", fields[FORMATTED])), LINE_CHARS_MAX)
     seconds = now_ms // 1000 % _DAY_S

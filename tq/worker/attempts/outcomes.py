@@ -185,10 +185,10 @@ def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
 
 
 def is_futile(type_: str) -> bool:
-    """Return whether tq itself made this permanent failure, because a retry would fail in the same way.
+    """Return whether an error with this type name was raised by tq, because a retry would fail in the same way.
 
-    An example is a result that cannot be stored. The application did not give up, so the task may continue once its
-    function is fixed.
+    An example is a result that is too large to store. Such a failure is permanent, but the application did not choose
+    to give up. The task may therefore continue once its function is fixed.
     """
     return type_ in (OUTCOME_REFUSED, RESULT_TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
 
@@ -239,7 +239,12 @@ def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
 
 
 def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOutcome | None:
-    """Return a failure to report in place of a rejected outcome, or None if the lease must be left to expire."""
+    """Return a failure to report after the broker has rejected an attempt's outcome, so that the user learns why.
+
+    Return None if there is nothing more to report, in which case the task's lease is left to expire. That happens if
+    the rejected outcome was already such a replacement. It also happens for kinds of outcome that the handler did not
+    produce, such as a release.
+    """
     if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, CONTINUE, WAIT) or (
         kind == FAIL and body[FAIL_ERROR][ERROR_TYPE] == OUTCOME_REFUSED
     ):

@@ -48,5 +48,14 @@ class OwnGroup:
         return call.submit_by(self._task)
 
     def asubmit(self, call: AsyncCall[H]) -> Awaitable[H]:
-        """Submit an additional member of the group from a coroutine. See ``submit``."""
+        """Add a task to the running task's group, from an ``async def`` task.
+
+        This is the asynchronous form of ``submit``, and has the same effects and exceptions.
+
+        Args:
+            call: A call prepared with ``task.task(...)``, or any other workflow.
+
+        Returns:
+            An awaitable for the handle of the submitted call.
+        """
         return call.asubmit_by(self._task)

@@ -71,7 +71,11 @@ class PrefetchQueue:
         self._limit = max(0, min(self._limit, limit))
 
     def record_idle(self, from_ms: int, to_ms: int) -> None:
-        """Exclude a period without work from the rate measurement."""
+        """Exclude a period in which no task was running from the measured rate of finished tasks.
+
+        The start of the measuring window moves forward by that period. Otherwise waiting for work would lower the rate,
+        and with it the number of tasks that are claimed in advance.
+        """
         self._window_start_ms = min(to_ms, self._window_start_ms + to_ms - from_ms)
 
     def record_finished(self, duration_ms: int) -> None:

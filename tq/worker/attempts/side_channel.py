@@ -159,7 +159,11 @@ class SideChannel:
         return self.checkpoints, self.page_requests, self.step_writes
 
     def collect(self) -> None:
-        """Move new requests to their queues, and fail those whose lease was lost. Called on each tick while busy."""
+        """Move the requests that handlers have made from other threads into the queues for sending to the broker.
+
+        A request is discarded if its attempt has lost its lease, and its caller is notified. A checkpoint or step write
+        receives ``StaleFence``. A page request receives ``(None, None)``, which means that the attempt has ended.
+        """
         self._is_woken = False  # Clear first, so that a request added during collection wakes the loop again.
         checkpoints = self.checkpoints
         while self._new_checkpoints:

@@ -189,7 +189,10 @@ class AttemptState(OldContextNames):
             return submissions or []
 
     def use_cancel_event(self, event: Any) -> None:
-        """Make ``wait_cancelled`` use this replacement for ``threading.Event``, so that it follows virtual time."""
+        """Make ``wait_cancelled`` wait on ``event`` instead of a ``threading.Event``.
+
+        Tests pass an event whose timeouts follow their virtual clock.
+        """
         self._cancel_event = event
 
     def cancel(self, *, lost: bool = False) -> None:

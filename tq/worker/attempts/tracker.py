@@ -187,9 +187,11 @@ class AttemptTracker:
         heapq.heappush(self._timers, (self._clock.monotonic_ms() + SUSPEND_GRACE_MS, context.fence, SUSPEND_TIMER))
 
     def _stop_suspended(self, attempt: RunningAttempt, now_ms: int) -> None:
-        """Stop a suspended task whose function is still running, or check again later if that would lose a step.
+        """Interrupt a durable task that has been suspended, but whose function has not returned.
 
-        There is no grace period. A handler that does not stop keeps its lease, so that its work is not lost.
+        If a step is still running or a record is not stored yet, interrupting would lose that work, so the check is
+        repeated later. A handler that ignores the interruption is never killed and keeps its lease, for the same
+        reason.
         """
         step_log = attempt.context.step_log
         if attempt.stop_reason is not None or step_log is None:
@@ -298,6 +300,7 @@ class AttemptTracker:
             self._log_event("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
             self._reports.add([spec.id, fence, RELEASE, None])
             return None
+        # A durable task without a step history would start one, which the outdated brokers cannot store.
         if handler.is_durable and not self.supports_durable and len(grant) <= GRANT_STEP_LOG:
             # Without this, the first step would run before its record is rejected.
             fields = {"id": spec.id.hex(), "type": spec.type, "hint": "`tq cluster-status` shows the outdated nodes"}
@@ -360,6 +363,7 @@ class AttemptTracker:
             self._notify_if_overdue(attempt)
         if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
             self.last_lines.enqueue(attempt)
+        # The worker no longer holds the lease, so the broker would reject any outcome.
         if attempt.is_abandoned:
             self._statistics.stopped += 1
             return
@@ -369,6 +373,7 @@ class AttemptTracker:
             self._statistics.stopped += 1
             step_log = attempt.context.step_log
             if attempt.stop_reason is StopReason.CANCEL:
+                # If the task was waiting for child tasks, a WAIT outcome lists them so that they are cancelled too.
                 children = body or (None if step_log is None else step_log.waits.children_to_cancel())
                 kind, body = (WAIT, children) if children else (CANCELLED, None)
             elif attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
@@ -383,6 +388,7 @@ class AttemptTracker:
             else:  # The broker records timeouts, deadlines and lost leases itself.
                 self.leased.pop(fence, None)
                 return
+        # A broker without prefetching does not know the UNSTARTED outcome.
         elif kind == UNSTARTED and not self.supports_prefetch:
             kind, body = RELEASE, None
         elif kind == CRASHED:
@@ -439,6 +445,7 @@ class AttemptTracker:
         if waited_ms >= MISMATCH_TIMEOUT_MS:
             del self._mismatched_since_ms[attempt.id]
             return (FAIL, failure)
+        # This is the task's first mismatch. Log it, and forget the oldest task if too many are tracked.
         if not waited_ms:
             _error_type, message, _trace = failure[FAIL_ERROR]
             fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": message[:200]}
@@ -516,6 +523,7 @@ class AttemptTracker:
         fields = {"id": attempt.context.id, "type": attempt.context.type, "executor": attempt.handler.executor}
         self._log_event("handler did not stop and still occupies its slot", fields)
         step_log = attempt.context.step_log
+        # Warn about each running step that has a compensation, which could now run before the step finishes.
         for name in sorted({call.name for call in list(step_log.running) if call.has_undo} if step_log else ()):
             self._log_event(OVERTAKEN_EVENT, {**fields, "step": name, "hint": OVERTAKEN_HINT})
         self._notify_if_overdue(attempt)

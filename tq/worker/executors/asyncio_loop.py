@@ -46,7 +46,10 @@ STOP: Final = 1
 
 
 class AsyncioExecutor:
-    """An ``Executor``. Call ``open`` before the first attempt, and ``cancel_handlers`` and ``close`` after the last."""
+    """Runs ``async def`` handlers on an asyncio event loop in a separate thread.
+
+    Call ``open`` before the first attempt, and ``cancel_handlers`` and ``close`` after the last.
+    """
 
     def __init__(
         self,
@@ -209,10 +212,10 @@ class AsyncioExecutor:
         task.add_done_callback(partial(self._on_task_done, attempt))
 
     def _on_task_done(self, attempt: RunningAttempt, task: asyncio.Task[AttemptOutcome]) -> None:
-        """Report a finished handler's outcome, and start the prefetched attempt that inherits its slot if it uses
-        asyncio.
+        """Report the outcome of a handler whose asyncio task has finished, or was cancelled before it started.
 
-        This is also called for a task that was cancelled before it started.
+        The freed slot passes to the next task that the worker has claimed in advance. If that task uses asyncio too, it
+        is started here, which saves a round trip to the worker's thread.
         """
         attempt.executor_handle = None
         successor = self._take_successor(attempt)

@@ -194,6 +194,7 @@ class ChildRunner:
                 # The interrupt arrived after the handler returned. There is never a second one.
                 self._leave_handler()
             if outcome == STOPPED_OUTCOME and context.step_log is not None:
+                # The worker cannot see this process's step log, so tell it which child tasks to cancel.
                 outcome = (STOPPED, context.step_log.waits.children_to_cancel())
             initial_state.limits.restore()
             is_tainted = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
@@ -233,6 +234,7 @@ class ChildRunner:
         """Report this outcome and exit the process, if the handler is still running. Called on another thread."""
         with self._lock:
             if context is self._context and self._is_in_handler:
+                # The final True tells the worker not to reuse this process.
                 frame = [pipe_protocol.OUTCOME, context.fence, outcome[OUTCOME_KIND], outcome[OUTCOME_BODY], True]
                 try:
                     self._pipe.send(frame)
@@ -300,6 +302,7 @@ class ChildRunner:
         unpacker = pipe_protocol.Unpacker()
         while True:
             data = self._pipe.receive()
+            # A handler closed this end of the pipe. Empty data, in contrast, means that the worker closed its end.
             if data is None:
                 return
             if not data:

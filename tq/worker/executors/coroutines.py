@@ -45,7 +45,10 @@ LEAK_HINT: Final = "enter cancel scopes and nurseries using `with`, and start tr
 
 
 class TrioExecutor:
-    """An ``Executor`` whose runner tasks live in ``nursery``."""
+    """Runs ``async def`` handlers on the worker's trio loop, in a pool of reusable trio tasks called *runners*.
+
+    The runners live in ``nursery``.
+    """
 
     def __init__(self, done: FinishCallback, nursery: trio.Nursery) -> None:
         self._done = done
@@ -116,9 +119,11 @@ class TrioExecutor:
             await trio.lowlevel.wait_task_rescheduled(abort)
 
     async def _run_batch(self, now_s: Callable[[], float]) -> bool:
-        """Run attempts until the queue is empty or one is stopped.
+        """Run queued attempts until the queue is empty or one of them is stopped.
 
-        Return whether the context variables are unchanged.
+        Return whether this trio task can run further attempts. It cannot if a handler has set context variables,
+        because the next attempt would see them. If trio raises, the running attempt is finished before the error
+        propagates.
         """
         current: list[RunningAttempt | None] = [None]  # The attempt that has started and not finished.
         try:
@@ -169,6 +174,7 @@ class TrioExecutor:
                 if now_s() > until_s:
                     await trio.lowlevel.checkpoint()
                     until_s = now_s() + TIME_SLICE_S
+        # A stop request cancelled the running handler, whose outcome has therefore not been reported yet.
         if scope.cancelled_caught:
             current[0] = None
             done(attempt, STOPPED_OUTCOME)

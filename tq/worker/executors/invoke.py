@@ -100,12 +100,13 @@ def _abandon(context: Context) -> None:
 
 
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
-    """Return the outcome for a handler's exception.
+    """Convert an exception that a handler raised into the outcome to report to the broker.
 
-    A handler that only unwinds because the worker stopped it has not failed. If a durable task fails only because tasks
-    that it awaited have failed, it is not retried automatically, since a retry would raise the same errors. A FAIL body
-    is ``[error, is permanent, retry delay]``. A fourth item marks such an inherited failure, unless one of the awaited
-    tasks failed deliberately.
+    A handler that only unwinds because the worker stopped it has not failed. A durable task that fails only because
+    awaited tasks have failed is not retried automatically, since a retry would raise the same errors.
+
+    A FAIL body is ``[error, is permanent, retry delay]``. A fourth item, True, marks a failure that came from awaited
+    tasks which could still be retried. It is omitted if one of them failed deliberately, as with ``Fatal``.
     """
     # A suspension or a pause replaces this outcome, so formatting the traceback would only delay the slot's release.
     is_stopping = context.cancelled or (context.step_log is not None and context.step_log.is_stopping)
@@ -126,7 +127,8 @@ def _failure_outcome(error: BaseException, context: Context, handler: Handler) -
             is_final = any(failure.is_final for failure in failures)
             # A retry would raise the same errors.
             body = [body[FAIL_ERROR], True, None] if is_final else [body[FAIL_ERROR], True, None, True]
-        # Record these tasks, so that a manual retry retries them first.
+        # The task will not run again by itself. Record which awaited tasks failed, so that a manual retry retries them
+        # first.
         if body[FAIL_IS_PERMANENT] or is_last_attempt(context):
             undelivered = context.step_log.waits.undelivered_failures() if failures else []
             for record in [*[failure.record for failure in failures], *undelivered]:

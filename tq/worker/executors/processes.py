@@ -145,7 +145,10 @@ class PipeClosed(Exception):
 
 
 class ProcessExecutor:
-    """An ``Executor`` whose trio tasks live in ``nursery``. Children import ``target``."""
+    """Runs handlers in a pool of child processes, each of which imports the app named by ``target``.
+
+    The trio tasks that supervise the children live in ``nursery``.
+    """
 
     def __init__(
         self,
@@ -184,6 +187,7 @@ class ProcessExecutor:
     async def _wait_until_ready(self, child: ChildProcess) -> TqError | None:
         """Wait for a new child to load the app, and add it to the idle children. Return the error if it failed."""
         try:
+            # The first message is `[READY, error]`. The error is None or `[type, message, traceback]`.
             failure = (await self._receive(child))[1]
         except PipeClosed:
             await self._reap(child, EXIT_TIMEOUT_S)
@@ -284,11 +288,17 @@ class ProcessExecutor:
         self._finish(attempt, outcome)
 
     async def _wait_for_import(self, attempt: RunningAttempt, child: ChildProcess) -> bool:
-        """Wait until the child has imported the app, and return whether the attempt can now run in it.
+        """Wait until a new child process has imported the app, and return whether the attempt can now run in it.
 
-        Otherwise this method finishes the attempt. It fails if the import failed. It returns to its queue uncounted if
-        the import takes over a quarter of its timeout. After a slow import or a stop request, the child is kept for a
-        later attempt, unless it has been importing for so long that it seems hung.
+        If it cannot, this method finishes the attempt in one of three ways:
+
+        - If the import failed, the attempt fails.
+        - If the worker asked the attempt to stop, it is reported as stopped.
+        - If the import takes over a quarter of the attempt's timeout, the task returns to its queue without using an
+          attempt.
+
+        In the last two cases, the child is kept for a later attempt, unless it has been importing for so long that it
+        seems hung.
         """
         frame: list[Any] | None = None
         with (
@@ -323,14 +333,17 @@ class ProcessExecutor:
         return True
 
     async def _relay_until_outcome(self, attempt: RunningAttempt, child: ChildProcess) -> AttemptOutcome:
-        """Relay the handler's requests until its outcome arrives.
+        """Pass a child process's progress reports and requests on to the broker, and return its outcome when that
+        arrives.
 
-        Frames with another fence are from earlier attempts.
+        Each message carries the fencing token (``fence``) of its attempt. A message with a different token comes from
+        an earlier attempt in the same child, and is ignored or rejected.
         """
         while True:
             kind, fence, *fields = await self._receive(child)
             if kind == pipe_protocol.OUTCOME:
                 if fence == attempt.fence:
+                    # A tainted child has been left in a bad state by its handlers, and must be replaced.
                     child.is_tainted = fields[2]
                     return _unpack_outcome(attempt, fields)
             elif kind == pipe_protocol.PROGRESS:
@@ -369,6 +382,7 @@ class ProcessExecutor:
                 child.send_queue.append(data)
 
         if fence != attempt.fence or attempt.context.channel is None:
+            # A page without rows tells the child that its attempt has ended.
             on_page((None, None))
         else:
             attempt.context.channel.fetch_page(attempt.context, number, cursor, on_page, is_step_log)

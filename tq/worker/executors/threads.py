@@ -79,7 +79,9 @@ class ThreadExecutor:
         self._idle.clear()
 
     def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
-        """Report the outcome, and mark the thread as idle unless it has already started a successor."""
+        """Report an attempt's outcome, and return its thread to the pool unless the thread has already begun another
+        attempt.
+        """
         thread, attempt.executor_handle = attempt.executor_handle, None
         if attempt.successor is None or not attempt.successor.is_started_by_executor:
             self._idle.append(thread)
@@ -125,7 +127,10 @@ class HandlerThread(threading.Thread):
                 attempt = self.inbox.get()
 
     def _enter_handler(self, attempt: RunningAttempt) -> bool:
-        """Enter the interruptible region, or return False if the attempt has already been cancelled."""
+        """Allow the worker to interrupt this thread with ``Stopped``, because the attempt's handler is about to run.
+
+        Return False instead if the attempt has already been cancelled, in which case the handler must not run.
+        """
         with self._lock:
             if attempt.context.cancelled:
                 return False

@@ -101,6 +101,9 @@ class ChangeDetector:
         for path, fingerprint in self._scan():
             if path not in self._fingerprints:
                 self._fingerprints[path] = fingerprint
+                # A file that is seen for the first time counts as changed if it was modified after the code began to
+                # load. Its fingerprint is `(modification time, size)`. A time in the future is ignored, or the worker
+                # would restart forever.
                 if isinstance(fingerprint, tuple) and self._since_ns < fingerprint[0] <= self._now_ms() * 1_000_000:
                     self._changed_path = path
             elif self._fingerprints[path] != fingerprint:

@@ -30,7 +30,11 @@ class StuckSlotDetector:
         self._unchanged_since_ms: int | None = None  # None after the warning was logged.
 
     def poll(self, running: Collection[RunningAttempt]) -> bool:
-        """Return whether abandoned handlers have occupied all slots for so long that the worker should restart."""
+        """Return whether the worker should restart, because stuck handlers have occupied all slots for
+        ``STUCK_RESTART_MS``.
+
+        A handler is stuck if it keeps running although the worker has given up its attempt (``is_abandoned``).
+        """
         is_full = len(running) >= self._slots
         now_ms = self._clock.monotonic_ms()
         self._warn_if_all_waiting(running if is_full else (), now_ms)
@@ -49,6 +53,7 @@ class StuckSlotDetector:
         elif self._unchanged_since_ms is None or now_ms - self._unchanged_since_ms < BLOCKED_WARNING_MS:
             return
         elif fences and all(attempt.context.task_waits for attempt in running):
+            # None prevents another warning until the attempts in the slots change.
             self._unchanged_since_ms = None
             types = sorted({attempt.context.type for attempt in running})
             get_log().warning("all slots are blocked waiting for other tasks", types=types, hint=HINT)

@@ -101,9 +101,14 @@ class Watchdog(threading.Thread):
                 self._on_drain()
 
     def poll(self) -> bool:
-        """Ping the loops and log those that are blocked. Return True after calling ``on_blocked_after_drain``."""
+        """Ping the event loops, and log a warning for each loop that has not answered its ping in time.
+
+        If the time for a graceful shutdown is up and the worker's own loop is still blocked, call
+        ``on_blocked_after_drain`` and return True. Otherwise return False.
+        """
         now_ms = self._clock.monotonic_ms()
         is_drain_over = self._drain_deadline_ms is not None and now_ms >= self._drain_deadline_ms
+        # Only a running coroutine can block a loop, so an idle worker needs no pings.
         if not is_drain_over and not self._is_busy() and all(loop.pinged_ms is None for loop in self.loops):
             return False
         for loop in self.loops:

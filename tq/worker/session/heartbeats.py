@@ -118,8 +118,9 @@ class HeartbeatThread(threading.Thread):
         self._wakeup.set()
 
     def release(self, items: list[OutcomeItem]) -> None:
-        """Return prefetched tasks to their queues by sending these UNSTARTED reports, because the event loop is
-        blocked.
+        """Queue reports that give tasks back to the broker before they have started, and wake this thread to send them.
+
+        The event loop normally sends such reports. This method is used while a handler is blocking that loop.
         """
         self._to_release.append(items)
         self._wakeup.set()
@@ -165,7 +166,11 @@ class HeartbeatThread(threading.Thread):
         return sorted(steps, key=lambda step: step[-1])[: m.RUNNING_STEPS_MAX]
 
     def _take_step_items(self, snapshot: SessionSnapshot, connection: BlockingConnection) -> list[list[Any]] | None:
-        """Return the ``steps`` field of the next heartbeat, and note these steps as reported."""
+        """Return ``[fence, step name, elapsed ms]`` for each long-running step, to send with the next heartbeat.
+
+        Return None if there are no such steps, or if the broker does not accept them. The steps are remembered, so that
+        a later change can trigger an early heartbeat.
+        """
         self._reported_steps, now_ms = self._slow_steps(snapshot), self._clock.monotonic_ms()
         if not self._reported_steps or RUNNING_STEPS_FEATURE not in connection.features:
             return None
@@ -202,7 +207,8 @@ class HeartbeatThread(threading.Thread):
         fails or the broker responds with any error other than a lost session.
         """
         if self._connection is not None and self._connection.cluster_id != self._access.pin.cluster_id:
-            self._disconnect()  # the old cluster would report the session of its replacement as lost
+            # The worker has switched clusters, and the old one would report the new session as lost.
+            self._disconnect()
         connection = self._connection
         timeout_s = request_timeout_s(snapshot, len(self._addresses))
         if connection is None:
@@ -255,10 +261,11 @@ class HeartbeatThread(threading.Thread):
 
 
 def request_timeout_s(snapshot: SessionSnapshot, address_count: int) -> float:
-    """Return the timeout for connecting and for each reply.
+    """Return the heartbeat thread's timeout for connecting and for each reply, in seconds.
 
-    A heartbeat is due ``lease_ms - heartbeat_ms`` before its leases expire. Timing out on a dead connection and on all
-    addresses but one may use at most two thirds of that.
+    When a heartbeat is due, its leases have ``lease_ms - heartbeat_ms`` left. In the worst case, it times out once for
+    each broker address before it gets through. The timeout is chosen so that all those waits use two thirds of the time
+    left, within fixed bounds.
     """
     slack_s = max(0, snapshot.lease_ms - snapshot.heartbeat_ms) / 1000
     return min(max(slack_s * 2 / 3 / address_count, REQUEST_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S_MAX)

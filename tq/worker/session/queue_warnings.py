@@ -46,6 +46,7 @@ class QueueNameChecker:
             if name in cluster_queues:
                 continue
             similar = find_closest(name, sorted(self._app_queues | cluster_queues))
+            # In a cluster without queues, an unknown name suggests a typo only if the app has a similar one.
             if not (cluster_queues or similar):
                 continue
             suggestion = f" Did you mean {similar[0]!r}?" if similar else ""
