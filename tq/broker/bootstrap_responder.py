@@ -34,7 +34,10 @@ RETRY_AFTER_S = 0.5
 
 
 class BootstrapResponder:
-    """The ``ConnectionOwner`` of the client listener until the node has a broker.
+    """A stand-in for the broker that tells clients why this node cannot serve yet, for example because no cluster is
+    formed.
+
+    It is the ``ConnectionOwner`` of the client listener until the node has a broker.
 
     Args:
         waits_for: Returns the nodes that must respond before the cluster is formed.
@@ -151,8 +154,10 @@ class BootstrapResponder:
     # ---- internals ---------------------------------------------------------------------------------
 
     def _handle_hello(self, connection: Connection, message: m.Hello) -> None:
-        """Accept or reject a client's HELLO. Without replicated state, only keys in the admin key file can be
-        validated.
+        """Accept or reject a client's HELLO, the first message on its connection.
+
+        This node has no replicated state yet, so it can validate only the keys in the admin key file. Any other key may
+        be valid too, so it gets a retryable error instead of an authentication error.
         """
         try:
             key = parse_credential(message.auth)

@@ -78,7 +78,11 @@ def send_nowhere(_peer: str, _channel: int, _message: bytes) -> bool:
 
 
 class Broker:
-    """One node's broker. See the module docstring for its components and for the calls that drive it."""
+    """The broker of one cluster node, which passes client requests, Raft events and timer ticks to the node's
+    components.
+
+    The module docstring lists the components and the calls that drive the broker.
+    """
 
     def __init__(
         self,
@@ -142,20 +146,28 @@ class Broker:
     # ---- called by the driver ----------------------------------------------------------------------
 
     def before_turn(self) -> None:
-        """Prepare a Raft turn: handle a leader change, continue pending responses, and propose the next entry."""
+        """Do the work that precedes each iteration (turn) of the Raft node's loop.
+
+        This reacts to a new leader, continues forwarded requests and large responses, and proposes the queued commands
+        as the next log entry.
+        """
         if self.router.poll_leader_change() and (leader := self.node.leader_id) is not None:
             self.statistics.add_marker("leader", node=leader, term=self.node.term)
             self.remote_nodes.relay.on_leader_changed(leader)
-            if leader != self.config.node.id:  # This node redispatches later, when it is ready to serve.
+            # Retry the requests that were waiting for a leader. If this node is the leader, ``on_committed`` does that.
+            if leader != self.config.node.id:
                 self.dispatcher.redispatch_held()
             self.flush()
         self.replica.snapshots.before_turn()
+        # Each turn has a new time budget for requests that followers have forwarded.
         self._relay_deadline_s = None
         self._serve_relayed()
         self.replica.chunked_replies.run_once()
         self.flush()
+        # Let waiting workers claim newly submitted tasks in the same log entry that submits them.
         if self.leadership.proposer.has_work:
             self.leadership.claims.wake_for_expected(has_capacity=self.leadership.proposer.has_capacity)
+        # True means that a command was rejected, so there is an error response to send.
         if self.leadership.proposer.before_turn():
             self.flush()
 
@@ -185,7 +197,12 @@ class Broker:
         self.flush()
 
     def on_peer(self, peer: str, is_reachable: bool) -> None:
-        """Handle a change in whether another node is reachable."""
+        """Notify the components that another node has become reachable or unreachable.
+
+        When a node becomes reachable, this node sends it what could not be sent before, and retries the requests that
+        were waiting for a leader. When a node becomes unreachable, the client connections that are relayed to or from
+        it are closed.
+        """
         self.router.on_peer_changed(peer, is_reachable=is_reachable)
         self.remote_nodes.format_gate.on_peer_changed(peer, is_reachable)
         if is_reachable:
@@ -287,7 +304,11 @@ class Broker:
         self.statistics.counters.connections_rejected += 1
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
-        """Release grants whose connection closed before they were sent, or whose claim was abandoned."""
+        """Release tasks that were leased to a worker session but never reached the worker, so that others can claim
+        them.
+
+        This happens when the connection closes before the reply is sent, or when the worker abandons its claim.
+        """
         self.leadership.claims.release_undelivered(session, grants)
 
     def flush(self) -> None:
@@ -300,8 +321,10 @@ class Broker:
                     connection.flush()
 
     def stop(self) -> None:
-        """Begin a graceful shutdown: reject new requests, send GOAWAY, and respond to requests that are only
-        waiting.
+        """Begin a graceful shutdown.
+
+        New requests are rejected from now on, and every client receives GOAWAY. Long polls, such as waits for tasks or
+        results, get their response immediately, so that they do not delay the shutdown.
         """
         self.dispatcher.is_stopping = True
         for connection in list(self.connections):
@@ -361,12 +384,14 @@ class Broker:
     # ---- internals ---------------------------------------------------------------------------------
 
     def _check_removal(self) -> None:
-        """If this node has just been removed from the cluster, redirect its clients to a current member.
+        """If this node has just been removed from the cluster, send its clients GOAWAY and close their connections
+        shortly after.
 
-        A removed node receives no more log entries, so their waits and event streams would never end here.
+        A removed node receives no more log entries. A client that stayed connected would wait forever for results and
+        events.
         """
-        is_new, self._was_removed = self.router.is_removed and not self._was_removed, self.router.is_removed
-        if not is_new:
+        is_newly_removed, self._was_removed = self.router.is_removed and not self._was_removed, self.router.is_removed
+        if not is_newly_removed:
             return
         self._context.log.warning(
             "this node was removed from the cluster and no longer serves requests. Stop its broker"

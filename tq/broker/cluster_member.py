@@ -37,7 +37,11 @@ def new_node(
     config: Config, identity: Identity, disk: Disk, clock: Clock, random: Random, sync: SyncStrategy, applied_index: int,
     **overrides: Any,
 ) -> Node:  # fmt: skip
-    """Create this member's Raft node. ``overrides`` replaces configured arguments of ``Node``."""
+    """Create this member's Raft node from the configuration. ``overrides`` replaces configured arguments of ``Node``.
+
+    ``identity`` is the node's persistent record. It stores that a Raft log now exists, and whether the node was removed
+    from the cluster, so that both facts survive a restart.
+    """
     configured: dict[str, Any] = {
         "election_ms": ELECTION_MS[config.cluster.profile],
         "heartbeat_ms": HEARTBEAT_MS[config.cluster.profile],
@@ -96,11 +100,15 @@ class Member:
             broker.on_peer(peer, True)
 
     def on_message(self, ident: Ident, channel: int, message: bytes) -> None:
-        """Route a peer's message to the Raft node or the broker. Raise ProtocolError if it is malformed."""
+        """Route a peer's message to the Raft node or the broker. ``ident`` is the identity that the sender presented.
+
+        Raises ProtocolError if the message is malformed.
+        """
         if ident.cluster_id is None:  # A node without a cluster may send only join requests.
             if channel == CHANNEL_STATUS and notices.is_notice(Notice.JOIN_REQUEST, message):
                 self._join_requests.on_join_request(message)
             return
+        # This node's member list may be outdated. Track the unlisted sender, so that this node connects back to it.
         if ident.node_id not in self.broker.router.address_book.peer_ids:
             is_address_notice = channel == CHANNEL_STATUS and notices.is_notice(Notice.ADDRESS, message)
             self._unlisted_peers.record_activity(
@@ -121,13 +129,15 @@ class Member:
         """Update the connections after a change to the members, their data directories or their addresses."""
         previous_peers = self._peer_entries()
         self.broker.router.address_book.refresh()
+        # A removed node stays connected for a while, so that it learns that its removal was committed.
         for id in sorted(previous_peers.keys() - self._peer_entries().keys()):
             self._leaving[id] = previous_peers[id]
             self.broker.deadlines.call_later(REMOVED_PEER_LINGER_MS, partial(self._disconnect_removed, id))
         self._connect_all()
         self._drop_outdated_peers()
         if self._is_alone and not self.node.membership.is_only_voter:
-            # A VM snapshot from the single-node period would otherwise elect itself.
+            # The cluster has grown beyond one voter. If this node were restored from an earlier VM snapshot, it would
+            # still be the only voter and would elect itself. A new token lets the peers detect such an outdated copy.
             self.broker.deadlines.call_later(0, self.rotate_rollback_token)
         self._is_alone = self.node.membership.is_only_voter
 
@@ -152,10 +162,13 @@ class Member:
         )
 
     def _on_peer_rejection(self, code: bytes, reason: str) -> None:
-        """Handle a peer's rejection of this node as removed or outdated.
+        """Handle a peer's rejection of this node's connection, because this node was removed or its data is outdated.
+
+        A removed node records its removal. An outdated node must stop if its own log lists it as the only voter,
+        because it would elect itself and act as a second leader.
 
         Raises:
-            DataDamaged: This node's log makes it the only voter, so it would act as a second leader.
+            DataDamaged: This node is outdated and regards itself as the only voter.
         """
         if code == REMOVED:  # The leader may have failed before it could notify this node.
             self.node.membership.set_removed(is_removed=True)

@@ -124,12 +124,12 @@ async def serve(config: Config) -> bool:
         DiskReserve(disk).adjust(
             disk.free_bytes(), disk.reserved_bytes, is_tight=True
         )  # On a full disk, release the reserve first, so that the rollback token can be written.
-        ids = [entry.id for entry in config.cluster.peers]
-        budget = process_budget(config.limits.connections_max, max(0, len(ids) - 1))
+        node_ids = [entry.id for entry in config.cluster.peers]
+        budget = process_budget(config.limits.connections_max, max(0, len(node_ids) - 1))
         connection_limits = ConnectionLimits(budget.clients, budget.handshakes, config.limits.connections_address_max)
         rebuild.resume(disk, random)
         identity = Identity(
-            disk, random, node_id=config.node.id, peers=ids, has_journal=has_journal(disk),
+            disk, random, node_id=config.node.id, peers=node_ids, has_journal=has_journal(disk),
             may_bootstrap=config.cluster.bootstrap == "true", waits_for_contact=True,
         )  # fmt: skip
 
@@ -150,7 +150,7 @@ async def serve(config: Config) -> bool:
         )
         stack.callback(web_launcher.close)
         peers, peer_listeners = None, []
-        if len(ids) > 1:
+        if len(node_ids) > 1:
             addresses.check_peer_tls(config)
             peers = PeerNetwork(config, identity, read_secret(config.cluster.secret_file), clock, random)
             peer_listeners = listeners("node.peer_listen", config.node.peer_listen)
@@ -171,6 +171,8 @@ async def serve(config: Config) -> bool:
                 if peers is not None:
                     nursery.start_soon(peers.run, *peer_listeners)
                     await process.wait_for_cluster(peers)
+                # A pass ends without a shutdown when a conflict with another cluster begins or ends. The next pass
+                # starts over.
                 while identity.is_formed and not (was_removed or process.stopping.is_set()):
                     was_removed = await process.serve_as_member()
                 nursery.cancel_scope.cancel()
@@ -244,14 +246,19 @@ class BrokerProcess:
         return describe_peer_conflict(self.config.node.id, peers) if peers else None
 
     async def _wait_for_conflict(self, node: Node, *, exists: bool) -> None:
-        """Wait until a conflict with another cluster exists, or until none does."""
+        """Wait until some of this node's peers belong to another cluster, or, if ``exists`` is False, until none of
+        them does.
+        """
         while (self._describe_conflict(node) is not None) != exists:
             changed = trio.Event()
             self.identity.on_conflict_change = changed.set
             await changed.wait()
 
     async def _log_obstacles(self, obstacle: Callable[[], str | None]) -> None:
-        """Log each new reason why this node cannot serve, until cancelled."""
+        """Poll ``obstacle`` for the reason why this node cannot serve, and log each new reason. Run until cancelled.
+
+        Nothing is logged while the node is waiting to be added to an existing cluster.
+        """
         logged = None
         while True:
             await trio.sleep(OBSTACLE_POLL_S)
@@ -375,7 +382,10 @@ class BrokerProcess:
         return False
 
     def _detach_broker(self) -> None:
-        """Answer health checks and the service manager as before there was a broker."""
+        """Stop using the broker for health checks and for the systemd watchdog, because the broker has stopped.
+
+        The health endpoints respond as they did during startup: the process is alive, but not ready.
+        """
         self.systemd.unwatch()
         self.endpoints.routes.clear()
         self.endpoints.routes.update(_bootstrap_routes(self.identity))
@@ -424,7 +434,10 @@ def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
 
 
 async def _tick_loop(broker: Broker) -> None:
-    """Tick the broker regularly, and less often while it is idle."""
+    """Call ``broker.tick`` every ``TICK_MS`` while the broker is busy, and less often while it is idle.
+
+    The broker ends a long idle wait by calling ``request_tick``. The tick then follows after one normal interval.
+    """
     while True:
         wait_ms = broker.tick_delay_ms()
         if wait_ms > periodic.TICK_MS:
@@ -468,13 +481,15 @@ async def _handle_stop_signals(signals: AsyncIterator[int], process: BrokerProce
 
 
 async def _handle_sighup(process: BrokerProcess) -> None:
-    """Handle SIGHUP: reload the certificates, and stop if the terminal was closed and the process was not started by
-    nohup.
+    """Reload the TLS certificates on each SIGHUP, and also request a shutdown if the signal means that the terminal was
+    closed.
+
+    A process that was started by ``nohup``, or without a terminal, never stops on SIGHUP.
     """
-    has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_terminal()
+    stops_with_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_terminal()
     with trio.open_signal_receiver(signal.SIGHUP) as signals:
         async for _signal in signals:
-            if has_terminal and not _has_terminal():
+            if stops_with_terminal and not _has_terminal():
                 process.stopping.set()
             await process.certificates.reload_if_changed()
 
@@ -500,9 +515,11 @@ async def _wait_for_either(first: AsyncWait, second: AsyncWait) -> None:
 
 
 async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:
-    """Transfer leadership, then wait until no request is in flight.
+    """Shut the broker down gracefully: transfer leadership, reject new requests, and wait until no request is in
+    flight.
 
-    The first wait lasts at most one election timeout, and the second at most ``GRACEFUL_STOP_MS``.
+    The transfer may take one election timeout, and the requests may take ``GRACEFUL_STOP_MS``. Both waits end early
+    when ``is_forced`` returns True, which it does after a second stop signal.
     """
     if broker.leadership.transfer.try_start("this broker is stopping"):
         with trio.move_on_after(ELECTION_MS[broker.config.cluster.profile][1] / 1000):
@@ -530,7 +547,11 @@ def _flatten_errors(group: BaseExceptionGroup[TqError]) -> list[TqError]:
 
 
 def _freeze_garbage() -> None:
-    """Exclude all current objects from garbage collection, because they live as long as the process."""
+    """Shorten the garbage collector's pauses after startup.
+
+    All current objects live as long as the process, so they are excluded from future collections. The raised thresholds
+    make collections less frequent.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)

@@ -65,18 +65,22 @@ class AddressAnnouncer:
             self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 
     def run_once(self) -> None:
-        """Repeat the announcement when it is due. On the leader, also record changed addresses in the log."""
+        """Announce this node's address to its peers periodically. On the leader, also write changed addresses to the
+        Raft log.
+        """
         context = self._context
         if context.clock.monotonic_ms() >= self._next_announce_ms:
             self._next_announce_ms = context.clock.monotonic_ms() + ANNOUNCE_INTERVAL_MS
             for peer in sorted(context.router.reachable):
                 self.announce_to(peer)
-        is_due = self._address_book.has_unlogged_change or (
+        # Either a peer has announced a new address, or this node has moved. A new data directory is not a move.
+        needs_logging = self._address_book.has_unlogged_change or (
             self._has_unlogged_change and self._saved_address != UNKNOWN_ADDRESS
         )
+        # Older versions cannot read addresses in the log, so the first such entry needs every node to support it.
         if (
             context.node.is_leader
-            and is_due
+            and needs_logging
             and (self._address_book.has_logged_addresses or self._check_format() is None)
         ):
             with suppress(TqError):  # Another membership change is in progress.

@@ -101,9 +101,11 @@ class FormatGate:
             self._request_status(self._on_query_finished)
 
     def format_error(self, format_: int, can_ignore: Callable[[str], bool] = _ignore_no_node) -> TqError | None:
-        """Return the error that prevents writing an entry of this format now, or None if it is allowed.
+        """Return None if the leader may write a log entry in this format version, or else the error for the client.
 
-        ``can_ignore`` returns whether it is acceptable for a node to stop because it cannot read the entry.
+        A node stops at an entry that it cannot read. A format that the log has not used yet is therefore allowed only
+        after every voter has reported that it supports the format. ``can_ignore`` returns True for a node that is
+        exempt from this check.
         """
         if format_ > self.allowed_format:
             self.allowed_format = max(self.allowed_format, self._applied_format())

@@ -128,9 +128,10 @@ class JoinClient:
         self.leader_address: str | None = None
 
     def send_join_request(self) -> None:
-        """Send a join request to every reachable peer."""
+        """Ask every reachable peer to have this node added to the cluster."""
         ident = self._identity.build_ident()
         assert ident.incarnation is not None
+        # A node that has moved its old files aside was a member before, so only an operator may add it again.
         is_automatic = self._config.cluster.join == "true" and not self._identity.has_set_aside_files
         message = JoinRequest(self._config.peer_entry, ident.incarnation, VERSION, is_automatic).encode()
         for peer in self._table.reachable:

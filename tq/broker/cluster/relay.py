@@ -117,7 +117,10 @@ class Relay:
     # ---- local clients ----------------------------------------------------------------------------
 
     def forward(self, leader: str, requester: Requester, message: m.Message) -> None:
-        """Send a request to the leader. If this raises NotLeader or BrokerUnavailable, nothing was sent."""
+        """Forward a client's request to the leader, over a relayed connection that belongs to this client.
+
+        If this raises NotLeader or BrokerUnavailable, nothing was sent.
+        """
         outgoing = self._by_requester.get(requester)
         if outgoing is not None and outgoing.leader != leader:
             self._fail_in_flight(outgoing, "the leader changed during the request")
@@ -125,6 +128,7 @@ class Relay:
         if outgoing is None:
             outgoing = self._open(leader, requester)
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
+        # An unrestricted client is identified to the leader only once. Any other client is identified in every request.
         identity = (
             []
             if outgoing.is_identified and requester.principal is UNRESTRICTED
@@ -134,6 +138,7 @@ class Relay:
             raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)
         outgoing.is_identified = True
         outgoing.in_flight.add(rid)
+        # Long polls are tracked separately, because a graceful shutdown does not wait for them.
         if isinstance(message, m.ClaimTask | m.Hear | m.ReadStream) and message.wait_ms:
             outgoing.long_polls.add(rid)
         else:
@@ -210,11 +215,13 @@ class Relay:
         return outgoing
 
     def _identity_fields(self, leader: str, requester: Requester) -> list[object]:
-        """Return the optional field that identifies the client to the leader.
+        """Return the extra fields of a forwarded request that tell the leader the client's identity and address.
 
-        A client with a key is identified in every request, because the leader may have closed its end and would treat
-        the next request as a new client. An older leader does no authorization, and would stop if it received this
-        field.
+        A client with an API key is identified in every request, because the leader may have closed its end and would
+        treat the next request as a new client.
+
+        An older leader does no authorization, and would stop if it received these fields. The list is then empty for a
+        client that has full access anyway. For any other client, this raises BrokerUnavailable.
         """
         is_supported = self._supports_principals(leader)
         if is_supported:

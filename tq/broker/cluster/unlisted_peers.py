@@ -34,7 +34,11 @@ class UnlistedPeers:
         self._active: set[str] = set()  # Peers that sent a message since their last check.
 
     def record_activity(self, id: str, announced: PeerEntry | None) -> None:
-        """Record a message from an authenticated peer. ``announced`` is its address, if the message contained one."""
+        """Record a message from an authenticated peer that is missing from this node's member list.
+
+        This node then connects to the peer for as long as the peer keeps sending, because the peer may be the leader.
+        ``announced`` is the peer's address, if the message contained one. A peer whose address is unknown is ignored.
+        """
         current = self.entries.get(id)
         entry = announced or current or self._configured.get(id)
         if entry is None:

@@ -44,7 +44,10 @@ class AddressBook:
         self.refresh()
 
     def refresh(self) -> None:
-        """Rebuild the lists from the Raft log, and notify subscribed clients if the addresses have changed."""
+        """Rebuild the lists of members and addresses, and notify subscribed clients if the addresses have changed.
+
+        An address that a member has announced overrides the Raft log, and the log overrides the configuration.
+        """
         membership = self._node.membership
         entries = {entry.id: entry for entry in self._config.cluster.peers}
         ids = membership.members or list(entries)  # A joining node's log is empty at first.
@@ -52,6 +55,7 @@ class AddressBook:
             logged = self.logged_addresses(id)
             if logged:
                 entries[id] = PeerEntry(id, *logged)
+            # An announcement is valid only until the log records a different address for that member.
             if id in self._announced and self._announced[id][1] == logged:
                 entries[id] = self._announced[id][0]
         if self.own_entry is not None:
@@ -60,6 +64,7 @@ class AddressBook:
         self.nodes[:] = [entries[id] for id in ids if id in entries]
         self.peer_ids[:] = [id for id in ids if id != self._config.node.id]
         self.peer_voter_ids[:] = membership.peers
+        # The cluster counts as multi-node from the moment that a member list with several voters is committed.
         self._is_multi_node |= (
             len(membership.voters) > 1 and membership.list_index <= self._node.commit_queue.commit_index
         )

@@ -40,7 +40,10 @@ STALLED_READER_MS: Final = 5_000
 
 
 class ChunkedReplies:
-    """Runs generators in round-robin order, one chunk per turn."""
+    """A scheduler that computes large responses in short steps (chunks), so that other clients are served in between.
+
+    Each job is a generator that yields after a chunk. Jobs run in round-robin order, one chunk per event loop turn.
+    """
 
     def __init__(self, context: NodeContext) -> None:
         self._wake = context.wake
@@ -71,7 +74,9 @@ class ChunkedReplies:
     def send(self, requester: Requester, rid: int, build: Callable[[], tuple[Message, int]]) -> None:
         """Respond with a message that may be large.
 
-        ``build`` returns the message and its size, and may be called again.
+        ``build`` returns the message and its size in bytes. A small message is sent immediately, unless this event loop
+        turn has used up its work budget or the client has too much unread output. In all other cases, a job sends the
+        message later, and may call ``build`` again.
         """
         built = None
         if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(requester):
@@ -154,7 +159,11 @@ class ChunkedReplies:
             yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
     def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
-        """Run a job's first chunks if the budget allows it. Return True if the job is unfinished and was queued."""
+        """Run the first chunks of a new job immediately. Queue the job and return True if it has not finished by then.
+
+        Nothing runs immediately if this event loop turn has used up its work budget, or if the client has too much
+        unread output. The budget is counted in short replies, and a full chunk costs ``SHORT_REPLIES_PER_TURN``.
+        """
         if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
                 if not _advance(chunks):
@@ -182,9 +191,10 @@ class UnreadReplies:
         self._readers[requester] = requester.unsent_bytes, self._clock.monotonic_ms()
 
     def has_capacity(self) -> bool:
-        """Return whether another large response may be sent.
+        """Return whether clients have read enough of the earlier large responses for another one to be sent.
 
-        If not, disconnect stalled readers. Blocked jobs poll this.
+        This also records each client's reading progress. If too much is unread, clients that have made no progress for
+        ``STALLED_READER_MS`` are disconnected, which frees capacity for a later call.
         """
         total, now_ms = 0, self._clock.monotonic_ms()
         for requester, (unread_bytes, _since_ms) in list(self._readers.items()):

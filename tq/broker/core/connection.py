@@ -164,6 +164,7 @@ class Connection:
             )
         if not self.is_closed and (data := self.protocol.send(reply)):
             assert data[-1:] == _EMPTY_LIST, f"{type(reply).__name__} does not end with an empty list"
+            # Replace the empty list with a CBOR array: 0x9a is the header of an array with a 32-bit length.
             head = b"\x9a" + len(items).to_bytes(4, "big")
             self._enqueue(encode_frame(reply.TYPE, b"".join((data[HEADER_BYTES:-1], head, *items))))
 
@@ -201,6 +202,7 @@ class Connection:
             if sent < len(data):
                 self._unsent.appendleft(memoryview(data)[sent:])  # A view avoids copying the rest on every try.
                 break
+        # Task assignments that were written completely no longer need to be released if the connection closes.
         while self._unsent_grants and self._unsent_grants[0][0] <= self._sent_bytes:
             self._unsent_grants.popleft()
         if self._unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:

@@ -39,6 +39,7 @@ class Deadlines:
         if self._heap[0][2] is deadline:
             self._on_earlier_deadline()
         elif self._sequence % 4096 == 0:
+            # Every few thousand timers, remove the cancelled ones from the heap.
             self._drop_cancelled()
         return deadline
 

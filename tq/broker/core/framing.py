@@ -34,11 +34,13 @@ def receive_data(broker: RequestHandler, connection: Connection, data: bytes) ->
 
 
 def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> bool:
-    """Handle a connection's buffered requests. Return False at the end of the stream.
+    """Handle the complete requests in a connection's input buffer. Return False at the end of the stream.
 
-    A few bytes of requests can ask for gigabytes of output or minutes of work, so this returns early in two cases. If
-    the client has more than ``READ_PAUSE_BYTES`` of unread output, call it again when that is written. After
-    ``TURN_S``, it sets ``has_buffered_requests``, and must be called again at the next turn.
+    A few bytes of requests can ask for gigabytes of output or minutes of work, so this returns early in two cases:
+
+    - The client has more than ``READ_PAUSE_BYTES`` of unread output. Call this again when that output is written.
+    - The requests have taken ``TURN_S`` seconds. ``has_buffered_requests`` is then set. Call this again after other
+      connections have been served.
     """
     protocol, deadline_s = connection.protocol, 0.0
     connection.has_buffered_requests = False

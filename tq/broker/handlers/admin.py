@@ -144,7 +144,11 @@ class AdminHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_stats_reply(requester, message.rid))
 
     def _build_stats_reply(self, requester: Requester, rid: int) -> Iterator[None]:
-        """Collect this node's statistics in chunks, limited to the visible queues, and send them."""
+        """Send this node's statistics, yielding regularly so that other clients are served in between.
+
+        If the caller's API key is restricted to some queues, the event and task counts cover only those queues. Of the
+        other statistics, it receives only those that reveal nothing about queues (``NODE_STATS``).
+        """
         events: list[bytes] = []
         visible = requester.principal.queues
         for counts in self._statistics.counters.pages():
@@ -189,7 +193,8 @@ class AdminHandlers:
             def transfer(done: ResultCallback) -> None:
                 done(self._leadership.transfer.handle_request(*names))
 
-            # Nothing changes, and an audit record would have to wait for the transfer to finish.
+            # A transfer is already in progress, so this request changes nothing and is not audited. An audit record
+            # could not be written until that transfer has finished.
             if self._leadership.transfer.is_in_progress:
                 transfer(respond)
             else:
@@ -208,7 +213,8 @@ class AdminHandlers:
                 else:
                     self._leadership.node_replacement.replace(node, arguments.get("incarnation"), done)
 
-            if change == "replace" and arguments.get("incarnation") is None:  # This only checks.
+            # Without a directory ID, this only validates.
+            if change == "replace" and arguments.get("incarnation") is None:
                 begin(respond)
             else:
                 self._run_audited(requester, f"cluster.{change}", {"node": _truncate_name(node)}, begin, respond)

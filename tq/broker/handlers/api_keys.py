@@ -64,17 +64,21 @@ class ApiKeyHandlers:
         self._revoking_keys.add(stored_key.id)
 
     def _strip_secret(self, text: str) -> str:
-        """Return the key ID or name in ``text``, without its secret.
+        """Return the ID or name of the API key that ``text`` refers to, without the key's secret.
 
         An operator who revokes a leaked key often pastes the whole key, or ``NAME:SECRET``. The secret must not be
-        written anywhere.
+        written anywhere. Text with a colon is kept whole only if an existing key has exactly that name.
         """
         key = parse_key_reference(text)
         name, colon, _secret = key.partition(":")
         return name if colon and self._replica.machine.keyring.find(key) is None else key
 
     def _list_keys(self, requester: Requester, rid: int, *, is_empty: bool) -> None:
-        """List the keys after confirming leadership, so that no key is missing and no revoked key appears valid."""
+        """Send all API keys, after a quorum has confirmed that this node is still the leader.
+
+        A stale leader could omit a new key or show a revoked key as valid. With ``is_empty``, the reply lists no keys,
+        for a follower that needs only the reply's log index.
+        """
 
         def confirmed(index: int) -> None:
             used_ms = self._last_used()

@@ -60,10 +60,11 @@ class JobHandlers:
         reply: Callable[[bulk_jobs.Status, int], m.Message],
         rid: int,
     ) -> None:
-        """Propose the start of a bulk operation.
+        """Propose the start of a bulk operation, and respond with the message that ``reply`` builds from its status.
 
-        While the log still has the old format, this uses the old command wherever it is sufficient. A bulk retry then
-        does not prevent a downgrade.
+        The ``JobBegin`` command raises the log's format version, which prevents a downgrade of tq. Until the log has
+        that format, the older ``JobStart`` command is used if it is sufficient. It cannot cancel tasks, and it has no
+        cutoff time (``as_of_ms``).
         """
         legacy_command = commands.JobStart(
             command.operation, command.verb, command.filter, command.limit, command.delay_ms
@@ -112,7 +113,11 @@ class JobHandlers:
             requester.send(m.JobsReply(rid, self._replica.applied_index, [_redact_job(requester, job)], None))
 
         def build_page() -> Iterator[None]:
-            """Read until the page is as full as it would be if the hidden operations did not exist."""
+            """Send one page of the bulk operations that the caller's API key may see.
+
+            Reading continues past hidden operations until the page is full. The cursor for a restricted caller points
+            at its last visible operation, so that neither the page size nor the cursor reveals hidden ones.
+            """
             visible_jobs: list[dict[str, Any]] = []
             cursor, sees_all = message.cursor, requester.principal.queues.is_unrestricted
             while True:
@@ -135,16 +140,21 @@ class JobHandlers:
         )
 
     def _count_matches(self, requester: Requester, message: m.DryRun, verb: int, task_filter: Filter) -> Iterator[None]:
-        """Count the matching tasks in chunks, for at most ``DRY_RUN_MS``, and send the count with a few samples."""
+        """Count the tasks that a bulk operation would change, and send the count with a few sample tasks.
+
+        The generator yields between pages, so that other clients are served. After ``DRY_RUN_MS``, it stops and marks
+        the count as incomplete. For a cancellation, it can also count the compensations that would run. Only a caller
+        with the read permission receives samples.
+        """
         txn, as_of_ms = self._replica.txn, self._replica.log_time.next_cutoff_ms()
         deadline_ms = self._clock.monotonic_ms() + limits.DRY_RUN_MS
         sample_ids: list[bytes] = []
-        count, undos, is_complete = 0, 0, True
+        count, compensation_count, is_complete = 0, 0, True
         for page in dry_run(txn, verb, task_filter, as_of_ms):
             if message.limit is not None:
                 page = page[: message.limit - count]
             count += len(page)
-            undos += queries.count_undos(txn, page) if message.undos and verb == JOB_CANCEL else 0
+            compensation_count += queries.count_undos(txn, page) if message.undos and verb == JOB_CANCEL else 0
             sample_ids += [task.id for task in page[: limits.DRY_RUN_SAMPLE_TASKS - len(sample_ids)]]
             if count == message.limit:
                 break
@@ -158,11 +168,15 @@ class JobHandlers:
             else []
         )
         requester.send(
-            m.DryRunReply(message.rid, self._replica.applied_index, count, is_complete, rows, as_of_ms, undos)
+            m.DryRunReply(
+                message.rid, self._replica.applied_index, count, is_complete, rows, as_of_ms, compensation_count
+            )
         )
 
     def _show_samples(self, requester: Requester, ids: list[bytes]) -> Generator[None, None, list[dict[str, Any]]]:
-        """Show the tasks that a dry run has matched, except those that were purged in the meantime."""
+        """Return the views of a dry run's sample tasks, skipping any that were purged. Yield after reading a large
+        task.
+        """
         txn, rows = self._replica.txn, []
         for id in ids:
             raw = txn.get(Table.TASKS, id)

@@ -184,7 +184,11 @@ class Dispatcher:
         self.streams.retain(message)
 
     def dispatch(self, requester: Requester, message: m.Message) -> None:
-        """Respond to a request, now or later. Errors that a client can cause are sent to it, not raised."""
+        """Authorize a request, then handle it here, forward it to the leader, hold it until there is a leader, or
+        reject it.
+
+        The response may be sent now or later. Errors that a client can cause are sent to it, not raised.
+        """
         handler = self._handlers.get(type(message))
         rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
         try:
@@ -195,7 +199,8 @@ class Dispatcher:
                     "this broker is stopping. Nothing was changed. Try another node", retry_after=0.2
                 )
             if self._router.is_removed and not isinstance(message, m.Hello):
-                raise self._router.not_leader_error()  # Older workers follow a hint only after a successful HELLO.
+                # HELLO is exempt: older workers follow a redirect only after it.
+                raise self._router.not_leader_error()
             secret_scan.check_message(message)
             if requester.principal is not UNRESTRICTED:
                 self._authorizer.authorize(requester, message)

@@ -29,7 +29,11 @@ class FailureHandlers:
         self._replica.chunked_replies.reply(requester, message.rid, self._build_reply(requester, message))
 
     def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
-        """Search for failures in chunks unless the cache is fresh, then send the rows that the caller may see."""
+        """Send the failed tasks, grouped by error, for the queues that the caller's API key may see.
+
+        Finding them is expensive, so the result is cached for ``CACHE_MS``, and the search yields regularly to let
+        other clients be served.
+        """
         if self._cached_search is None or self._clock.monotonic_ms() >= self._cache_expires_ms:
             search = FailureSearch({} if self._cached_search is None else self._cached_search.next_cache)
             yield from search.run(self._replica.txn)

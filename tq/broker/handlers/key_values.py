@@ -118,7 +118,11 @@ class KeyValueHandlers:
             self._replica.chunked_replies.run_job(self._check_remaining(waiter, unchecked))
 
     def _find_newer(self, unchecked: deque[str], after: int) -> bool:
-        """Take one chunk of keys from ``unchecked``. Return whether any of them was written after index ``after``."""
+        """Return whether any of the next keys in ``unchecked`` was written after the log index ``after``.
+
+        Checked keys are removed from ``unchecked``. One call reads only about ``CHUNK_BYTES``, so keys may remain even
+        if the result is False.
+        """
         cost = 0
         while unchecked and cost < CHUNK_BYTES:
             index, value = key_values.read(self._replica.txn, unchecked.popleft()) or (0, b"")
@@ -128,7 +132,12 @@ class KeyValueHandlers:
         return False
 
     def _check_remaining(self, waiter: KeyWaiter, unchecked: deque[str]) -> Iterator[None]:
-        """Check the remaining keys in chunks. The waiter is already registered, so it misses no write in between."""
+        """Respond to a waiting read if one of its ``unchecked`` keys already has a newer value. Yield between batches
+        of keys.
+
+        The read is already registered as waiting, so it misses no write in between. The check stops when the read is no
+        longer waiting.
+        """
         while unchecked and waiter in self._waiters_by_key.get(unchecked[0], ()):
             if self._find_newer(unchecked, waiter.message.after):
                 self._wake(waiter)
@@ -158,10 +167,10 @@ class KeyValueHandlers:
         )
 
     def _read_values(self, requester: Requester, message: m.ReadNotes) -> Iterator[None]:
-        """Read the values in chunks and send them.
+        """Send the values of the requested keys, yielding regularly so that other clients are served in between.
 
-        The reply carries the index at which reading began. It may already include later writes, which the client's next
-        read then returns again.
+        If the values exceed ``BATCH_BYTES_MAX``, only the first ones are sent. The reply carries the log index at which
+        reading began. A value may be newer than that index, in which case the client's next read returns it again.
         """
         index, size, cost = self._replica.applied_index, 0, 0
         values: list[bytes | None] = []

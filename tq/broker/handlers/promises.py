@@ -26,7 +26,12 @@ class PromiseHandlers:
         self._leadership = leadership
 
     def settle(self, requester: Requester, message: m.Settle) -> None:
-        """Validate the promise and its value, then propose the outcome."""
+        """Handle a request to complete or fail a promise, which is an approval or callback that a task waits for.
+
+        A value is checked against the promise's schema, and secrets in an error are masked. The outcome is then
+        proposed to the Raft log. If the client asks for it, the reply also reports whether a task was waiting for the
+        promise.
+        """
         rid, promise, (outcome, body) = message.rid, message.promise, message.answer
         promise_spec = self._check_promise(requester, promise)
         id = promise if promise_spec is None else promise_spec.id
@@ -55,7 +60,11 @@ class PromiseHandlers:
         self._leadership.propose(Settle(promise, [outcome, body], actor), 1, size, on_applied)
 
     def _check_promise(self, requester: Requester, promise: bytes) -> Spec | None:
-        """Raise TqError unless the caller may complete the promise. Return its spec, or None if it is given by id."""
+        """Raise TqError unless the caller may complete this promise.
+
+        ``promise`` is either the promise's ID or its encoded task specification. Return the parsed specification, or
+        None for an ID.
+        """
         txn = self._replica.txn
         if len(promise) == limits.ID_BYTES:
             check_task(txn, requester, promise)

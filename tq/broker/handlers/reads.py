@@ -117,6 +117,10 @@ class ReadHandlers:
             self._replica.chunked_replies.send(requester, rid, reply)
 
         def reply_or_wait() -> None:
+            """Reply now if the task has finished or the client does not want to wait. Otherwise, wait for the task to
+            finish.
+            """
+            # The list hands the reply over only once, so that a large reply can be freed while it waits to be sent.
             first_reply = [reply()]
             if first_reply[0][0].ended or message.wait_ms == 0:
                 self._replica.chunked_replies.send(
@@ -267,9 +271,11 @@ class ReadHandlers:
         return self.prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
 
     def prepare_task(self, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
-        """Add a running task's progress and steps to its view, and remove references to hidden tasks.
+        """Complete a task's view for a response: add live data if the task is running, and remove what the caller may
+        not see.
 
-        Progress exists only in the leader's memory, so other nodes set ``progress_known`` to false.
+        The live data is the task's progress and running steps. It exists only in the leader's memory, so other nodes
+        set ``progress_known`` to False. A view with ``members`` describes a group, which has no live data.
         """
         if task["state"] == "running" and "members" not in task:
             task["progress_known"] = self._router.is_serving

@@ -122,9 +122,12 @@ class CronHandlers:
     def _reserve_names(
         self, plans: Sequence[Sequence[Any]], propose: Callable[[ResultCallback], object], done: ResultCallback
     ) -> None:
-        """Call ``propose``, and reserve the names of the ``[name, plan]`` pairs until the command is applied.
+        """Call ``propose``, and record which queue each ``[name, definition]`` schedule belongs to until the command is
+        applied.
 
-        Without the reservation, two restricted callers could pass the check for the same name concurrently.
+        An API key that is restricted to some queues must not overwrite another queue's schedule. The store does not
+        show a proposed schedule yet, so two such callers could otherwise both pass that check for the same name.
+        ``done`` receives the command's result.
         """
         reservations = [(name, parse(ScheduleSpec.from_map(fields).task).queue) for name, fields in plans]
 

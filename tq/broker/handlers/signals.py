@@ -23,14 +23,21 @@ from tq.statemachine.views import queries
 
 @attrs.frozen(eq=False)
 class SignalHandlers:
-    """Both requests are served by the leader, so ``send`` can wake the waiting ``peek`` requests directly."""
+    """The handlers that send a signal to a task and let the task wait for one.
+
+    Both requests are served by the leader, so ``send`` can wake the waiting ``peek`` requests directly.
+    """
 
     _replica: Replica
     _leadership: Leadership
     _check_disk: Callable[[], None]
 
     def send(self, requester: Requester, message: m.Signal) -> None:
-        """Validate the receiver, then propose the signal."""
+        """Propose a signal for a task, and wake the task's waiting request once the signal is applied.
+
+        ``message.to`` is the task's ID, its unique key, or an encoded task specification. A specification is validated
+        like a submission.
+        """
         rid, to = message.rid, message.to
         if isinstance(to, bytes) and len(to) != limits.ID_BYTES:
             check_value_count("to", [to], len(to))
@@ -52,10 +59,13 @@ class SignalHandlers:
         self._leadership.propose(command, 1, size, make_responder(requester, rid, reply))
 
     def _check_receiver(self, requester: Requester, address: bytes | str, spec: Spec | None) -> str:
-        """Raise TqError if the receiver is hidden from the caller. Return the queue that the receiver must be in.
+        """Raise TqError if the caller's API key may not see the task that would receive a signal. Return that task's
+        queue.
 
-        The result is empty if the caller may use all queues. Otherwise it keeps the signal from reaching a hidden task
-        that takes the unique key before the command is applied.
+        ``address`` is the task's ID or unique key. ``spec`` describes the task to create if none exists.
+
+        The command carries the returned queue, because a task in a hidden queue could take over the unique key before
+        the command is applied. An empty string means that the caller may use all queues.
         """
         if requester.principal.queues.is_unrestricted:
             return ""
@@ -83,6 +93,9 @@ class SignalHandlers:
             return m.PeekSignalReply(rid, index, replica.machine.time_ms, fields)
 
         def respond() -> None:
+            """Send the next signal, or report that there is none. Such a report may first need an empty log entry to be
+            applied.
+            """
             if find() is None and self._needs_entry(message.until_ms):
                 self._leadership.propose(commands.FormatRaise(), 1, ITEM_BYTES, make_responder(requester, rid, reply))
             else:
@@ -103,10 +116,12 @@ class SignalHandlers:
         replica.when_applied(requester, rid, message.min_index, respond_or_wait)
 
     def _needs_entry(self, until_ms: int | None) -> bool:
-        """Return whether an empty log entry must be applied before the leader reports that there is no signal.
+        """Return whether the leader must apply an empty log entry before it tells a waiting task that there is no
+        signal.
 
-        A deadline has passed only when an applied entry has reached it, because an earlier entry with a signal may
-        still be in flight. The entry also fails if the cluster is too old for a task to be suspended until a signal.
+        There are two such cases. If the log's format is too old for suspending a task, the entry upgrades the format,
+        or fails if some node is too old. If the deadline ``until_ms`` has passed on the clock but not in the applied
+        log, a timely signal may still be in flight. Applying a later entry ensures that such a signal is seen.
         """
         machine = self._replica.machine
         if machine.format < commands.DURABLE_FORMAT:

@@ -146,7 +146,11 @@ class WorkerHandlers:
         self._leadership.claims.claim(requester, message.rid, claim, queues, worker.types, message.wait_ms)
 
     def give_up(self, requester: Requester, message: m.GiveUp) -> None:
-        """Abandon an earlier request: respond to it now, and release any tasks that were granted if it was a claim."""
+        """Handle a client's notice that it no longer wants the response to an earlier request.
+
+        A request that is waiting, for example for a result, ends with an error. If the request was a worker's claim,
+        any tasks that it was granted are released.
+        """
         cancel_wait = requester.on_close.pop(message.request, None)
         if cancel_wait is not None:
             cancel_wait()
@@ -157,7 +161,11 @@ class WorkerHandlers:
         requester.send(m.GiveUpReply(message.rid))
 
     def report(self, requester: Requester, message: m.TaskResult) -> None:
-        """Propose the outcomes of a worker's attempts, after masking secrets in their errors."""
+        """Propose the outcomes of a worker's task attempts, and reply with a result for each.
+
+        Tasks in queues that the worker's API key may not see are left out of the command. The loop estimates the
+        command's size from each outcome's body, and masks secrets in error texts in place.
+        """
         rid = message.rid
         check_range("items", len(message.items), 1, limits.BATCH_TASKS_MAX)
         self._leadership.leases.touch(message.session)
@@ -245,7 +253,11 @@ class WorkerHandlers:
         )
 
     def append_steps(self, requester: Requester, message: m.Remember) -> None:
-        """Propose new records for the step logs of durable tasks, together with their compensation tasks."""
+        """Propose new records for the step histories of durable tasks, and reply with a result for each record.
+
+        A record may carry an ``undo``, which is the task that compensates its step. The whole request is rejected if
+        such a task contains a secret or uses a queue that the worker's API key may not see.
+        """
         rid, items = message.rid, message.items
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
         self._leadership.leases.touch(message.session)
@@ -273,7 +285,9 @@ class WorkerHandlers:
         )
 
     def _split_hidden(self, requester: Requester, items: list[Any]) -> tuple[list[Any], dict[int, Any]]:
-        """Return the items whose tasks the caller may see, and the results for the hidden items by position.
+        """Separate a worker's items into those for tasks that its API key may see and those for other tasks.
+
+        Return the visible items, and the results to report for the others, by their position in ``items``.
 
         Raises:
             PermissionDenied: One of the tasks is leased to a worker with another API key.

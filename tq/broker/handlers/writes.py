@@ -74,7 +74,9 @@ class WriteHandlers:
         rejected: Mapping[int, TqError] = NO_REJECTIONS,
         filter_items: Callable[[Any], Any] | None = None,
     ) -> None:
-        """Propose a submission.
+        """Validate a batch of submitted tasks, propose it to the Raft log, and reply with a result for each task.
+
+        Tasks that are too large or contain a secret are rejected here, so that they never enter the log.
 
         Args:
             rejected: Errors, by position, for the tasks that must not be submitted.
@@ -90,9 +92,9 @@ class WriteHandlers:
         rid = message.rid
         if size > limits.PAYLOAD_BYTES_MAX:
             rejected = {**_find_oversized(specs), **rejected}
-        leaks = secret_scan.check_specs(specs)
-        if rejected or leaks:
-            self._submit_with_rejections(requester, message, {**leaks, **rejected}, filter_items)
+        secret_errors = secret_scan.check_specs(specs)
+        if rejected or secret_errors:
+            self._submit_with_rejections(requester, message, {**secret_errors, **rejected}, filter_items)
             return
         started_s = self._clock.monotonic_s()
 
@@ -114,6 +116,7 @@ class WriteHandlers:
             size,
             make_responder(requester, rid, reply),
         )
+        # ``claims`` is truthy while any worker is waiting for tasks.
         if self._leadership.claims:
             self._notify_claims(specs)
 
@@ -253,7 +256,10 @@ class WriteHandlers:
             )
 
     def _split_hidden(self, requester: Requester, ids: list[bytes]) -> tuple[list[bytes], dict[int, Any]]:
-        """Return the IDs that the caller may see, and the results for the hidden IDs by position."""
+        """Separate task IDs into those that the caller's API key may see and the others.
+
+        Return the visible IDs, and a "not found" result for each other ID, by its position in ``ids``.
+        """
         hidden = queue_filter.find_hidden_tasks(self._replica.txn, requester, ids)
         hidden_results = {position: [None, to_wire(error)] for position, error in hidden.items()}
         return [id for position, id in enumerate(ids) if position not in hidden] if hidden else ids, hidden_results

@@ -101,7 +101,10 @@ class ClaimManager:
     def claim(
         self, requester: Requester, rid: int, claim: Claim, queues: tuple[str, ...], types: Iterable[str], wait_ms: int
     ) -> None:
-        """Propose a claim, reply that no task is ready, or park the claim for up to ``wait_ms``.
+        """Handle a worker's request for tasks (a claim).
+
+        If a matching task is ready, the claim is proposed to the Raft log. If none is ready, the claim waits (is
+        parked) for up to ``wait_ms``, and then gets an empty reply.
 
         Raises:
             InvalidRequest: The claim's sequence number is lower than that of the session's last grant.
@@ -111,24 +114,28 @@ class ClaimManager:
             raise InvalidRequest.of(
                 "seq", claim.seq, f"must be at least {last_seq}, the sequence number of the session's last grant"
             )
+        # A worker repeats a sequence number if the reply was lost. The tasks that it still holds are then sent again.
         is_repeated = claim.seq == last_seq and bool(self._tasks_held_from(claim.session, last_seq))
+        # The number is used up and can get no new tasks. A short wait keeps the worker from polling in a tight loop.
         if claim.seq == last_seq and not is_repeated:
             queues, wait_ms = (), min(wait_ms, REUSED_SEQ_WAIT_MS)
-        is_pointless = False
+        cannot_take_tasks = False
+        # A worker without free slots only wants to prefetch. Such a claim never waits, and needs a newer log format.
         if isinstance(claim, ClaimAhead) and not claim.slots:
-            wait_ms, is_pointless = 0, not self._can_prefetch
+            wait_ms, cannot_take_tasks = 0, not self._can_prefetch
         queues = tuple(dict.fromkeys(queues))
         now_ms = self._clock.monotonic_ms()
         types_and_features = frozenset(types)
         request = ParkedClaim(
             requester, rid, claim, queues, types_and_features - FEATURES, types_and_features & FEATURES, now_ms + wait_ms, now_ms
         )  # fmt: skip
-        previous = self._parked.get(claim.session)
-        if previous is not None:
-            self._unpark(previous)
-            self._reply(previous, [], self._applier.applied_index)
+        # A session has at most one waiting claim, so an older one gets an empty reply.
+        previous_claim = self._parked.get(claim.session)
+        if previous_claim is not None:
+            self._unpark(previous_claim)
+            self._reply(previous_claim, [], self._applier.applied_index)
         if is_repeated or (
-            self._applier.machine.has_ready(queues, request.types, request.features) and not is_pointless
+            self._applier.machine.has_ready(queues, request.types, request.features) and not cannot_take_tasks
         ):
             self._propose_claim(request)
         elif wait_ms <= 0:
@@ -137,15 +144,20 @@ class ClaimManager:
             self._park(request, wait_ms)
 
     def expect_tasks(self, queue: str, type_: str, count: int) -> None:
-        """Record that ``count`` tasks are queued in the proposer and will be ready as soon as they are applied."""
+        """Record that ``count`` submitted tasks will be in the next log entry, if a worker is waiting for such tasks.
+
+        ``wake_for_expected`` then adds the waiting claims to the same entry, which saves a disk sync.
+        """
         pair = (queue, type_)
         if self._parked_index.first(pair) is not None:
             self._expected[pair] = self._expected.get(pair, 0) + count
 
     def wake_for_expected(self, *, has_capacity: bool) -> None:
-        """Wake claims for the tasks in the next entry, just before that entry is built.
+        """Propose waiting claims for the tasks that the next log entry will submit, so that one entry submits and
+        assigns them.
 
-        If the proposer has no capacity for the claims, they stay parked until the tasks are ready.
+        ``has_capacity`` is False if the proposer's queue is too full. The claims then keep waiting until the tasks are
+        ready.
         """
         if not self._expected:
             return
@@ -169,8 +181,10 @@ class ClaimManager:
                 self._wake((machine.queue_name(queue), machine.lane_name(type_)), min(count, still_ready))
 
     def wake_for_remaining(self) -> None:
-        """After an entry, wake claims for the tasks that its claims left behind and that no proposed claim
-        will take.
+        """Propose waiting claims for the ready tasks that the claims in the last log entry did not take.
+
+        A claim can leave tasks behind, for example if it took tasks of higher priority. Tasks that an already proposed
+        claim may take are not counted.
         """
         if not self._pairs_to_recheck:
             return
@@ -198,7 +212,11 @@ class ClaimManager:
                 request.requester.send_error(request.rid, error)
 
     def give_up(self, requester: Requester, rid: int, session: bytes, seq: int) -> None:
-        """Abandon a claim. If it has already been granted tasks, release them."""
+        """Handle a worker's notice that it no longer wants the tasks of the claim with request ID ``rid``.
+
+        A claim that is still waiting or proposed gets an empty reply. If the claim was already answered, the tasks that
+        it was granted under sequence number ``seq`` are released.
+        """
         parked = self._parked.get(session)
         for request in (parked, *self._proposed.get(session, ())):
             if request is not None and request.rid == rid and request.requester is requester:
@@ -216,10 +234,10 @@ class ClaimManager:
             request.requester.send_error(request.rid, error)
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
-        """Release grants whose reply never left this node.
+        """Release tasks that were granted to a worker session in a reply that was never sent.
 
-        They are kept if the worker has already reconnected and repeated the claim, because it would otherwise receive a
-        grant that no longer exists.
+        Nothing is released if the worker has already reconnected and repeated the claim. The repeated claim returns the
+        same tasks, so their leases must stay valid.
         """
         seq = self._last_seq(session)
         is_repeated = any(
@@ -304,7 +322,12 @@ class ClaimManager:
             del self._tasks_being_claimed[pair]
 
     def _on_claim_applied(self, request: ParkedClaim, result: object, index: int) -> None:
-        """Reply to an applied claim, or park it again if it got nothing and can still wait."""
+        """Handle the result of a worker's claim after its log entry was applied. ``result`` is the granted tasks or an
+        error.
+
+        The worker normally gets the result as its reply. A claim that was granted nothing goes back to waiting, unless
+        its time is up, its connection has closed, a newer claim has replaced it, or the broker is stopping.
+        """
         self._untrack_proposal(request)
         if request.is_abandoned:  # ``give_up`` has already replied.
             if isinstance(result, list) and result:

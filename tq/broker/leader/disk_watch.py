@@ -75,13 +75,14 @@ class DiskUsage:
         return self._store.dirty_bytes
 
     def pending_bytes(self, accepted_bytes: int) -> int:
-        """Estimate the bytes that the log, and later the store, still have to write.
+        """Estimate the size of the commands that were accepted but are not written to disk yet.
 
         ``accepted_bytes`` is the size of the commands accepted since the previous call.
         """
         proposer = self._proposer
         self._accepted_since_idle_bytes = 0 if proposer.is_idle else self._accepted_since_idle_bytes + accepted_bytes
         queued_bytes = proposer.statistics().queued_bytes
+        # Accepted commands that have left the proposer's queue may still be in flight. Count at most one batch of them.
         return queued_bytes + min(max(0, self._accepted_since_idle_bytes - queued_bytes), limits.BATCH_BYTES_MAX)
 
 
@@ -126,9 +127,11 @@ class DiskWatch:
 
     @property
     def is_low(self) -> bool:
-        """Whether submissions must be rejected. Once true, it stays true until free space is 5% above the watermark.
+        """Whether disk space is so low that submissions must be rejected.
 
-        While it is true, every access measures again, because other nodes and clients act on the value for some time.
+        The value becomes True below the configured minimum of free space, and stays True until free space is 5% above
+        that minimum. While it is True, every access measures the disk again, because other nodes and clients act on a
+        reported value for some time.
         """
         if self._is_low or self._accepted_bytes > self._slack_bytes:
             self._measure()
@@ -190,11 +193,16 @@ class DiskWatch:
         return self._followers_bytes(followers, reachable) < inf
 
     def _followers_bytes(self, followers: Collection[str], reachable: Collection[str]) -> float:
-        """Return the free space of the fullest follower that a quorum needs, or infinity if that one is not low."""
+        """Return the free disk space that limits what the followers can commit, or infinity if they have enough.
+
+        A commit needs only a quorum, so the followers with the most space count, and the fullest of those sets the
+        limit. A follower that is not low on space counts as unlimited. An unreachable follower counts as full, but only
+        while some follower has reported low space.
+        """
         if self._low_peers.keys().isdisjoint(followers):
             return inf
-        free = [self._low_peers.get(peer, inf) if peer in reachable else 0 for peer in followers]
-        return sorted(free, reverse=True)[(len(free) + 1) // 2 - 1]
+        free_bytes = [self._low_peers.get(peer, inf) if peer in reachable else 0 for peer in followers]
+        return sorted(free_bytes, reverse=True)[(len(free_bytes) + 1) // 2 - 1]
 
     # ---- command admission ------------------------------------------------------------------------------
 
@@ -265,9 +273,11 @@ class DiskReserve:
         self._is_supported = True
 
     def adjust(self, free_bytes: int, size: int, *, is_tight: bool) -> bool:
-        """Allocate or release a reserve of ``size`` bytes as needed.
+        """Release the reserved disk space if less than ``size`` bytes are free, or reserve ``size`` bytes if none are
+        reserved.
 
-        Return whether to measure again. Raises OSError.
+        Nothing is reserved while ``is_tight`` is True, which means that free space is already scarce. Return True if
+        the free space may have changed, so that the caller measures it again. Raises OSError if the release fails.
         """
         if self._disk.reserved_bytes:
             if free_bytes >= size:

@@ -14,6 +14,10 @@ from tq.raft.node import Node
 
 
 class FastPath:
+    """A latency optimization that proposes a lone client's request immediately instead of waiting to batch it with
+    others.
+    """
+
     def __init__(self, node: Node, wake: Callable[[], None]) -> None:
         """``wake`` asks the driver to run a Raft turn."""
         self._node = node
@@ -23,9 +27,10 @@ class FastPath:
         self._last_connection: Connection | None = None  # The last connection whose requests needed a turn.
 
     def request_turn(self) -> None:
-        """Request a Raft turn for a proposal.
+        """Ask for an iteration (turn) of the Raft node's loop, because a command is waiting to be proposed.
 
-        During ``receive_data``, the decision is deferred until the read is done.
+        While ``receive_data`` is running, the request is only recorded. That method then decides whether to run the
+        turn immediately or to schedule it.
         """
         if self._is_reading:
             self._wants_turn = True
@@ -33,7 +38,11 @@ class FastPath:
             self._wake()
 
     def receive_data(self, broker: RequestHandler, connection: Connection, data: bytes) -> bool:
-        """Handle a client's bytes, and run a Raft turn immediately if the same client needed the previous one.
+        """Handle the requests in a client's bytes, and arrange for the resulting commands to be proposed.
+
+        Commands normally wait for the next iteration (turn) of the Raft node's loop, so that several clients share one
+        log entry. If this client also caused the previous turn, it is probably the only active client, so the turn runs
+        immediately.
 
         Returns False at the end of the stream.
         """

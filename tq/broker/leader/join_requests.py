@@ -84,7 +84,11 @@ class JoinRequests:
         return None if pending is None else pending.request
 
     def find_unreachable_from(self, name: str) -> tuple[str, str] | None:
-        """Return a running member that cannot reach the new node, with the reason, or None if there is none."""
+        """Return ``(member, reason)`` for a running member that cannot reach the joining node ``name``, or None if all
+        can.
+
+        This node checks its own connection first, and then the reports of the other members.
+        """
         reason = self._unreachable_reason(name)
         if reason is not None:
             return self._context.id, reason
@@ -94,22 +98,26 @@ class JoinRequests:
         is_new = self._context.clock.monotonic_ms() < pending.first_seen_ms + REACHABILITY_TIMEOUT_MS
         for member in self._context.peer_ids:
             if member in self._context.router.reachable:
+                # A member that has not reported counts as unable to connect, but only briefly: older versions never
+                # report.
                 reason = pending.unreachable_reasons.get(member, NOT_TRIED if is_new else None)
+                # A member that was added after the joining node appeared is not blamed for not having tried yet.
                 if reason is not None and (member in pending.initial_members or reason != NOT_TRIED):
                     return member, reason
         return None
 
     def on_join_request(self, message: bytes, member: str | None = None) -> None:
-        """Handle a join request, which ``member`` has forwarded if it is not None.
+        """Handle a new node's request to join the cluster.
 
-        The leader tracks the request. A follower forwards a direct request to the leader, and reports its connectivity
-        for a forwarded one. Raises ProtocolError if the message is malformed.
+        ``member`` is the cluster member that forwarded the request, or None if it came directly from the new node.
+        Raises ProtocolError if the message is malformed.
         """
         request = JoinRequest.decode(message)
         leader = self._node.leader_id
         if self._node.is_leader:
             self._handle_as_leader(request)
         elif member is not None:
+            # The leader forwarded the request to find out whether this follower can reach the new node.
             self._report_reachability(request, member)
         elif leader is not None:
             self._context.send(leader, CHANNEL_STATUS, message)
@@ -167,11 +175,17 @@ class JoinRequests:
         return str(self.peer_states().get(name, {}).get("reason") or NOT_TRIED)
 
     def _handle_as_leader(self, request: JoinRequest) -> None:
-        """Respond to a join request: with the admitting entry if that is committed, or else with the cluster's ID."""
+        """Respond to a node's request to join the cluster.
+
+        A node that was already added receives the member list and the index of the log entry that added it, once that
+        entry is committed. Any other node is recorded as waiting, and receives the cluster's ID and the leader's
+        address.
+        """
         name, cluster_id = request.entry.id, self._context.cluster_id
         if name in self._node.membership.members:
             committed_members = self._node.journal.membership.at(self._node.commit_queue.commit_index)
             record = None if committed_members is None else committed_members.records.get(name)
+            # The incarnation identifies a data directory. Only the directory that was admitted gets a response.
             if record is not None and record.incarnation == request.incarnation and record.index:
                 self._context.router.address_book.update_address(request.entry)
                 self._context.send(
@@ -180,6 +194,7 @@ class JoinRequests:
             return
         if self._track(request):
             self._context.log.info("new node is waiting to be added", peer=name, address=request.entry.peer)
+        # The request was not recorded because too many nodes are already waiting.
         if name not in self._pending:
             return
         self._forward_to_members(self._pending[name])

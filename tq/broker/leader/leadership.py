@@ -141,6 +141,7 @@ class Leadership:
         self.replication_progress.clear()
         self.node_replacement.on_leadership_lost()
         self._context.log.info("became follower", term=node.term, leader=node.leader_id)
+        # This node will free no more queue or task type names, so fail the commands that were waiting for that.
         self.name_admission.on_sweep_finished(is_last=True)
 
     @property
@@ -181,8 +182,10 @@ class Leadership:
         leases.remove_leases(applied.released)
 
     def notify_workers(self, applied: ApplyResult) -> None:
-        """After an entry's responses are sent, push its cancellations, wake claims, and delete the log lines of purged
-        tasks.
+        """Act on an applied log entry after its responses were sent.
+
+        This notifies workers of cancelled tasks, offers ready tasks to waiting workers, and deletes the stored output
+        of purged tasks.
         """
         if applied.cancels:
             self.lease_holders.push_cancels(applied.cancels)

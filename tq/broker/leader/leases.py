@@ -136,7 +136,10 @@ class LeaseTable:
         self._lease_counts[session] = self._lease_counts.get(session, 0) + len(ids)
 
     def remove_leases(self, leases: Iterable[tuple[bytes, int]]) -> None:
-        """Remove these ``(id, fence)`` leases. Unknown ones are ignored."""
+        """Remove these ``(task ID, fencing token)`` leases, with their cancellations, progress and other data.
+
+        Unknown leases are ignored.
+        """
         fences = [fence for _id, fence in leases]
         if self._cancel_grace_ms:
             self._forget_cancels(fences)
@@ -145,7 +148,7 @@ class LeaseTable:
                 for fence in fences:
                     table.pop(fence, None)
         pop_lease = self._leases.pop
-        holder, count = b"", 0  # Count runs, because consecutive leases usually have the same holder.
+        holder, count = b"", 0  # Consecutive leases usually share a session, so its count is updated once for all.
         for fence in fences:
             lease = pop_lease(fence, None)
             if lease is None:
@@ -226,7 +229,12 @@ class LeaseTable:
                 self._progress[fence] = {"done": done, "total": total, "note": note, "at_ms": at_ms}
 
     def record_running_steps(self, session: bytes, tasks: list[list[Any]], steps: list[list[Any]]) -> None:
-        """Replace the running steps of a heartbeat's ``[id, fence]`` leases with its ``[fence, name, ms]`` items."""
+        """Store which steps of its durable tasks a worker is running, as reported in its heartbeat.
+
+        ``tasks`` lists the heartbeat's leases as ``[task ID, fencing token]``. ``steps`` lists the running steps as
+        ``[fencing token, step name, elapsed ms]``. The steps replace those stored for each listed lease. Leases that
+        the session does not hold are ignored.
+        """
         if not steps and not self._running_steps:
             return
         now_ms = self._clock.wall_ms()
@@ -267,9 +275,10 @@ class LeaseTable:
         return expired
 
     def expired_sessions(self, limit: int) -> list[bytes]:
-        """Return the expired sessions whose expiry is not proposed yet.
+        """Return the expired worker sessions, except those whose expiry was recently proposed to the Raft log.
 
-        Their total ``session_weight`` is at most ``limit``, except that the first expired session is always included.
+        ``limit`` caps the total number of leases that the returned sessions hold, where each session counts as at least
+        one. The first session is returned even if it exceeds the limit, because it could otherwise never be ended.
         """
         now_ms = self._advance_time()
         expired: list[bytes] = []
@@ -331,7 +340,11 @@ class LeaseTable:
                     del self._cancel_grace_ms[lease.session]
 
     def _advance_time(self) -> int:
-        """Return the current lease time. It follows the monotonic clock, but skips pauses of the process."""
+        """Advance and return the clock that lease expiry uses, in milliseconds.
+
+        It follows the monotonic clock, but advances by at most ``CLOCK_STEP_MS_MAX`` per call. A paused broker process
+        receives no heartbeats, so the pause must not expire the leases.
+        """
         monotonic_ms = self._clock.monotonic_ms()
         self._time_ms += min(monotonic_ms - self._last_monotonic_ms, CLOCK_STEP_MS_MAX)
         self._last_monotonic_ms = monotonic_ms

@@ -56,6 +56,8 @@ WaitList = OrderedDict[ParkedClaim, None]
 
 
 class ParkedClaims:
+    """An index of the workers' waiting requests for tasks (parked claims), by queue and task type."""
+
     def __init__(self) -> None:
         self._by_pair: dict[QueueAndType, WaitList] = {}
         self._by_types: dict[str, dict[frozenset[str], WaitList]] = {}  # By queue, then by set of types.
@@ -65,7 +67,10 @@ class ParkedClaims:
         self._first_position = self._last_position = 0
 
     def add(self, parked: ParkedClaim) -> None:
-        """Add a claim at the back of its wait lists, or at the front if it was parked before."""
+        """Add a waiting claim to the wait lists of the queues and task types that it covers.
+
+        A new claim goes to the back. A claim that has waited before goes to the front, so that it keeps its turn.
+        """
         was_parked = parked.position is not None
         if was_parked:
             self._first_position -= 1
@@ -78,6 +83,8 @@ class ParkedClaims:
                 for type_ in parked.types:
                     _add_to_list(self._by_pair, (queue, type_), parked, was_parked)
         else:
+            # A list for every combination would be too expensive, so use one list per queue and set of types. Equal
+            # sets share one object, which makes lookups fast. That cache is reset when it is unused or too large.
             if not self._by_types or len(self._interned_types) > INTERNED_TYPE_SETS_MAX:
                 self._interned_types.clear()
             parked.types = self._interned_types.setdefault(parked.types, parked.types)
@@ -98,16 +105,20 @@ class ParkedClaims:
                     del self._by_types[queue]
 
     def first(self, pair: QueueAndType) -> ParkedClaim | None:
-        """Return the first parked claim that could take a task of this queue and type, or None."""
+        """Return the waiting claim that is next in line for a task of this queue and type, or None if there is none.
+
+        The type's name in ``pair`` also encodes the features that a worker must support to run the task.
+        """
         queue, name = pair
-        type_, bits = parse_name(name)
-        features = required_features(bits)
+        type_, feature_bits = parse_name(name)
+        features = required_features(feature_bits)
         first = _first_with_features(self._by_pair.get((queue, type_), _EMPTY_WAIT_LIST), features)
+        # Claims that cover many queues and types are in separate wait lists. The lowest position of all lists wins.
         for types, wait_list in self._by_types.get(queue, _NO_WAIT_LISTS).items():
             if type_ in types:
-                head = _first_with_features(wait_list, features)
-                if first is None or (head is not None and _position(head) < _position(first)):
-                    first = head
+                candidate = _first_with_features(wait_list, features)
+                if first is None or (candidate is not None and _position(candidate) < _position(first)):
+                    first = candidate
         return first
 
 

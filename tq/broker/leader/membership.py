@@ -52,14 +52,18 @@ class MembershipManager:
         self._format_error = format_error
 
     def plan(self, add: object, remove: object) -> dict[str, Any]:
-        """Check a change and describe its outcome without making it. With empty lists, describe the pending changes.
+        """Validate adding and removing these nodes, and describe the outcome without changing anything.
 
-        The result has the current ``members`` and ``voters``, the voters after each of the remaining ``steps``, the
-        members whose data directory would be ``replaced``, and the nodes of ``remove`` that are already ``removed``.
+        With two empty lists, the result describes the changes that are already in progress. Its keys are:
+
+        - ``members`` and ``voters``: the current members and voters.
+        - ``steps``: the voters after each remaining step of the change.
+        - ``replaced``: the nodes in ``add`` that are members and would get a new data directory.
+        - ``removed``: the nodes in ``remove`` that were already removed.
 
         Raises:
-            NotLeader: this node is not the leader.
-            InvalidRequest: the change is not possible now.
+            NotLeader: This node is not the leader.
+            InvalidRequest: The change is not possible now.
         """
         membership = self._node.membership
         self._node_replacement.check_is_leader()
@@ -70,6 +74,7 @@ class MembershipManager:
                 entries.append(self._check_can_join(name, entries).entry)
         replaced = [name for name in to_add if self._find_empty_directory(name) is not None]
         for name in replaced:
+            # Passing None instead of a data directory's ID only validates the replacement.
             self._node_replacement.replace(name, None, _ignore_result)
         removed = [name for name in to_remove if name in membership.former_members]
         to_remove = [name for name in to_remove if name not in removed]
@@ -116,9 +121,13 @@ class MembershipManager:
         )
 
     def remove(self, name: object) -> dict[str, Any]:
-        """Start removing a node, and return the current members. If it has a replacement, it leaves once that can vote.
+        """Start removing a node from the cluster, and return the current members.
 
-        Raises the same errors as ``add``.
+        If another node was added to replace it, the node leaves only once that replacement can vote. Nothing happens if
+        the node is not a member or is already leaving.
+
+        Raises:
+            NotLeader, Backpressure, InvalidRequest: Nothing was changed.
         """
         node, name = self._node, parse_node_id(name)
         self._node_replacement.check_is_leader()
@@ -181,8 +190,10 @@ class MembershipManager:
             raise rejection
 
     def _check_can_join(self, name: str, entries: Sequence[PeerEntry]) -> JoinRequest:
-        """Return the node's join request, or raise InvalidRequest with the reason why it cannot join
-        ``entries`` now.
+        """Validate that the node ``name`` can be added to the cluster now, and return its join request.
+
+        The node must have asked to join, and every running member must be able to reach it. Its addresses must differ
+        from those of the nodes in ``entries``. Raises InvalidRequest with the reason if a check fails.
         """
         if not self._has_peer_listener:
             raise InvalidRequest(

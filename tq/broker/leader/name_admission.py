@@ -105,13 +105,18 @@ class NameAdmission:
 
     @property
     def _is_near_limit(self) -> bool:
-        """Whether 80% of the limit is in use. The margin leaves capacity for the names that arrive during a sweep."""
+        """Whether the cluster uses at least 80% of the allowed number of queue names or task type names.
+
+        The remaining 20% are for new names that arrive while unused ones are being garbage-collected.
+        """
         return max(self._machine().name_counts.values()) >= limits.NAMES_MAX * 4 // 5
 
     def _try_propose(self, command: Command, operations: int, size: int, done: Done, *, is_last: bool = False) -> bool:
-        """Propose a command, or return False if its new names do not fit.
+        """Propose a command, unless the queue or task type names that it introduces would exceed ``NAMES_MAX``.
 
-        With ``is_last``, the command is always proposed, and the state machine rejects it if necessary.
+        Return whether the command was proposed. New names in commands that are proposed but not yet applied count
+        towards the limit too. ``is_last`` marks the final attempt: the command is then always proposed, and the state
+        machine rejects it if the names do not fit.
         """
         machine = self._machine()
         new_names = {name for name in _names_in(command) if _is_new(machine, name)}

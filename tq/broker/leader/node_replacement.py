@@ -43,8 +43,11 @@ class NodeReplacement:
         self._waiting: list[tuple[str, bytes, AdmissionCallback]] = []
 
     def replace(self, name: object, incarnation: object, done: AdmissionCallback) -> None:
-        """Admit the data directory ``incarnation`` for member ``name``. With None, only check that this is possible
-        now.
+        """Let the member ``name`` rejoin the cluster with a new data directory, for example after it lost its disk.
+
+        ``incarnation`` is the new directory's ID. ``done`` is called when the log entry that admits the directory is
+        committed. If ``incarnation`` is None, this only validates that a replacement is possible, and calls ``done``
+        immediately.
 
         Raises:
             NotLeader, Backpressure, InvalidRequest: Nothing was changed, and ``done`` is not called.
@@ -84,7 +87,11 @@ class NodeReplacement:
             )
 
     def run_once(self) -> None:
-        """Respond to the requests whose entry is now committed."""
+        """Respond to each waiting request to add or rebuild a node, if the log entry that admits the node is now
+        committed.
+
+        The entry must name the same data directory (``incarnation``) as the request. All other requests keep waiting.
+        """
         if not self._waiting:
             return
         node = self._node

@@ -57,7 +57,10 @@ class ProposerStatistics:
 
 
 class Proposer:
-    """Collects commands on the leader. It calls ``wake`` when it has something to propose."""
+    """The leader's queue of commands, which it combines into Raft log entries with one entry in flight at a time.
+
+    It calls ``wake`` when it has something to propose.
+    """
 
     def __init__(self, node: Node, log_time: LogTime, format_gate: FormatGate, wake: Callable[[], None]) -> None:
         self._node = node
@@ -100,8 +103,9 @@ class Proposer:
             self._wake()
 
     def before_turn(self) -> bool:
-        """Propose the next entry if none is in flight. Return whether a command was rejected, so that the caller
-        flushes.
+        """Combine queued commands into the next Raft log entry and propose it, unless an entry is still in flight.
+
+        Return True if a command was rejected. The caller must then flush the connections to send the error response.
 
         During a leadership transfer, commands stay queued. They fail if the transfer succeeds, and are proposed if it
         does not.
@@ -113,6 +117,7 @@ class Proposer:
         batch = self._take_batch()
         merged, data = self._encode_entry(batch)
         has_rejected = False
+        # The entry needs a newer log format, which a voter that runs an older version may be unable to read.
         if data[FORMAT_OFFSET] > self._format_gate.allowed_format:
             supported = self._reject_unsupported(batch)
             has_rejected, batch = len(supported) < len(batch), supported
@@ -122,8 +127,8 @@ class Proposer:
                 return True
             merged, data = self._encode_entry(batch)
         while len(data) > limits.ENTRY_BYTES_MAX:
-            # Sizes are only the callers' estimates. One that was far too low must fail its own command, not stop the
-            # node.
+            # The batch was sized from estimates, so the entry can be too large. Halve the batch until it fits. A single
+            # command that is too large is rejected, so that it cannot stop the node.
             half = len(batch) // 2
             if half == 0:
                 _command, _operations, _size, done = batch[0]
@@ -147,8 +152,10 @@ class Proposer:
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
     def _format_for(self, commands: list[Command]) -> int:
-        """Return the entry's format: the preferred one if all voters support it, or else the lowest that is
-        sufficient.
+        """Return the log format version in which to encode an entry with these commands.
+
+        Commands have a required format, and some work better in a newer, preferred format. The preferred format is used
+        only if all voters can read it.
         """
         required = format_version.required_format(commands)
         if required < WORKFLOWS_FORMAT or self._format_gate.allowed_format >= format_version.FORMATS[-1]:

@@ -45,7 +45,12 @@ class FollowerProgress:
     samples: deque[ProgressSample] = attrs.field(factory=lambda: deque(maxlen=WINDOW_SAMPLES + 1))
 
     def add_sample(self, missing_bytes: int | None, grown_bytes: int, now_ms: int) -> None:
-        """Record a sample. ``grown_bytes`` is the log's growth since the previous one."""
+        """Record how many bytes the follower still lacks, and derive how many it has received since the previous
+        sample.
+
+        ``missing_bytes`` is None while the follower's snapshot is being created. ``grown_bytes`` is how much the
+        leader's log has grown since the previous sample.
+        """
         if self.missing_bytes is not None and missing_bytes is not None:
             arrived_bytes = self.missing_bytes + grown_bytes - missing_bytes
             if arrived_bytes < 0:  # The follower needs another snapshot, so it starts over.

@@ -31,12 +31,17 @@ SMALL_TASKS_MAX: Final = 16
 
 
 def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
-    """Return equivalent commands and callbacks, with each run of small submissions merged into one."""
+    """Merge adjacent small submissions into one command, which is cheaper to apply. Keep the order of all commands.
+
+    Each command is paired with the callback for its result. A merged command's callback passes each original callback
+    the results of its own tasks.
+    """
     merged: list[tuple[Command, Done]] = []
     specs: list[bytes] = []  # The tasks of the current run of submissions.
     parts: list[tuple[int, Done]] = []
 
     def finish_run() -> None:
+        """Append the submissions collected so far to ``merged`` as one command, if there are any."""
         if len(parts) == 1:
             merged.append((Submit(specs), parts[0][1]))
         elif parts:

@@ -16,7 +16,7 @@ ITEM_BYTES: Final = limits.KEY_CHARS_MAX + 16
 
 
 def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> None:
-    """Propose the deletion of the log lines of these purged tasks."""
+    """Propose deleting the last lines of output that the key-value store holds for these purged tasks."""
     if not ids or key_values.next_expiry_ms(txn) is None:
         return
     items: list[Any] = [

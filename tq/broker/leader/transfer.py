@@ -40,10 +40,11 @@ class LeadershipTransfer:
         return True
 
     def handle_request(self, expected_leader: str | None, target: str | None) -> dict[str, str | None]:
-        """Handle a request to transfer leadership from ``expected_leader`` to ``target``, or to any eligible voter.
+        """Handle a request to transfer leadership to ``target``, or to any eligible voter if ``target`` is None.
 
-        Nothing happens if the target, or any node other than ``expected_leader``, is already the leader. Raises the
-        same errors as ``start_to``.
+        Return this node's ID as ``leader`` and the chosen node as ``to``. No transfer starts, and ``to`` is None, in
+        two cases: this node is itself the target, or ``expected_leader`` names another node, so leadership has already
+        moved. Raises the same errors as ``start_to``.
         """
         node_id = self._node_id
         if target == node_id or expected_leader not in (None, node_id):

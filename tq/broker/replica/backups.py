@@ -83,9 +83,11 @@ class BackupManager:
             )
         else:
             backup = self._backups[message.backup]
+        # If an earlier request for this backup is still waiting, respond to it, because this request replaces it.
         self._reply_not_ready(backup)
         backup.reader, backup.expires_ms = requester, now_ms + limits.BACKUP_KEEP_MS
         requester.on_close[backup] = lambda: self._on_reader_closed(backup, requester)
+        # The copy is not finished, so the request waits. The first request is answered now, to deliver the backup's ID.
         if backup.source is None:
             backup.pending_request = (message.rid, now_ms)
             if message.backup is None:
@@ -127,7 +129,14 @@ class BackupManager:
             backup.expires_ms = self._clock.monotonic_ms() + limits.BACKUP_ORPHAN_KEEP_MS
 
     def _advance(self, backup: Backup) -> None:
-        """Take a backup's next step: start or poll its copy, or discard it if it has expired or failed."""
+        """Take the next step of a backup, depending on its stage.
+
+        A backup first waits until the store's checkpoint includes the required log index. The store is then copied to a
+        file in the background. The finished file (``source``) is kept until the backup expires or the disk runs low.
+        Any failure discards the backup.
+
+        A client that has waited for ``BACKUP_REPLY_MS`` is told to ask again.
+        """
         now_ms = self._clock.monotonic_ms()
         try:
             if now_ms >= backup.expires_ms:

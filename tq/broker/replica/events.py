@@ -221,7 +221,7 @@ class EventStream:
         if not self._is_sending:
             self._is_sending = True
             self._run_job(self._send_all())
-        # Events are arriving faster than they can be sent.
+        # Sending lags by more than the whole replay buffer. End all subscriptions, so that the backlog cannot grow.
         elif self._unsent[0].index < self._replay_buffer[0].index:
             self._unsent.clear()
             for subscription in list(self._subscriptions.values()):
@@ -238,7 +238,10 @@ class EventStream:
         return [self._index, ORDINAL_MAX]
 
     def _send_all(self) -> Iterator[None]:
-        """Send all unsent batches to their subscribers, yielding after each chunk of work."""
+        """Send the events of each unsent log entry to the subscribers, yielding regularly so that other work can run.
+
+        ``_by_id`` holds the subscriptions by task ID. Those under the key None follow all tasks and are served first.
+        """
         while self._unsent:
             batch, cost = self._unsent[0], 0
             frame_cache: FrameCache = {}
@@ -247,6 +250,7 @@ class EventStream:
                 if cost >= CHUNK_COST:
                     cost = 0
                     yield
+            # Check whether there is any key besides None, which means that someone follows a single task.
             if len(self._by_id) > (None in self._by_id):
                 for id, rows in batch.rows_by_task(self._by_id.keys()).items():
                     frame_cache = {}

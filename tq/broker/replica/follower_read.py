@@ -67,7 +67,11 @@ class FollowerRead:
     # ---- the Requester interface ------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> bool:
-        """Receive the leader's response."""
+        """Handle the leader's response to this node's request for the commit index.
+
+        The waiting callers are notified once this node has applied that index, or when an error occurs. The method is
+        named ``send`` because the broker treats this object as a client connection.
+        """
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
             # An older leader does not support API keys, so this node has no key changes to wait for.

@@ -16,6 +16,10 @@ from tq.system import Clock
 
 
 class LogTime:
+    """The clock for the timestamps of Raft log entries, which follows the voters' median wall clock but never runs
+    backwards.
+    """
+
     def __init__(self, clock: Clock, start_ms: int, offsets_ms: Callable[[], Iterable[int]] = lambda: ()) -> None:
         """``start_ms`` is the last applied entry's time.
 

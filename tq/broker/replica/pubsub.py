@@ -95,10 +95,11 @@ class PubSub:
             self._chunked_replies.run_job(self._drain_publish_queue(requester))
 
     def poll(self, requester: Requester, message: m.Hear) -> None:
-        """Create or update a subscription, drop the messages that the poll acknowledges, and reply or wait for new
-        ones.
+        """Handle a subscriber's poll: reply with its buffered messages, or wait up to ``wait_ms`` for new ones.
 
-        A poll without topics unsubscribes.
+        ``message.ear`` is the subscriber's ID. Each poll lists all of the subscriber's topics, and so creates or
+        updates the subscription. A poll without topics unsubscribes. ``message.after`` is the sequence number of the
+        last message received, so the messages up to that number are dropped from the buffer.
         """
         topics = tuple((topic, key) for topic, key in message.topics)
         subscriber = self._subscribers.get(message.ear)
@@ -109,6 +110,7 @@ class PubSub:
         if not topics:
             requester.send(m.HearReply(message.rid, message.after, []))
             return
+        # Register a new subscriber, or register one again with its new topics and its buffered messages.
         if message.ear not in self._subscribers:
             subscriber = self._add_subscriber(
                 Subscriber(message.ear, topics, message.after)
@@ -148,9 +150,11 @@ class PubSub:
         del self._publish_queues[requester]
 
     def _publish(self, items: Sequence[PubSubMessage]) -> Generator[None, None, int]:
-        """Deliver messages to their subscribers in chunks.
+        """Deliver ``[topic, key, data]`` messages to their subscribers, yielding regularly so that other work can run.
 
-        Return the number of deliveries, counting each message separately.
+        A subscription matches a message's topic with either the same key or the key None. Each subscriber receives all
+        its matching messages together, in their original order and without duplicates. Return the number of messages
+        delivered, summed over all subscribers.
         """
         positions_by_topic: dict[Topic, list[int]] = {}
         for position, (topic, key, _data) in enumerate(items):

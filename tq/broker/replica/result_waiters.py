@@ -83,6 +83,7 @@ class WaitRegistry:
         if index not in self._by_index:
             self._by_index[index] = {}
             heapq.heappush(self._indexes, index)
+            # Cancelled and expired waits leave their indexes in the heap. Rebuild it when most of them are stale.
             if len(self._indexes) > 2 * len(self._by_index) + STALE_MAX:
                 self._indexes = sorted(self._by_index)
         self._by_index[index][wait] = None

@@ -232,7 +232,12 @@ class SnapshotCreator:
     # ---- the offered snapshot -----------------------------------------------------------------------
 
     def _retire_if_unused(self, source: OfferedSnapshot) -> None:
-        """Withdraw an outdated or unused snapshot, and delete it once the Raft node has released it."""
+        """Withdraw the snapshot that is offered to followers if it is outdated or unused, and later delete its file.
+
+        The snapshot is outdated if the Raft node wants a new one. It is unused if nobody has read it for
+        ``SNAPSHOT_KEEP_MS``. The Raft node may still read a withdrawn snapshot for ``OFFER_TURNS`` iterations of its
+        loop, so a later call deletes the file.
+        """
         if self._removal_turn is None:
             idle_ms = self._clock.monotonic_ms() - source.last_read_ms
             if not self._node.wants_snapshot and idle_ms < limits.SNAPSHOT_KEEP_MS:

@@ -80,10 +80,12 @@ class SnapshotLoader:
 
 
 def find_unfinished_load(pending: FileSource | None, store: Store) -> SnapshotLoader | None:
-    """Return a loader for an installation that a crash interrupted, or None if there is none.
+    """Return a loader that finishes a snapshot installation that a crash interrupted, or None if there is nothing to
+    load.
 
-    Before creating the Raft node, the caller must run the loader and pass its intake to ``store.adopt``. ``pending`` is
-    the result of ``pending_snapshot``.
+    ``pending`` is the received snapshot file, from ``open_pending_snapshot``. There is nothing to load if that file
+    does not exist or the store already includes it. Otherwise, the caller must run the loader and pass
+    ``loader.intake``, the loaded copy, to ``store.adopt`` before it creates the Raft node.
     """
     if pending is None or store.checkpointed_index >= pending.id.index:
         return None
@@ -127,7 +129,8 @@ class SnapshotInstaller:
         return self._loader is not None
 
     def tick(self) -> None:
-        """Start or finish an installation.
+        """Start loading a snapshot that was received from the leader, or install it once the background load has
+        finished.
 
         DataDamaged, StorageFailed and Unsupported propagate and stop the node. The next start resumes the installation.
         """

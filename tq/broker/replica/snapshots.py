@@ -50,7 +50,11 @@ class SnapshotManager:
         )
 
     def compactable_index(self, index: int) -> int:
-        """Return the highest index, at most ``index``, up to which the log may be compacted."""
+        """Return the highest index, at most ``index``, up to which the Raft log may be compacted.
+
+        A follower needs the entries after a snapshot that is being prepared for it, so those are kept unless disk space
+        is low.
+        """
         held_index = None if self._node.journal.is_disk_low else self._creator.hold_index
         return index if held_index is None else min(index, held_index)
 

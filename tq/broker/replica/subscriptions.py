@@ -44,6 +44,11 @@ class SubscriptionHandlers:
             return
 
         def on_wait_over(in_time: bool) -> None:
+            """Start the subscription after waiting for this node to reach the client's resume position.
+
+            If the cluster has a leader and the position is still not committed, the position probably comes from
+            another cluster's log. The subscription then starts at the current position and reports a gap.
+            """
             requester.on_close.pop(message.rid, None)
             has_leader = self._router.leader_state in (LeaderState.SERVING, LeaderState.REMOTE)
             if in_time or not has_leader or resume_after[0] <= self._committed_index:

@@ -40,7 +40,9 @@ class _Read:
 
 
 class TaskStreams:
-    """The retained streams, and the requests that wait for them."""
+    """The leader's in-memory buffers of the partial results that tasks stream, and the client requests that wait for
+    them.
+    """
 
     def __init__(
         self,
@@ -62,7 +64,13 @@ class TaskStreams:
         self._read_count = 0
 
     def retain(self, message: m.Tell) -> None:
-        """Append the messages of a publish request that are addressed to tasks, and wake their listeners."""
+        """Buffer the published messages that are partial results of tasks, and respond to the clients that wait for
+        them.
+
+        A message is a partial result if its topic is a task's queue and its key is that task's ID. A key that ends in
+        ``SOURCE_KEY_SUFFIX`` marks a metadata message instead, which describes the source of that task's following
+        messages.
+        """
         sources: dict[tuple[str, str], Source | None] = {}
         keys: dict[tuple[str, str], StreamKey | None] = {}
         for topic, name, data in message.words:
@@ -78,7 +86,11 @@ class TaskStreams:
             self._chunked_replies.run_job(self._wake(reads))
 
     def read(self, requester: Requester, message: m.ReadStream) -> None:
-        """Send the entries after an offset, waiting up to ``wait_ms`` if there are none."""
+        """Send a task's partial results after the offset ``message.after``.
+
+        If the client already has the newest result, the request waits up to ``wait_ms`` for another. Raises
+        Backpressure if too many requests are waiting.
+        """
         key = (message.queue, message.id)
         buffer = self._buffers.get(key)
         if not message.wait_ms or message.after != (0 if buffer is None else buffer.last):
@@ -117,8 +129,11 @@ class TaskStreams:
         return (topic, id) if id is not None and topic in (self._queues_of(id) or ()) else None
 
     def _append(self, key: StreamKey, data: bytes, source: Source | None) -> None:
+        """Add a partial result to a task's buffer, and evict the oldest data if a size limit is exceeded."""
         buffer = self._buffers.pop(key, None)
         if buffer is None:
+            # Start above all earlier offsets, so that an offset from an evicted buffer or an earlier leader shows as a
+            # gap.
             buffer = StreamBuffer(max(self._clock.wall_ms() * 1000, self._highest_offset + 1))
         else:
             self._size -= buffer.size
@@ -133,6 +148,7 @@ class TaskStreams:
             self._expire()
 
     def _drop_oldest(self) -> None:
+        """Discard the buffer of the task whose last partial result is the oldest."""
         key, buffer = self._buffers.popitem(last=False)
         self._size -= buffer.size
         del self._written_ms[key]
@@ -166,6 +182,7 @@ class TaskStreams:
         return self._send(read.requester, read.message)
 
     def _remove_read(self, read: _Read) -> bool:
+        """Unregister a waiting request and cancel its timeout. Return False if it was no longer waiting."""
         key = (read.message.queue, read.message.id)
         if read not in self._reads.get(key, ()):
             return False
@@ -178,8 +195,13 @@ class TaskStreams:
         return True
 
     def _send(self, requester: Requester, message: m.ReadStream) -> int:
+        """Reply with a task's buffered partial results after the requested offset, and return their size in bytes.
+
+        The reply also reports whether results were lost (a gap) and whether more are buffered.
+        """
         buffer = self._buffers.get((message.queue, message.id))
         if buffer is None:
+            # A client that has an offset has seen a buffer that no longer exists, so report a gap.
             requester.send(m.ReadStreamReply(message.rid, 0, bool(message.after), False, []))
             return 0
         entries, last, has_gap = buffer.read(buffer.last if message.after is None else message.after)

@@ -21,6 +21,10 @@ RATE_LIMIT_TIMERS = (Timer.QUEUE_LIMIT, Timer.KEY_LIMIT)
 
 
 class TimerService:
+    """The leader's service that proposes a command to fire the stored timers, such as delays and timeouts, when they
+    are due.
+    """
+
     def __init__(
         self,
         next_due_ms: Callable[[Timer], int | None],
@@ -45,8 +49,12 @@ class TimerService:
         self._due_ms: float = 0  # The time of the earliest timer of any kind.
 
     def run_once(self) -> None:
-        """Propose an ``Advance`` for each kind of timer that is due and has none in flight."""
+        """Propose an ``Advance`` command, which fires due timers, for each kind of timer that is due.
+
+        A kind is skipped while its previous command has not been applied.
+        """
         now_ms, index = self._now_ms(), self._applied_index()
+        # Only an applied entry can change the timers, so the cached due time is valid while the index is unchanged.
         if index == self._checked_index and now_ms < self._due_ms:
             return
         first_ms = math.inf
@@ -57,6 +65,7 @@ class TimerService:
                     first_ms = min(first_ms, due_ms)
                     if due_ms <= now_ms:
                         self._advance(kind)
+        # The due time omits kinds with a command in flight. In that case, -1 makes the next call check again.
         self._checked_index = index if not self._in_flight else -1
         self._due_ms = first_ms
 

@@ -34,7 +34,11 @@ class LeaseExpiryService:
             return  # The next tick tries again, unless a heartbeat arrives first.
 
     def _expire_sessions(self) -> None:
-        """Propose the end of as many expired sessions as fit into one entry."""
+        """Propose ending as many expired worker sessions as fit into one log entry.
+
+        The tasks of a lost worker count as crashed. A worker that was shutting down gracefully (draining) was stopped
+        on purpose, so its session is closed normally instead.
+        """
         leases = self._leases
         expired = leases.expired_sessions(limits.ENTRY_OPERATIONS_MAX)
         draining = [session for session in expired if leases.sessions[session].is_draining]
@@ -48,7 +52,11 @@ class LeaseExpiryService:
             leases.mark_ending(sessions=[session])
 
     def _expire_leases(self) -> None:
-        """Propose the end of expired leases whose sessions are still alive."""
+        """Propose ending the expired leases of worker sessions that are still alive.
+
+        An expired lease counts as a crash of its task. If the worker is shutting down gracefully (draining), its tasks
+        are released without counting a crash.
+        """
         leases = self._leases
         lost: list[list[object]] = []
         draining: dict[bytes, list[list[object]]] = {}
@@ -79,7 +87,10 @@ class SessionRevoker:
         self._needs_check = True
 
     def run_once(self) -> None:
-        """Propose closing the affected sessions. A later tick repeats any proposal that is lost or rejected."""
+        """Propose closing the worker sessions whose API key has expired or was revoked.
+
+        The check repeats on every tick until no such session remains, so a lost or rejected proposal is retried.
+        """
         if not self._needs_check:
             return
         keys = self._replica.machine.keyring.keys
@@ -89,6 +100,7 @@ class SessionRevoker:
             if worker.key is not None and (worker.key not in keys or keys[worker.key].ended_ms is not None)
         ]
         self._needs_check = bool(invalid_sessions)
+        # Use at most 1% of the proposer's queue per tick.
         for session in invalid_sessions[: limits.PROPOSER_QUEUE_COMMANDS_MAX // 100]:
             weight = self._leases.session_weight(session)
             try:

@@ -90,11 +90,12 @@ def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> NotesExpire | None:
 def next_format_upgrade(
     machine: StateMachine, txn: ReadTxn, format_error: Callable[[int], TqError | None]
 ) -> Command | None:
-    """Return a command that raises the log's format, if that has no drawback for this cluster.
+    """Return a command that upgrades the Raft log's format version, or None if no upgrade should happen now.
 
-    An upgraded cluster normally keeps its format until a feature needs a newer one, because raising it prevents a
-    downgrade. Two kinds of clusters do not need to wait. One that has never had a task has nothing to preserve, and
-    gets the newest format. One that uses workflows gets their improved rules as soon as all voters support them.
+    A newer format prevents a downgrade of tq, so a cluster normally keeps its format until a feature needs a newer one.
+    There are two exceptions, which apply once all voters support the format. A cluster that has never had a task has
+    nothing to preserve, and gets the newest format. A cluster that uses workflows gets the format with the improved
+    workflow rules.
 
     Args:
         format_error: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
@@ -103,5 +104,6 @@ def next_format_upgrade(
     if is_unused and machine.format < FORMAT and format_error(FORMAT) is None:
         return FormatRaise()
     if machine.format < WORKFLOW_RULES_FORMAT and (is_unused or queries.has_workflows(txn)):
+        # This command needs the workflow format, so applying it raises the log's format as a side effect.
         return DependentsStep() if format_error(WORKFLOW_RULES_FORMAT) is None else None
     return None

@@ -29,6 +29,8 @@ WARNING_THRESHOLD = limits.NAMES_MAX * 4 // 5
 
 
 class NameCollector:
+    """The leader's garbage collector for unused queue and task type names, whose number is limited."""
+
     def __init__(
         self,
         machine: Callable[[], StateMachine],
@@ -49,8 +51,13 @@ class NameCollector:
         self._has_warned = False
 
     def run_once(self) -> None:
-        """Start or continue a sweep if one is needed and no pause is in effect."""
+        """Start or continue a garbage collection (sweep) of unused queue and task type names, if one is needed.
+
+        A sweep starts when commands are waiting for room for new names, or when half of the room that the previous
+        sweep left is used up. Sweeps are separated by a pause, which is shorter while commands are waiting.
+        """
         self._name_admission.reject_expired()
+        # ``_name_admission`` is truthy while commands are waiting.
         paused_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
         if self._is_in_flight or self._clock.monotonic_ms() < paused_until_ms:
             return

@@ -35,6 +35,8 @@ CATCH_UP_RUNS: Final = {"once": 1, "skip": 0, "all": limits.CRON_MISSED_MAX}
 
 
 class CronService:
+    """The leader's service that proposes the runs of cron schedules when they are due."""
+
     def __init__(self, context: NodeContext, replica: Replica, propose: Propose) -> None:
         self._replica = replica
         self._random = context.random
@@ -86,8 +88,10 @@ class CronService:
 
         def done(result: object, _index: int) -> None:
             self._in_flight.discard(command.name)
+            # The schedule skipped runs. A long gap takes several commands, so their counts are added up.
             if result == MOVED and isinstance(command, CronMove):
                 self._missed_counts[command.name] = self._missed_counts.get(command.name, 0) + command.missed
+            # Log the total once the skipping is over: a run was proposed, or no further run is due.
             if isinstance(command, CronTick) or command.next is None or command.next > self._replica.log_time.now_ms():
                 missed = self._missed_counts.pop(command.name, 0)
                 if missed:
@@ -112,8 +116,10 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
     plan, time_ms = schedule.plan, schedule.next_ms
     assert time_ms is not None
     times = cron.get_timetable(plan.expression, plan.zone, plan.start_ms, plan.end_ms)
+    # The stored time is not a run time yet, so only compute the first run after it.
     if not schedule.is_next_known:
         return CronMove(schedule.name, schedule.revision, time_ms, times.next_after(time_ms), 0)
+    # A schedule that is far behind jumps ahead without listing every missed run.
     leap = times.skip_ahead(time_ms, now_ms, DUE_TIMES_PER_COMMAND)
     if leap is not None:
         return CronMove(schedule.name, schedule.revision, time_ms, *leap)
@@ -124,6 +130,7 @@ def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | 
         next_ms = times.next_after(next_ms)
     missed = bisect.bisect_left(due_times, now_ms - plan.grace_ms)
     has_timely_run = missed < len(due_times) or (next_ms is not None and next_ms <= now_ms)
+    # The "once" policy needs no catch-up run if a more recent run is due anyway.
     catch_up_count = 0 if plan.misfire == "once" and has_timely_run else CATCH_UP_RUNS[plan.misfire]
     skipped = max(missed - catch_up_count, len(due_times) - limits.CRON_MISSED_MAX)
     if skipped > 0:
