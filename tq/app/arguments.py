@@ -104,8 +104,9 @@ class Parameters:
     ) -> Any:
         """Call a key function, such as ``lambda account: account``, with the arguments of a task call.
 
-        If all of its parameters are parameters of the task, it receives just those, including defaults. Otherwise it is
-        called with the same arguments as the task.
+        If every parameter of the key function has the name of a task parameter, the key function receives only those
+        arguments. The task's defaults fill in omitted ones. Otherwise, the key function receives ``args`` and
+        ``kwargs`` unchanged.
         """
         names = _keyword_parameters(function)
         if names is None or not self.keyword.issuperset(names):

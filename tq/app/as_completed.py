@@ -151,9 +151,11 @@ class Completed(Generic[T]):
     def _next_durable(self, context: Context) -> Effects[TaskHandle[T] | None]:
         """Return the next finished task's handle inside a durable task, or None if no task is left.
 
-        Each handle is recorded in the step history, so that a replay yields the same order. The end of the iteration
-        and the handles of rejected submissions are not recorded, because they do not depend on timing. A record that is
-        still open only holds the deadline of a wait that an earlier run started.
+        Each returned handle is recorded in the step history, so that a replay yields the same order. The end of the
+        iteration and the handles of rejected submissions are not recorded, because they do not depend on timing.
+
+        An earlier run may have recorded only that it started waiting (``is_open``). This run then continues that wait
+        with the same deadline.
         """
         is_exhausted = not (self._ready or self._unfinished)
         if is_exhausted or (self._ready and self._ready[0].error is not None):
@@ -251,7 +253,8 @@ class Completed(Generic[T]):
     def _is_poll_over(self) -> bool:
         """Return True once per poll interval, which is when a durable task checks whether to suspend itself.
 
-        The clock decides, so that a steady flow of events about other tasks cannot postpone the check.
+        The interval is measured on the clock instead of by a pause in the events. Otherwise, a steady flow of events
+        about other tasks could postpone the check forever.
         """
         assert self._now_ms is not None
         is_over = self._now_ms() >= self._poll_ends_ms

@@ -82,7 +82,8 @@ class _TaskInvoker:
         """Run one attempt of a ``def`` task, and return its serialized result or the workflow that it delegates to.
 
         If an earlier attempt returned a workflow that has now finished, that workflow's result is returned without
-        calling the function. A durable task's call is checked against its step history.
+        calling the function. For a task with a step history, the function's operations are also checked against that
+        history, to detect code that no longer matches.
         """
         if _is_delegation_finished(context.inputs):
             fetch_all_inputs(context)
@@ -131,11 +132,11 @@ class _TaskInvoker:
                 self._publisher.end(context)
 
     async def arun(self, payload: bytes, context: Context, **resources: Any) -> Any:
-        """Run one attempt of an ``async def`` task, and return its serialized result or the workflow that it delegates
-        to.
+        """Run one attempt of an ``async def`` task, and return its serialized result or the workflow that it returned.
 
         If an earlier attempt returned a workflow that has now finished, that workflow's result is returned without
-        calling the function. A durable task's call is checked against its step history.
+        calling the function. For a task with a step history, the function's operations are also checked against that
+        history, to detect code that no longer matches.
         """
         if _is_delegation_finished(context.inputs):
             await afetch_all_inputs(context)
@@ -188,7 +189,11 @@ class _TaskInvoker:
         return self._encode_result(materialize(value, self._definition.result_iterable_type))
 
     def _delegated_result(self, inputs: Inputs) -> Any:
-        """Return the encoded result of the finished workflow that this task delegated to."""
+        """Return this task's serialized result, taken from the finished workflow that the task's function returned.
+
+        If the function is declared to return None, the workflow's result is ignored. Raises ``BadResult`` if the result
+        cannot be converted to the declared type.
+        """
         try:
             value = _workflow_result(
                 inputs, self._result_converter, Any if self._returns_none else self._definition.result_hint
@@ -235,7 +240,10 @@ class _TaskInvoker:
     def _decode_arguments(
         self, payload: bytes, context: Context, parent_results: dict[str, Any]
     ) -> tuple[list[Any], dict[str, Any]]:
-        """Combine the payload and the parents' results into ``(args, kwargs)``. Raises ``BadArguments``."""
+        """Build the function's ``(args, kwargs)`` from the payload and from the results of earlier tasks in a workflow.
+
+        Raises ``BadArguments`` if they do not match the function's signature.
+        """
         hints = (
             self._definition.hints
             if context.inputs is None
@@ -246,7 +254,8 @@ class _TaskInvoker:
             return self._definition.parameters.unbind(bound | parent_results if parent_results else bound)
         # A `field` in the detail means that the payload is readable, but its names or types differ.
         except InvalidRequest as error:
-            # A payload without a content type was written manually.
+            # Such a payload may suit a worker with another version of the code. That is not assumed for a payload
+            # without a content type, because it was written manually.
             has_content_type = context.content_type != CONTENT_TYPE_DEFAULT
             raise BadArguments(error, may_fit_elsewhere=has_content_type and "field" in error.detail) from error
 
@@ -274,7 +283,8 @@ def _is_delegation_finished(inputs: Inputs | None) -> TypeGuard[Inputs]:
 def _delegate_to(handle: WorkflowHandle[Any]) -> Delegation:
     """Return the outcome that makes a task finish with the result of the workflow that it returned.
 
-    The marker comes back with that result, and tells the worker how to treat a group's failed members.
+    The outcome includes a short marker string, which the broker returns together with the workflow's result. The marker
+    tells the worker whether the workflow is a group, and how to treat the group's failed members.
     """
     marker = _GROUP_MARKERS[handle.failed] if isinstance(handle, GroupHandle) else DELEGATED_MARKER
     return Delegation(to_bytes("id", handle.id), marker)

@@ -80,9 +80,11 @@ class StepIdentity:
     def keys_for(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], previous_key: bytes) -> CallKeys:
         """Return the hashes that identify one call of this step in the task's history.
 
-        The main key covers the step's name and its explicit ``key`` or its arguments. A call without either (a *bare*
-        call) uses the previous step's key instead. The second key omits fields that equal their defaults, so that a
-        call still matches after a class has gained fields.
+        The main key covers the step's name and its explicit ``key`` or its arguments. If the call has neither, it is
+        marked ``is_bare`` and the previous step's key is hashed instead.
+
+        The second key is a fallback that omits argument fields that equal their defaults. It lets a call match its
+        record after an argument's class has gained fields.
 
         Raises ``InvalidRequest`` if the arguments are invalid or not serializable.
         """
@@ -133,7 +135,11 @@ class StepIdentity:
         return data, dump_canonical_json(reduced)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments by name. A decorator may accept other arguments than the function that it wraps."""
+        """Return the call's arguments by parameter name. Raises ``InvalidRequest`` if they do not match the signature.
+
+        A decorated function never raises here, because its wrapper may accept different arguments than the signature
+        shows. On a mismatch, its positional arguments are named by their positions instead.
+        """
         try:
             return self.definition.parameters.bind(args, kwargs)
         except InvalidRequest:

@@ -52,7 +52,11 @@ class TryPolicy:
         return cls(retry or Retry(max_attempts=1), None if timeout is None else duration_ms("timeout", timeout, 1))
 
     def backoff_ms(self, failed_tries: int, step_id: bytes) -> int:
-        """Return the delay after this many failed tries. The jitter comes from the step's ID."""
+        """Return the delay before a step's next try, after ``failed_tries`` failures.
+
+        The delay grows exponentially up to the policy's cap. The jitter is computed from a hash of the step's ID and
+        the number of failures instead of a random number, so it is the same in every run.
+        """
         retry = self.retry
         seconds = retry.backoff_base
         for _ in range(failed_tries - 1):
@@ -98,7 +102,8 @@ def run_tries(call: StepCall, policy: TryPolicy, function: Callable[[], Any]) ->
 def _record_failed_try(call: StepCall, policy: TryPolicy, failed_tries: int, error: Exception) -> int | None:
     """Record a step's failed try, and return the backoff in milliseconds, or None if no further try follows.
 
-    After the last of several tries, the stored count is reset, so that the task's next attempt has all tries again.
+    When the step gives up after several tries, a record resets the stored count of tries to 0. The task's next attempt
+    can then use the full number of tries.
     """
     context = call.step_log.context
     if context.cancelled:

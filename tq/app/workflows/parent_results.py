@@ -108,10 +108,10 @@ class ParentResults:
             )
 
     def _find_stream_parameter(self, inputs: Inputs) -> str | None:
-        """Return the marked name of the parameter that reads a group's results page by page, or None.
+        """Return the parameter that should receive a group's results one page at a time, or None if there is none.
 
-        That requires the group to be the task's only input, and the parameter to be declared as an iterable or
-        iterator.
+        The group must be the task's only input, and the parameter must be declared as an iterable or iterator. The
+        returned name keeps its prefix from ``GROUP_MARKERS``, which encodes how to treat failed members.
         """
         if len(inputs.parameters) != 1 or inputs.parameters[0][:1] not in tuple(GROUP_MARKERS):
             return None
@@ -144,9 +144,9 @@ class ParentResults:
     def _convert_argument(self, results: list[MemberResult], hint: Any, *, is_group: bool) -> Any:
         """Convert the results for one parameter to its declared type.
 
-        ``is_group`` is true if they certainly come from a group. The low-level client and older brokers do not mark
-        groups. Without the mark, a single result is first tried as a task's result, and then as a group with one
-        member.
+        ``is_group`` is true if the results are known to come from a group. False proves nothing, because the low-level
+        client and older brokers do not report groups. In that case, a single result is first converted as one task's
+        result. If that fails, it is converted as a group with one member.
         """
         if is_group or len(results) != 1:
             return self._converter.convert(results, hint)

@@ -53,8 +53,9 @@ def submit_nodes(
     Args:
         by: A running task whose group the whole workflow joins.
         keys: A list to which each node's step key is appended.
-        is_duplicate: Set by a durable task, whose replays resubmit under the same IDs. It recognizes batches that an
-            earlier run submitted. Without it, a failure cancels the batches that were already submitted.
+        is_duplicate: A check for whether a conflict only means that an earlier run submitted the same batch. A durable
+            task passes it, because its replays submit again under the same IDs. If it is None and a batch fails, the
+            earlier batches are cancelled.
     """
     memberships = {
         member: (index, is_step)
@@ -64,6 +65,7 @@ def submit_nodes(
         for member in members
     }
     created_groups: set[int] = set()
+    # The index after the last node stands for the group of the submitting task, `by`.
     own_group = len(nodes)
     if by is not None:
         last = max(index for index, node in enumerate(nodes) if node.role is Role.STEP)
@@ -102,10 +104,12 @@ def submit_nodes(
 
 
 def _cancel_partial_submission(app: App, nodes: Nodes, ids: Sequence[str], indexes: set[int]) -> Effects[None]:
-    """Cancel the nodes that may have been submitted, because the caller will resubmit the whole workflow.
+    """Cancel the submitted part of a workflow whose submission failed, so that a new submission does not duplicate it.
 
-    The last nodes are cancelled first, so that none starts because of another's cancellation. Members are cancelled
-    with their group. IDs that the user chose are skipped, because they may belong to older tasks.
+    Later nodes are cancelled first. Otherwise, cancelling an earlier node could start a node that depends on it.
+
+    Group members are not listed, because cancelling a group cancels its members. Tasks with an ID that the user chose
+    are not cancelled, because that ID may belong to a task that already existed.
     """
     to_cancel = [
         ids[index]
@@ -161,6 +165,7 @@ class _Batch:
             self._extended_group = groups_to_join[-1]
         member = index
         for group_index in groups_to_join:
+            # The membership's `is_step` flag selects the list: 0 for members, 1 for intermediate steps of a chain.
             self.groups.setdefault(group_index, ([], []))[self._memberships[member][1]].append(self._ids[member])
             member = group_index
         if isinstance(node, TaskNode):
@@ -178,8 +183,8 @@ class _Batch:
     def _groups_to_join(self, index: int) -> list[int]:
         """Return the indexes of the groups that enclose a node, innermost first.
 
-        The list ends with the first group that already exists or is already in this batch, because that group has
-        joined its own enclosing groups.
+        The list stops at the first group that already exists or is already in this batch. That group was already added
+        to the groups around it, so they need no change.
         """
         groups: list[int] = []
         while index in self._memberships:
