@@ -52,6 +52,10 @@ class DemoFailed(Exception):
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    """Run the demo, which counts the standard library's source files on a local cluster while killing processes.
+
+    Return the exit code. On a terminal, the cluster keeps running afterwards until the user presses Ctrl-C.
+    """
     parser = argparse.ArgumentParser(prog="python -m cluster.demo", description=(__doc__ or "").partition("\n\n")[2])
     parser.add_argument(
         "--files", type=int, default=2_000, metavar="N", help="maximum number of files to count (default: 2000)"
@@ -96,7 +100,12 @@ class Demo:
         self.web_url = ""
 
     def run(self, files: Sequence[Path]) -> None:
-        """Run the workflow. The last file must not exist yet. Raises DemoFailed, ProcessFailed or TqError."""
+        """Count ``files`` on the cluster, kill a worker and the leader along the way, and check the total against a
+        local count.
+
+        The last file must not exist yet. Its task fails, which lets the demo show the dead-letter queue and a retry.
+        Raises DemoFailed, ProcessFailed or TqError.
+        """
         start_all(self.nodes)
         for worker in self.workers:
             worker.start()
@@ -136,7 +145,10 @@ class Demo:
         self.log("The totals match: no file was lost or counted twice.")
 
     def report_until(self, until: Callable[[], bool]) -> None:
-        """Print the reports of the scheduled task until the condition is met."""
+        """Wait until ``until`` returns True, and meanwhile print the results of the demo's periodic reporting task.
+
+        Raises DemoFailed if a broker or worker exits, or if the demo takes too long.
+        """
         while not until():
             for cron in app.client.crons():  # empty until a worker has declared the schedule
                 if cron.last_id is not None and cron.last_id != self.last_report_id:

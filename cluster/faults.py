@@ -88,6 +88,10 @@ def _signal(node: Node, number: int) -> None:
 
 
 def _set_partitioned(cluster: Cluster, node: Node, is_cut: bool) -> None:
+    """Partition a node from its peers if ``is_cut`` is true, and otherwise reconnect it.
+
+    The proxy between the nodes implements partitions, so this raises ClusterError if that proxy is not running.
+    """
     if not cluster.proxy_state.is_enabled:
         raise ClusterError(
             "cannot partition nodes that are connected directly. Start the cluster with `make cluster LINKS=1`"

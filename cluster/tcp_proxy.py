@@ -168,9 +168,11 @@ class TcpProxy:
 
 
 async def _pump(route: Route, source: trio.SocketStream, sink: trio.SocketStream, over: trio.CancelScope) -> None:
-    """Forward one direction of a connection, applying the route's injected delay and partitions.
+    """Copy data from ``source`` to ``sink``, applying the route's injected delay, and pausing while the route is
+    partitioned.
 
-    When the source closes, ``over`` is cancelled, which closes both directions.
+    This handles one direction of a proxied connection. When ``source`` closes, the cancel scope ``over`` is cancelled,
+    which closes both directions.
     """
     put, take = trio.open_memory_channel[tuple[float, bytes | bytearray]](CHUNKS_IN_FLIGHT_MAX)
 

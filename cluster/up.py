@@ -194,7 +194,11 @@ class Cluster:
         spec.write(self.spec, routes)
 
     def wait_for_leader(self, started: Sequence[Node]) -> Node:
-        """Wait for a leader. Raises ClusterError on a timeout or if one of the started nodes exits."""
+        """Wait until the cluster has a leader, and return that node.
+
+        The followers get up to ``FOLLOWERS_SECONDS_MAX`` to become ready too. Raises ClusterError if no leader is
+        elected in time, or if one of the ``started`` nodes exits.
+        """
         started_at = time.perf_counter()
         leader = None
         while True:
@@ -203,11 +207,11 @@ class Cluster:
                 if node.pid is None:
                     raise ClusterError(f"{node.name} exited during startup. Log output:\n{node.tail()}")
             leader = next((node for node in self.nodes if roles[node.name] == "leader"), None)
-            passed = time.perf_counter() - started_at
-            waiting = [node.name for node in self.nodes if roles[node.name] is None]
-            if leader is not None and (not waiting or passed > FOLLOWERS_SECONDS_MAX):
+            elapsed_s = time.perf_counter() - started_at
+            not_ready = [node.name for node in self.nodes if roles[node.name] is None]
+            if leader is not None and (not not_ready or elapsed_s > FOLLOWERS_SECONDS_MAX):
                 return leader
-            if passed > ELECTION_SECONDS_MAX:
+            if elapsed_s > ELECTION_SECONDS_MAX:
                 logs = "\n".join(node.tail() for node in self.nodes)
                 raise ClusterError(f"no leader within {ELECTION_SECONDS_MAX:g} s. Log output:\n{logs}")
             pause()
@@ -336,9 +340,11 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
 
 
 def follow_logs(nodes: Sequence[Node], until: threading.Event) -> None:
-    """Print the nodes' log output, with each line prefixed by its node's name."""
+    """Print the nodes' log files as they grow, until the event ``until`` is set. Each line is prefixed with its node's
+    name.
+    """
     files: dict[str, BinaryIO] = {}
-    rests = {node.name: b"" for node in nodes}
+    partial_lines = {node.name: b"" for node in nodes}
     is_last = False
     while not is_last:
         is_last = until.wait(POLL_SECONDS)  # read once more after the stop event
@@ -346,7 +352,7 @@ def follow_logs(nodes: Sequence[Node], until: threading.Event) -> None:
             if node.name not in files and node.log.exists():
                 files[node.name] = node.log.open("rb")
             if node.name in files:
-                *lines, rests[node.name] = (rests[node.name] + files[node.name].read()).split(b"\n")
+                *lines, partial_lines[node.name] = (partial_lines[node.name] + files[node.name].read()).split(b"\n")
                 for line in lines:
                     print(f"{node.name} | {line.decode('utf-8', 'replace')}", flush=True)
     for file in files.values():
@@ -358,15 +364,15 @@ def _watch(cluster: Cluster) -> None:
     alive = {node.name for node in cluster.running}
     while alive:
         pause()
-        now = {node.name for node in cluster.running}
-        for name in sorted(alive - now):
-            if now:
+        running_now = {node.name for node in cluster.running}
+        for name in sorted(alive - running_now):
+            if running_now:
                 log_status(
                     f"{name} has exited, and the other nodes are still running. Restart it with `make cluster-up`"
                 )
-        for name in sorted(now - alive):
+        for name in sorted(running_now - alive):
             log_status(f"{name} is running again")
-        alive = now
+        alive = running_now
 
 
 def _print_addresses(cluster: Cluster, leader: Node) -> None:

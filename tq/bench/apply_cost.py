@@ -43,7 +43,11 @@ class ApplyBenchmark:
         self._apply("session", c.SessionOpen(SESSION, "bench", ["echo"], ["default"]))
 
     def run_round(self, number: int, tasks: int) -> dict[str, float]:
-        """Submit, claim and complete ``tasks`` tasks. Returns the microseconds per task for each kind of command."""
+        """Submit, claim and complete ``tasks`` tasks directly on the state machine, and time each kind of command.
+
+        ``number`` is the round's number, which keeps task IDs unique across rounds. Return the microseconds per task
+        for each kind of command.
+        """
         self.spent_s.clear()
         ids = [START_MS.to_bytes(6, "big") + number.to_bytes(4, "big") + n.to_bytes(6, "big") for n in range(tasks)]
         specs = [encode(Spec(id, "echo", b"x" * 100)) for id in ids]
@@ -85,6 +89,10 @@ def open_stores() -> Iterator[dict[str, Store]]:
 
 
 def main(arguments: list[str]) -> None:
+    """Print the state machine's time per task for each kind of store.
+
+    A numeric argument sets the number of tasks. ``--profile`` prints a profile of one round on the LMDB store instead.
+    """
     numbers = [argument for argument in arguments if argument.isdigit()]
     tasks = int(numbers[0]) if numbers else TASKS_DEFAULT
     monotonic_s = RealClock().monotonic_s

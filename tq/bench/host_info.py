@@ -71,9 +71,10 @@ def gather(folder: Path, syncs: int = 200, busy_seconds: float = 1.0) -> HostInf
 
 
 def _measure_loop_ns() -> float:
-    """Time the calibration loop, best of several rounds.
+    """Return the nanoseconds per iteration of a fixed Python loop, taking the best of several rounds.
 
-    An interpreter's build options can change its speed by a third, and a shared host by more.
+    The figure makes benchmark results from different machines comparable. An interpreter's build options can change its
+    speed by a third, and a shared host can change it by more.
     """
     times = []
     for _ in range(CALIBRATION_ROUNDS):
@@ -128,8 +129,9 @@ class BackgroundLoad:
         self._percent = 0.0
 
     def sample_percent(self) -> float:
-        """Return the percentage of all cores used since the last sample, or the previous value if that was too
-        recent.
+        """Return the percentage of total CPU time that other processes have used since the last sample.
+
+        If the last sample is too recent to give a meaningful figure, the previous percentage is returned.
         """
         total, background = self._read_cpu_use()
         if total - self._last_sample[0] > SAMPLE_SECONDS_MIN:

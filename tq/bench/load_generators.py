@@ -135,9 +135,10 @@ def feed(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def _feed(plan: LoadPlan, client: Client, submit: Callable[[], object]) -> tuple[int, list[float]]:
-    """Call ``submit`` for the planned duration, pausing whenever the backlog has grown by more than ``BACKLOG_MAX``.
+    """Call ``submit`` repeatedly for the planned duration, to keep the workers supplied with tasks.
 
-    Return the number of tasks submitted and the duration of each call.
+    Submitting pauses whenever the number of pending tasks has grown by more than ``BACKLOG_MAX``, so that the workers
+    can catch up. Return the number of tasks submitted and the duration of each call.
     """
     times = []
     client.stats()

@@ -41,14 +41,19 @@ class NullListener:
         self._listener.close()
 
     def _serve(self) -> None:
-        """Accept connections at the rate of a token bucket, and close each one as soon as it sends data."""
-        held: dict[socket.socket, None] = {}  # An ordered set, oldest first.
+        """Accept connections without processing them, until the listener is stopped. Close each connection once it
+        sends data.
+
+        This applies the broker's handshake limits, so that a load generator behaves as it would against a broker. A
+        token bucket limits the rate of new connections. When too many are open, the oldest is closed.
+        """
+        open_sockets: dict[socket.socket, None] = {}  # An ordered set, oldest first.
         tokens, refilled_s = float(limits.HANDSHAKES_MAX), time.monotonic()
         with selectors.DefaultSelector() as selector:
 
             def close(sock: socket.socket) -> None:
                 selector.unregister(sock)
-                del held[sock]
+                del open_sockets[sock]
                 sock.close()
 
             while not self._stopped.wait(POLL_S):
@@ -64,11 +69,11 @@ class NullListener:
                         sock.close()
                         continue
                     tokens -= 1
-                    if len(held) == limits.HANDSHAKES_MAX:
-                        close(next(iter(held)))
-                    held[sock] = None
+                    if len(open_sockets) == limits.HANDSHAKES_MAX:
+                        close(next(iter(open_sockets)))
+                    open_sockets[sock] = None
                     selector.register(sock, selectors.EVENT_READ)
-            for sock in list(held):
+            for sock in list(open_sockets):
                 close(sock)
 
     def _accept(self) -> socket.socket | None:

@@ -332,11 +332,11 @@ def interrupt_on_sigterm() -> None:
 
 
 def find_free_ports(count: int) -> list[int]:
-    """Return distinct loopback ports that are currently free.
+    """Return ``count`` distinct loopback ports that are currently free.
 
-    The ports lie below the kernel's ephemeral range, because an outgoing connection could take an ephemeral port before
-    its intended process listens on it. The most recent ports stay reserved, so that concurrent callers get different
-    ones.
+    The ports lie below the kernel's ephemeral range. Otherwise, an outgoing connection could take a port before the
+    intended server listens on it. The most recently returned ports stay reserved, so that concurrent callers get
+    different ports.
     """
     random = RealRandom()
     ports: list[int] = []

@@ -442,7 +442,9 @@ def measure_tls(scale: Scale) -> Iterator[Measurement]:
 def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
     """Measure an authenticated client's throughput while its broker is flooded with unauthenticated connections.
 
-    The baseline sends the same flood to a null listener, because generating the flood uses the same CPUs.
+    Generating the flood takes CPU time on the same machine, which would distort a comparison with an idle machine. The
+    baseline therefore sends the same flood to a listener that only accepts and closes connections. The two kinds of run
+    alternate, and their results are averaged.
     """
     prefix = "Batches of 100 during a connection flood"
     if not can_make_certificates():
@@ -537,9 +539,11 @@ def _submit_during_flood(
 def run_submissions(
     cluster: BenchCluster, kind: str, seconds: float, batch: int = 1, loads: Sequence[Process] | None = None
 ) -> tuple[float, float]:
-    """Submit tasks that no worker runs. Returns tasks per second and the broker's CPU microseconds per task.
+    """Run a submission load for ``seconds``, and return the tasks per second and the broker's CPU microseconds per
+    task.
 
-    Pass ``loads`` to use generators that are already prepared.
+    The tasks have a type that no worker handles, so only the cost of submitting is measured. ``kind`` selects the load
+    generator. Pass ``loads`` to use generator processes that are already prepared.
     """
     generators = loads or cluster.prepare_load(kind, seconds, batch=batch, type=UNHANDLED)
     cluster.start_load(generators)

@@ -80,6 +80,7 @@ def parse_future_time(option: str, text: str | None, now: float) -> float | None
 def _try_parse_duration(text: str) -> float | None:
     """Return a duration in seconds, or None if ``text`` is not a finite, non-negative duration."""
     normalized = text.strip().lower()
+    # A comma is read as a decimal point below, so reject numbers in which it looks like a thousands separator.
     if _THOUSANDS.search(normalized):
         return None
     try:
@@ -93,13 +94,16 @@ def _try_parse_duration(text: str) -> float | None:
 
 
 def _parse_time(option: str, text: str, duration_text: str, sign: int, now: float, hint: str) -> float:
-    """Parse a relative time, a Unix timestamp or an ISO 8601 timestamp.
+    """Parse a relative time, a Unix timestamp or an ISO 8601 timestamp, and return a Unix time in seconds.
 
-    ``duration_text`` is ``text`` without a surrounding "in" or "ago". ``sign`` is -1 for the past and 1 for the future.
+    ``duration_text`` is ``text`` without a surrounding "in" or "ago". ``sign`` is -1 if a duration means a time in the
+    past, and 1 for the future. Raises ``BadParameter`` for ``option``, with ``hint`` as advice.
     """
     number = None if _COMPACT_DATE.fullmatch(text.strip()) else _try_parse_duration(duration_text)
+    # A small number is a duration relative to now.
     if number is not None and number < EPOCH_MIN:
         return now + sign * number
+    # A larger number is a Unix timestamp, and its size shows whether it is in seconds or milliseconds.
     if number is not None and number < EPOCH_MS_MAX:
         return number / 1000 if number >= EPOCH_MS_MIN else number
     try:

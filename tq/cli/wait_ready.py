@@ -32,9 +32,12 @@ def normalize_status(response: Any) -> ClusterStatus:
 def wait_until_ready(
     env: CliEnv, client: Any, check: ReadinessCheck, timeout_s: float, progress_delay_s: float
 ) -> tuple[ClusterStatus | None, str]:
-    """Poll until ``check`` passes or ``timeout_s`` has elapsed, printing progress after ``progress_delay_s``.
+    """Poll the cluster's status until ``check`` reports that the cluster is ready, or until ``timeout_s`` has elapsed.
 
-    Returns the last status (None if no broker responded), and why the cluster is not ready (an empty string if it is).
+    ``check`` receives the status and the number of log entries committed since the previous poll. It returns the reason
+    why the cluster is not ready, or an empty string. After ``progress_delay_s``, each new reason is printed.
+
+    Return the last status and the last reason. The status is None if no broker ever responded.
     """
     started_at, last_reported = env.now(), ""
     status: ClusterStatus | None = None
@@ -56,12 +59,13 @@ def wait_until_ready(
 
 
 def describe_unready(status: ClusterStatus, required: int | None, new_entries: int) -> str:
-    """Return why fewer than ``required`` nodes (all, if None) are up to date, or an empty string.
+    """Return why the cluster is not ready, or an empty string if it has a leader and ``required`` nodes are up to date.
 
-    Under load a follower always lags slightly, so a node counts as up to date if it lacks at most the ``new_entries``
-    that were committed since the previous poll.
+    If ``required`` is None, all nodes must be up to date. Under load, a follower always lags slightly. A node may
+    therefore be behind by up to ``new_entries``, the number of log entries committed since the previous poll.
     """
     nodes, cluster = status["nodes"], status["cluster"]
+    # The cluster has not formed yet, and this field describes what it is waiting for.
     if cluster.get("waits"):
         return str(cluster["waits"])
     if not cluster.get("leader"):

@@ -49,31 +49,36 @@ def choose_addresses(
     metrics: str | None = None,
     http: str | None = None,
 ) -> list[NodeAddresses]:
-    """Return the addresses of each node. Raises ``ConfigError``.
+    """Return the client, metrics, web UI and peer addresses for each of the ``count`` brokers of ``tq dev``.
 
-    Options take precedence, and then, for the first node, the environment. Otherwise a node gets its default port, or a
-    free one if that is taken.
+    The options ``listen``, ``metrics`` and ``http`` take precedence. The first broker's metrics and web UI addresses
+    can also come from environment variables. Every other address uses its default port, or a free port if the default
+    is taken. Raises ``ConfigError`` if an option is invalid or no port is free.
     """
     client_addresses = _parse_addresses("--listen", listen, count)
     metrics_addresses = _parse_addresses("--metrics", metrics, count)
     web_addresses = _parse_addresses("--http", http, count)
 
-    def free(preferred: int) -> str:
+    def choose_free_address(preferred: int) -> str:
         return f"{HOST}:{ports.choose(preferred)}"
 
     nodes = []
     for index in range(count):
-        client = client_addresses[index] if client_addresses else free(limits.PORT_CLIENT + index * PORT_STRIDE)
+        client = (
+            client_addresses[index]
+            if client_addresses
+            else choose_free_address(limits.PORT_CLIENT + index * PORT_STRIDE)
+        )
         metrics_address = (
             metrics_addresses[index] if metrics_addresses else (environ.get(METRICS_VARIABLE) if index == 0 else None)
         )
-        metrics_address = metrics_address or free(limits.PORT_METRICS + index)
+        metrics_address = metrics_address or choose_free_address(limits.PORT_METRICS + index)
         web_address = web_addresses[index] if web_addresses else environ.get(WEB_VARIABLE) if index == 0 else None
-        web_address = free(limits.PORT_HTTP + index) if web_address is None else web_address
+        web_address = choose_free_address(limits.PORT_HTTP + index) if web_address is None else web_address
         if count == 1:
             nodes.append(NodeAddresses(client, metrics_address, web=web_address))
         else:
-            peer = free(0 if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
+            peer = choose_free_address(0 if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
             nodes.append(NodeAddresses(client, metrics_address, peer, f"n{index + 1}", web_address))
     return nodes
 
@@ -106,7 +111,11 @@ class PortReservations:
             held.close()
 
     def choose(self, preferred: int = 0) -> int:
-        """Reserve and return the preferred port, or any free port. Raises ``ConfigError``."""
+        """Reserve and return the ``preferred`` port if it is free, and otherwise a port that the kernel chooses.
+
+        Binding port 0 lets the kernel choose. That is tried up to ten times, because another ``tq dev`` may have
+        reserved the chosen port. Raises ``ConfigError`` if no port can be reserved.
+        """
         for port in (preferred, *[0] * 10):
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -120,7 +129,11 @@ class PortReservations:
         raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
     def _reserve(self, port: int) -> bool:
-        """Bind the port on the reservation address. Return False if another ``tq dev`` has reserved it."""
+        """Reserve a port against other ``tq dev`` processes, and return False if one of them has already reserved it.
+
+        The reservation is a socket bound to the same port on ``RESERVATION_HOST``. That address differs from the
+        broker's, so the broker can still listen on the port.
+        """
         holder = socket.socket()
         self._sockets.append(holder)
         try:
@@ -236,9 +249,12 @@ def broker_command(addresses: NodeAddresses, directory: Path, log_level: str, *,
 
 
 def broker_environ(environ: Mapping[str, str], addresses: NodeAddresses, *, is_cluster: bool = False) -> dict[str, str]:
-    """Return a broker's environment, with the settings that have no flag.
+    """Return the environment variables for a broker of ``tq dev``, which carry the settings that have no command-line
+    flag.
 
-    The user's variables take precedence, except for those that must differ between nodes.
+    The user's variables are inherited, and can override the minimum free disk space. The metrics and web UI addresses
+    always come from ``addresses``. In a cluster, the user's node and cluster settings are dropped, because each node
+    gets those from its own configuration file.
     """
     inherited = {
         name: value

@@ -136,9 +136,11 @@ async def _serve(
     print_line: PrintLine,
     hooks: Hooks,
 ) -> int:
-    """Start the brokers and then the worker, wait for a signal or an unexpected exit, and stop them in reverse order.
+    """Run ``tq dev``: start the brokers and then the worker, wait for a signal or an unexpected exit, and stop them
+    again.
 
-    Return the exit code of ``tq dev``. A cluster also gets the control socket that ``--kill`` and ``--start`` use.
+    Return the command's exit code. With several brokers, this also serves the control socket that ``tq dev --kill`` and
+    ``tq dev --start`` connect to.
     """
     shutdown = Shutdown()
 
@@ -169,15 +171,16 @@ async def _serve(
                     nursery.start_soon(
                         control_socket.serve, port, partial(brokers.handle_command, nursery), partial(print_line, "dev")
                     )
-                unfollow = hooks.follow_tasks(_join_addresses(nodes))
+                stop_following_tasks = hooks.follow_tasks(_join_addresses(nodes))
                 await worker.start(nursery)
                 await shutdown.requested.wait()
                 await worker.stop()
-                await trio.to_thread.run_sync(unfollow)
+                await trio.to_thread.run_sync(stop_following_tasks)
             await brokers.stop()
             nursery.cancel_scope.cancel()
     if shutdown.cause is not None:
         return shutdown.cause.exit_code
+    # Nobody requested a shutdown, so the brokers must have failed to become ready.
     if not shutdown.requested.is_set():
         return EXIT_FAILED
     return EXIT_INTERRUPTED if shutdown.is_forced else EXIT_OK

@@ -102,9 +102,10 @@ class Subprocess:
                 pass  # They have all exited already.
 
     async def _watch_exit(self, process: trio.Process, pipe_fd: int) -> None:
-        """Wait for the process to exit.
+        """Wait for the child process to exit, and report the exit unless it was requested.
 
-        ``pipe_fd`` stays open until then, because closing it would stop the process.
+        ``pipe_fd`` is the write end of a pipe that the child watches to detect its parent's death. Closing the pipe
+        would stop the child, so it stays open until the child has exited.
         """
         try:
             code = await process.wait()

@@ -92,9 +92,9 @@ def restore(
 
 
 def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_keys: bool) -> RestoreResult:
-    """Restore from a backup stream, or from the newest of several data directories.
+    """Restore a cluster's data into the data directory ``disk``, and return a summary of what was restored.
 
-    If the target directory is one of the sources, its contents are first moved to a subdirectory.
+    ``source`` is either a backup stream or a list of old data directories, of which the most up-to-date one is used.
     """
     from tq.broker.offline import restore as offline_restore
     from tq.broker.offline import stopped_node
@@ -104,25 +104,28 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
     if not isinstance(source, list):
         print_message(f"restoring the backup into {disk.root}")
         return offline_restore.restore(disk, clock, random, node, source, with_keys=with_keys)
-    roots = [str(root) for root in source if not root.samefile(disk.root)]
+    source_dirs = [str(root) for root in source if not root.samefile(disk.root)]
     old_files_dir = None
     with ExitStack() as stack:
-        if len(roots) < len(source):
-            if roots:
-                # A restored log has no term that could be compared with those of the old cluster.
+        # The target directory is itself one of the sources. Move its contents to a subdirectory, and use that as a
+        # source.
+        if len(source_dirs) < len(source):
+            if source_dirs:
+                # Reject a target that was already restored: its Raft terms cannot be compared with those of the old
+                # cluster.
                 offline_restore.check_not_restored(disk)
-                stopped_node.rank_by_last_entry(roots, clock)  # Reject a wrong argument before any file is moved.
+                stopped_node.rank_by_last_entry(source_dirs, clock)  # Reject a wrong argument before any file is moved.
             old_files_dir = f"{disk.root}/{stack.enter_context(offline_restore.move_aside(disk, random, node))}"
-            roots.append(old_files_dir)
-        if len(roots) > 1:
-            last_entries = stopped_node.rank_by_last_entry(roots, clock)
+            source_dirs.append(old_files_dir)
+        if len(source_dirs) > 1:
+            last_entries = stopped_node.rank_by_last_entry(source_dirs, clock)
             print_message(
                 "data directories, newest first: "
                 f"{'; '.join(f'{root} is complete up to {last}' for root, last in last_entries.items())}"
             )
-            roots = list(last_entries)
-        print_message(f"restoring {roots[0]} into {disk.root}")
-        restored = offline_restore.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
+            source_dirs = list(last_entries)
+        print_message(f"restoring {source_dirs[0]} into {disk.root}")
+        restored = offline_restore.restore_node(disk, clock, random, node, source_dirs[0], with_keys=with_keys)
     if old_files_dir is not None:
         last_write = max((path.stat().st_mtime for path in Path(old_files_dir, "raft").glob("*.seg")), default=None)
         written_note = "" if last_write is None else f" (last written at {times.format_timestamp(last_write)})"
@@ -153,8 +156,9 @@ def _print_summary(restored: RestoreResult, settings: Config) -> None:
 def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
     """Tell the operator how to start the restored cluster.
 
-    ``peers`` are the configured nodes, and ``old_peers`` those of the cluster that was backed up. If they differ, the
-    old list is printed for copying. The other nodes are named only if the configuration appears to be right.
+    ``peers`` lists the nodes in the configuration of ``node``, and ``old_peers`` lists the nodes of the cluster that
+    was backed up. If the lists differ, the old list is printed so that the operator can copy it. The instructions name
+    the other nodes only if the configured list needs no change.
     """
     from tq.cli.provisioning import node_files
     from tq.config import CLUSTER_SIZES
@@ -186,10 +190,13 @@ def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence
 
 
 def _list_old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> list[PeerEntry]:
-    """Return the old cluster's ``members`` as configuration entries. Missing addresses are taken from ``peers``.
+    """Return the backed-up cluster's members as entries for the ``cluster.peers`` setting.
 
-    A cluster cannot be created with an even number of nodes. In that case, the member with the highest ID other than
-    ``node`` is left out.
+    Each member is (ID, peer address, client address). A member without an address is looked up in the configured
+    ``peers``, and is omitted if it is not there.
+
+    A new cluster needs an odd number of nodes. If the count is even, the member with the highest ID is dropped, but
+    never the local ``node``.
     """
     from tq.config import PeerEntry
 

@@ -198,10 +198,13 @@ class BulkCommand:
     def run_for_filter(
         self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
     ) -> None:
-        """Preview the action for a filter, or confirm it, start the bulk operation on the broker and wait for it.
+        """Apply the command's action (retry, purge or cancel) to all tasks that match a filter.
 
-        Tasks that are newer than ``as_of`` are left out. It defaults to the time at which the tasks were counted for
-        the confirmation.
+        A dry run only shows the matching tasks. Otherwise, this method asks for confirmation, starts a bulk operation
+        on the broker, and waits for it to finish.
+
+        Tasks that are newer than the time ``as_of`` are left out. If the confirmation prompt showed a task count,
+        ``as_of`` defaults to the time of that count, so that later tasks are not affected.
         """
         filter_arguments = task_filter.to_client_arguments(self.env)
         if dry_run:
@@ -258,9 +261,10 @@ class BulkCommand:
     def _confirm(
         self, task_filter: FilterOptions, fields: dict[str, Any], limit: int | None, yes: bool
     ) -> float | None:
-        """Ask for confirmation, including the number of matching tasks if the session is interactive.
+        """Ask the user to confirm a bulk operation, and exit if the user declines or no task matches.
 
-        Returns the time at which the tasks were counted, or None if they were not counted.
+        In an interactive session without ``--yes``, the matching tasks are counted first so that the prompt can show
+        their number. Return the time of that count, or None if the tasks were not counted.
         """
         if yes or not self.env.is_interactive():
             confirm(
@@ -324,7 +328,10 @@ def _describe_groups(client: Any, groups: list[str]) -> str:
 
 
 def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
-    """Yield the ID of each task in the groups and their nested groups once, skipping purged tasks."""
+    """Yield the IDs of the tasks in ``groups``, including the tasks in nested groups. Purged tasks are skipped.
+
+    ``seen`` collects the visited IDs, so that a task in several groups is yielded only once.
+    """
     for group in groups:
         cursor = None
         while True:
@@ -386,10 +393,7 @@ class _JobProgress:
             raise typer.Exit(EXIT_INTERRUPTED)
 
     def _describe_interruption(self) -> str:
-        """Return the message for Ctrl-C, which states whether the bulk operation continues.
-
-        With an old broker, the client itself performs a bulk cancellation, so that stops with the command.
-        """
+        """Return the message to print after Ctrl-C, which tells the user whether the bulk operation continues."""
         job = self._job
         if job is None:
             return (
@@ -402,6 +406,8 @@ class _JobProgress:
                 f"stopped waiting, but the bulk operation continues ({done}). To stop it, run `tq jobs stop "
                 f"{job.operation}`"
             )
+        # An older broker cannot run a bulk cancellation itself. The client does the work, so it stops with this
+        # command.
         if job.verb == "cancel":
             return f"interrupted with at least {done}. Run the command again to cancel the remaining tasks"
         return f"stopped waiting, but the bulk operation continues ({done})"

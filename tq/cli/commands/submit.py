@@ -235,9 +235,11 @@ def _parse_headers(texts: list[str]) -> dict[str, str]:
 
 
 def _wait(client: Any, id: str, wait_s: float | None) -> Any:
-    """Wait for a task to finish. Raises ``WaitTimeout`` after ``wait_s`` seconds.
+    """Wait for a task to finish, and return its final record. Raises ``WaitTimeout`` after ``wait_s`` seconds, unless
+    that is None.
 
-    After a few seconds, this prints why the task has not finished, because no worker may have been started.
+    If the task is still unfinished after ``EXPLAIN_AFTER_S``, print the reason and keep waiting. This helps a user who
+    has forgotten to start a worker.
     """
     if wait_s is not None and wait_s <= EXPLAIN_AFTER_S:
         return client.wait(id, wait_s)

@@ -105,7 +105,11 @@ def status(
 
 
 def _fetch_task(client: Any, id: str) -> Any:
-    """Fetch a task with its progress, which only the leader has. Omit the progress if no leader responds soon."""
+    """Fetch a task for ``tq status``, including its progress if possible.
+
+    Only the leader has the progress of a running task. If the first response lacks it, the task is fetched again with a
+    linearizable read. If no leader responds soon, the first response is returned.
+    """
     info = client.get(id)
     if info.state == "running" and not info.progress_known:
         try:
@@ -147,7 +151,10 @@ def _print_state_change(env: CliEnv, output: Format, info: Any) -> None:
 
 
 def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], verbose: bool) -> None:
-    """Print a task or group with its attempts and steps, in the format for the current output."""
+    """Print a task or group for ``tq status``, together with its attempts and steps.
+
+    JSON and YAML output is a single document. A terminal gets tables, and a pipe gets tab-separated lines.
+    """
     row = render.to_json(info)
     if task_steps:
         row["steps"] = render.to_json(task_steps)

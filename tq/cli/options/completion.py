@@ -93,9 +93,11 @@ class QueueChoice:
 
 
 def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool) -> QueueChoice:
-    """Choose the queue for a submission, preferring one from which a worker takes this task type.
+    """Choose the queue for ``tq submit``, and return it with an optional notice for the user.
 
-    If the workers cannot be listed, the task still goes to the requested or default queue.
+    If no connected worker takes this task type from the default queue, a queue that such workers do use is chosen
+    instead. If no worker will take the task, the notice warns that it will stay pending. If the workers cannot be
+    listed, the requested or default queue is used without a notice.
 
     Args:
         queue: The queue that the user requested, if any. It is always used.
@@ -105,6 +107,7 @@ def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool
     try:
         workers = client.workers(timeout=LOOKUP_TIMEOUT_S)
     except BrokerUnavailable as error:
+        # No broker could be reached at all, so the submission would fail too.
         if not error.detail.get("sent"):
             raise
         return QueueChoice(chosen)

@@ -203,8 +203,10 @@ class FilterOptions:
         return {name: value for name, value in values.items() if value is not None}
 
     def with_time_zones(self) -> FilterOptions:
-        """Return a copy whose local timestamps have an explicit UTC offset, so that ``--watch`` interprets them only
-        once.
+        """Return a copy of the filter in which every timestamp without a time zone has the local UTC offset.
+
+        Parsing a timestamp without a zone prints a notice. ``--watch`` parses the filter on every refresh, so adding
+        the offset in advance keeps the notice from repeating.
         """
         time_options = {name: getattr(self, name) for name in TIME_FIELDS if getattr(self, name) is not None}
         zoned: dict[str, Any] = {

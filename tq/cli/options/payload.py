@@ -30,15 +30,17 @@ class Payload:
 
 
 def read_payload(text: str, type: str, content_type: str | None) -> Payload:
-    """Read a payload given as ``TEXT``, ``@FILE`` or ``-``, and attach a warning if the task is likely to reject it.
+    """Read a task payload given as ``TEXT``, ``@FILE`` or ``-`` (standard input), and return it with an optional
+    warning.
 
-    Python tasks, whose ``type`` contains a dot, expect a JSON object of arguments. For other tasks, only data that is
-    declared as JSON or starts like JSON has to be valid JSON. There is also a warning for an empty file, and for a file
-    name without ``@``. Bytes that are not valid text are sent unchanged.
+    The warning points out a likely mistake, such as invalid JSON. The payload is still returned, even if it is not
+    valid text. A task ``type`` that contains a dot is taken to be a Python task, which expects a JSON object of
+    arguments.
     """
     data = _read_bytes(text)
     if text.startswith("@") and not data:
         return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
+    # The user declared another format, so the payload is not checked as JSON.
     if content_type is not None and content_type.partition(";")[0].strip().lower() != JSON:
         return Payload(data)
     data = _strip_bom(data)
@@ -48,11 +50,13 @@ def read_payload(text: str, type: str, content_type: str | None) -> Payload:
         if is_object or not _is_python_task(type):
             return Payload(data)
         problem = "is valid JSON, but not an object of arguments"
+    # The user probably meant the file's contents and forgot the "@".
     if text[:1] not in ("@", "-") and os.path.isfile(text):
         return Payload(
             data,
             f"the payload is the literal string {text!r}. To send the contents of that file, use --payload @{text}",
         )
+    # Other task types may accept plain text, so warn only if the data is declared as JSON or starts like JSON.
     if content_type is None and not _is_python_task(type) and data.lstrip()[:1] not in (b"{", b"["):
         return Payload(data)
     example = """ such as '{"name": "value"}'""" if _is_python_task(type) else ""

@@ -157,6 +157,7 @@ def format_cell(name: str, value: Any) -> str:
         return times.format_timestamp(value)
     if isinstance(value, float):
         return f"{value:g}"
+    # Binary data, such as a payload, is represented as {"text": ...} or {"base64": ...}.
     if isinstance(value, dict) and set(value) == {"text"}:
         return str(value["text"])
     if isinstance(value, dict) and set(value) == {"base64"}:
@@ -222,10 +223,8 @@ def _print_table(
     width: int,
     unshortened: Collection[str],
 ) -> None:
-    """Print a table that fits ``width`` and ``lines_max``, and report any hidden rows and columns.
-
-    If columns have to be hidden, the IDs in the first column are abbreviated to make room. If the note about hidden
-    columns takes several lines, fewer rows are shown.
+    """Print a table that fits a terminal of ``width`` columns and ``lines_max`` lines, and report any hidden rows and
+    columns.
     """
     from tq.cli.output.table import Cell, Column, lay_out
 
@@ -233,12 +232,14 @@ def _print_table(
     cells = [[Cell(*_format_terminal_cell(env, name, row.get(name))) for name in names] for row in visible_rows]
     columns = [_describe_column(name, [row.get(name) for row in visible_rows], unshortened) for name in names]
     layout = lay_out([Column(*column) for column in columns], cells, width)
+    # Some columns do not fit. Abbreviate the IDs in the first column to make room for them.
     if layout.hidden and names[0] in ID_COLUMNS:
         short_ids = abbreviate_ids([row[0].text for row in cells])
         cells = [[Cell(id), *row[1:]] for id, row in zip(short_ids, cells, strict=True)]
         layout = lay_out([Column(*column) for column in columns], cells, width)
     hidden_note = _describe_hidden_columns(layout.hidden)
     extra_note_lines = wrap_text(hidden_note, width).count("\n")
+    # The note about hidden columns wraps onto extra lines, so drop rows to stay within the height.
     if lines_max is not None and extra_note_lines and len(rows) + 1 + extra_note_lines > lines_max:
         visible_rows = rows[: max(1, lines_max - 1 - extra_note_lines)]
         layout.lines[len(visible_rows) + 1 :] = []

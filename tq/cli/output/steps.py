@@ -14,7 +14,10 @@ STEP_COLUMNS: Final = ("step", "result", "took", "started_at", "tasks", "undo")
 
 
 def fetch_steps(client: Any, id: str) -> list[Any]:
-    """Fetch all of a task's steps. Returns none for a task without steps, or from a broker too old to store them."""
+    """Fetch a task's whole step history, page by page.
+
+    Return an empty list if the task has no steps, or if the broker is too old to store steps.
+    """
     from tq.client.operations.steps import merge_by_key
 
     steps: list[Any] = []

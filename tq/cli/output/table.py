@@ -46,7 +46,12 @@ class TableLayout:
 
 
 def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[Cell]], width: int) -> TableLayout:
-    """Fit as much of a table as possible into ``width`` cells. Columns that are empty in every row are omitted."""
+    """Lay out a table for a terminal that is ``width`` characters wide. Return its lines and the titles of hidden
+    columns.
+
+    Columns that are empty in every row are omitted. If the table is too wide even with its text shortened, columns are
+    hidden from the right. The first column is always shown in full.
+    """
     non_empty = [index for index in range(len(columns)) if index == 0 or any(row[index].text for row in rows)]
     full_widths = {
         index: max([cell_len(columns[index].title), *(cell_len(row[index].text) for row in rows)])

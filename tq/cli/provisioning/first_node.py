@@ -47,7 +47,11 @@ def read_admin_key(config: Config) -> bytes:
 
 
 def get_ports(loaded: LoadedConfig, requested_port: int | None) -> tuple[int, int, int]:
-    """Return the client, peer and metrics ports. ``requested_port`` is the port given with ``--host``, if any."""
+    """Return the client, peer and metrics ports for an existing single node that is being expanded into a cluster.
+
+    The node keeps its configured ports. If it has no explicit peer address and the user gave a port with ``--host``
+    (``requested_port``), the peer port is the one after that port.
+    """
     node = loaded.config.node
     client, peer, metrics = (
         parse_address("", address)[1] for address in (node.listen, node.peer_listen, node.metrics_listen)
