@@ -174,7 +174,12 @@ class StateMachine:
         return session is not None and session.should_drain
 
     def apply(self, index: int, data: bytes) -> ApplyResult:
-        """Apply the log entry at ``index``, as encoded by ``encode_entry``."""
+        """Run the commands of the log entry at ``index``, and return their responses and side effects.
+
+        ``data`` comes from ``encode_entry``. The stored format version and log time only ever increase. After the
+        commands have run, dependents and groups are updated, cached limits and counters are saved, and newly claimable
+        tasks are reported.
+        """
         assert index > self.index, f"log entry {index} is out of order: entry {self.index} was already applied"
         format_, time_ms, arrays = cbor.loads_entry(data)
         check_format(format_, index)

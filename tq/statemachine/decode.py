@@ -83,6 +83,7 @@ def _encode_report(command: Report) -> bytes:
     items: list[list[Any]] = command.items
     for item in items:
         id, fence, outcome, body = item
+        # Use the general encoder for anything but a well-formed completion.
         if (
             outcome != _COMPLETE
             or fence.__class__ is not int

@@ -27,7 +27,11 @@ _TIMED_OUT_ERROR: Final = ["TimedOut", stored_text.TIMED_OUT, ""]
 
 
 def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
-    """Fire up to ``command.limit`` due timers, and return how many were fired."""
+    """Fire up to ``command.limit`` due timers of the kind ``command.kind``, and return how many were fired.
+
+    A timer's key is its kind (1 byte), its time (8 bytes) and the ID of its subject. Retention has no timer rows, so
+    that kind purges expired tasks instead.
+    """
     if not 1 <= command.limit <= limits.ENTRY_OPERATIONS_MAX:
         return InvalidRequest.of("limit", command.limit, f"must be between 1 and {limits.ENTRY_OPERATIONS_MAX}")
     kind = command.kind
@@ -72,7 +76,10 @@ def _on_grace_over(ctx: ApplyContext, task: Task) -> None:
 
 
 def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
-    """Delete a result whose time to live is over, unless its workflow may still need it."""
+    """Delete a task's result when its time to live ends, unless the task's workflow may still need the result.
+
+    Older state formats keep the result only for a group member whose result another task needs.
+    """
     stop_result_ttl(ctx, task)
     if ctx.state_format >= WORKFLOW_RULES_FORMAT:
         is_referenced = retention_refs.find_referrer(ctx, task, is_over_capacity=True) is not None

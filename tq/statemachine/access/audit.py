@@ -99,8 +99,9 @@ def read_page(
         if before is None
         else txn.scan(Table.META, keys.AUDIT + keys.pack_u64(before), _KEY_RANGE_END, _AMENDMENT_SCAN_ROWS)
     )
+    # Collect the corrections from the previous (newer) page, because they can hide rows on this page.
     for _key, raw in reversed(newer_rows):
-        _is_replaced(_decode_row(raw), amendments)  # A row of the previous page can replace one on this page.
+        _is_replaced(_decode_row(raw), amendments)
     for key, raw in stored_rows:
         row = _decode_row(raw)
         if row["time_ms"] < since_ms:

@@ -221,7 +221,11 @@ def revoke_key(ctx: ApplyContext, command: KeyRevoke) -> dict[str, Any] | TqErro
 
 
 def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqError:
-    """Replace a key's secret. Repeating the same secret changes nothing."""
+    """Replace an API key's secret, and return the key's view or an error.
+
+    The previous secret stays valid for ``command.keep_ms``. A secret is ``(scheme, hash, valid until)``. If the scheme
+    and hash are already current, the request is a repeat and changes nothing.
+    """
     key, secret = ctx.keyring.find(command.key), _new_secret(command.secret)
     if key is None:
         return _key_not_found(command.key)

@@ -55,7 +55,10 @@ class TaskCounts:
         return queues
 
     def flush(self, txn: Txn) -> None:
-        """Write the counters that the entry has changed, deleting those that are zero."""
+        """Save the counters that the current log entry has changed, and update the totals by state.
+
+        Counters that have reached zero are deleted. The changed keys are remembered for ``take_changed_queues``.
+        """
         if not self._previous:
             return
         values = self._values

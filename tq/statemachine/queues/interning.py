@@ -32,10 +32,10 @@ class NameTable:
     """
 
     def __init__(self, txn: ReadTxn, kind: bytes, sweep: int = 0) -> None:
-        """Load the names of one kind. If garbage collection ``sweep`` is running, also load the names that it must
-        keep.
+        """Load the mapping between names and numbers for queues or for task types (``kind``).
 
-        Those marks are stored in the name-to-number rows, whose keys start with the upper-case form of ``kind``.
+        ``sweep`` is the number of a running garbage collection of unused names, or 0. The names that it has marked as
+        in use are loaded too. Those marks are in the name-to-number rows, whose keys start with ``kind`` in upper case.
         """
         self._kind: Final = kind
         rows = txn.scan(Table.NAMES, kind, keys.prefix_end(kind), limits.NAMES_MAX)
@@ -58,7 +58,11 @@ class NameTable:
         return len(self.names) + new_names <= limits.NAMES_MAX and self._last + new_names < 1 << 32
 
     def intern(self, txn: Txn, name: str) -> int:
-        """Return a name's number, assigning one if necessary. The caller must have checked ``has_capacity``."""
+        """Return a name's number, assigning the next one if the name is new. The caller must check ``has_capacity``
+        first.
+
+        If a garbage collection is running (``self.sweep``), the name is marked as in use so that it is not deleted.
+        """
         existing = self.numbers.get(name)
         if existing is not None:
             if self.sweep:

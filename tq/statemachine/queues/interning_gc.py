@@ -39,7 +39,11 @@ class _Sweep:
 
 
 def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
-    """Start or continue a garbage collection for up to ``command.limit`` rows. Return whether it has finished."""
+    """Run one step of the garbage collection of unused queue and task type names. Return whether it has finished.
+
+    The first phase marks the names that tasks use. The next two delete the unmarked queue names and type names. Each
+    step scans up to ``command.limit`` rows, and a shorter scan ends the phase.
+    """
     txn = ctx.txn
     raw = txn.get(Table.META, keys.SWEEP)
     sweep = _Sweep(ctx.index) if raw is None else _Sweep(*cbor.loads(raw))
@@ -81,7 +85,10 @@ def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
 
 
 def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
-    """Delete the unused names among the next ``limit``. Return the number of names scanned."""
+    """Scan the next ``limit`` queue names or type names, and delete those that no task uses. Return the number scanned.
+
+    A queue's name stays if the queue has settings, or until all its round-robin rows have been deleted.
+    """
     kind = keys.KIND_QUEUE if sweep.phase == _QUEUES else keys.KIND_TYPE
     names: NameTable = ctx.queues if sweep.phase == _QUEUES else ctx.types
     rows = ctx.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)

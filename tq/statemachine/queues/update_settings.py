@@ -44,7 +44,10 @@ def update_settings(ctx: ApplyContext, command: QueueSet) -> object:
 
 
 def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, after: QueueSettings) -> TqError | None:
-    """Store changed settings, update dependent limits, and emit events. Fail if the name table is full."""
+    """Store a queue's changed settings, update the limits that depend on them, and emit events.
+
+    Returns an error if the queue is new and the cluster has reached its limit on queue names.
+    """
     if command.queue not in ctx.queues.numbers and not ctx.queues.has_capacity(1):
         return name_limit_error("queue", command.queue)
     number = ctx.queues.intern(ctx.txn, command.queue)
@@ -54,6 +57,7 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
         ctx.changed_limit_queues.add(number)
     if before.rate != after.rate:
         queue_limits.set_rate(ctx, number, after.rate)
+    # Without ``wait_max``, the counter that priority aging keeps for this queue is not needed.
     if after.wait_max_ms is None:
         ctx.txn.delete(Table.KEYS, keys.late(number))
     if (before.key_concurrency, before.key_rate) != (after.key_concurrency, after.key_rate):
@@ -72,9 +76,9 @@ def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, 
 
 
 def _wake_claims(ctx: ApplyContext, number: int) -> None:
-    """Report all of a resumed queue's ready tasks as newly ready, including those that this entry added.
+    """Wake the workers that wait for a resumed queue, by listing all its claimable tasks in ``ctx.newly_ready``.
 
-    The lanes are sorted, because their in-memory order depends on each node's history.
+    The task types are sorted so that all nodes produce the same order.
     """
     for type_ in sorted(ctx.ready_index.types_by_queue.get(number, ())):
         queue_lane = (number, type_)

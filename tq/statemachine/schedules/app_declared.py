@@ -34,7 +34,11 @@ from tq.store.txn import Txn
 
 
 def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
-    """Replace all of a session's declarations. Return an error or None for each schedule."""
+    """Replace the schedules that a worker session declares from its app's code. Return an error or None for each.
+
+    Each distinct definition counts the sessions that declare it. The new declarations are counted before the old ones
+    are withdrawn, so an unchanged definition keeps its age. The newest definition of each schedule then takes effect.
+    """
     session = ctx.sessions.get(command.session)
     if session is None:
         return SessionLost("cannot declare schedules: the worker session has ended. Open a new session")
@@ -79,7 +83,10 @@ def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
 
 
 def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
-    """Withdraw one session's declarations. A definition that no session declares any more gives way to another."""
+    """Remove one worker session's ``[schedule ID, definition digest]`` declarations.
+
+    If no other session declares the same definition, the schedule switches to its newest remaining definition.
+    """
     for id, digest in declarations:
         if not _add_to_refcount(ctx.txn, id, digest, -1, None):  # Otherwise the set of definitions has not changed.
             _activate_newest(ctx, id)

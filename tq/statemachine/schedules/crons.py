@@ -234,9 +234,10 @@ def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manu
 
 
 def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
-    """Return a copy of the schedule that asks the leader to recompute its next run time.
+    """Return a copy of the schedule whose next run time is marked as unknown, so that the leader recomputes it.
 
-    The leader searches from now, or from just before an overdue run so that this run is not lost.
+    ``next_ms`` becomes the time from which the leader searches. That is now, or just before an overdue run so that this
+    run is not lost.
     """
     from_ms = ctx.time_ms
     if schedule.next_ms is not None:
@@ -311,7 +312,11 @@ def not_found(name: str) -> NotFound:
 
 
 def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
-    """Handle a due run according to the schedule's overlap policy. Return the outcome, such as RAN."""
+    """Submit the task for a schedule's due run, and advance to the next run time. Return the outcome, such as RAN.
+
+    If earlier runs are unfinished, the overlap policy decides. "allow" ignores them, and "skip" skips this run. "queue"
+    makes this run wait for them. "cancel" cancels them and makes this run wait until they have stopped.
+    """
     existing = _load_if_current(ctx, command)
     if isinstance(existing, str | TqError):
         return existing
@@ -360,7 +365,12 @@ def run_now(ctx: ApplyContext, command: CronRun) -> object:
 
 
 def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedule | str | TqError:
-    """Return the schedule if the command matches its revision and timer. Otherwise return STALE or an error."""
+    """Return the schedule for a command that runs it or moves its next run time, or STALE if the command is outdated.
+
+    A command is outdated if the schedule was removed, changed or advanced after the leader read it. A run is also STALE
+    if its time is not computed yet or is in the future. Returns an error if the proposed next time is not later than
+    the current one.
+    """
     schedule = find(ctx.txn, command.name)
     if schedule is None or (schedule.revision, schedule.timer_ms) != (command.revision, command.time):
         return STALE
@@ -375,7 +385,11 @@ def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedul
 def _submit_run(
     ctx: ApplyContext, schedule: Schedule, id: bytes, time_ms: int, earlier_runs: list[bytes]
 ) -> tuple[Schedule, str, TqError | None]:
-    """Submit one run's task. Return the updated schedule, the outcome, and the error if no task was created."""
+    """Submit the task for one run of a schedule, which waits until the tasks in ``earlier_runs`` have finished.
+
+    Returns the updated schedule, which the caller saves, the outcome, and an error or None. The outcome is RAN, SKIPPED
+    if another task holds the unique key, or REJECTED.
+    """
     last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
     item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
     outcome, _state, holder, error = item or (SubmitOutcome.CREATED, None, id, [])
@@ -400,7 +414,10 @@ def _unfinished_runs(txn: ReadTxn, schedule: Schedule) -> list[bytes]:
 
 
 def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
-    """Return whether a run is waiting to start. A run that is suspended or has delegated has already started."""
+    """Return whether a schedule's task has not started because it is waiting for an earlier run.
+
+    A task is also WAITING while it is suspended or has delegated its result, but such a task has already started.
+    """
     raw = txn.get(Table.TASKS, id)
     return (
         raw is not None

@@ -147,7 +147,11 @@ def _unfinished_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
 
 
 def _failed_members(txn: ReadTxn, record: Group) -> list[list[Any]]:
-    """Return ``[id, state]`` for the first failures. A skipped member is reported as its root cause."""
+    """Return ``[ID, state name]`` for the first few tasks that made a group fail.
+
+    A skipped member is reported as the task whose failure caused the skip. Purged members, intermediate tasks of chains
+    (steps), and members that were unneeded or replaced (``NO_FAILURE``) are ignored.
+    """
     failures: dict[bytes, str] = {}
     causes = dependency_edges.RootCauseFinder(txn)
     for _place, id, is_step, _is_again in group.read_members(txn, record.id, b"", SCANNED_MAX):

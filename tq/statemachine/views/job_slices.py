@@ -14,11 +14,13 @@ from tq.store.txn import ReadTxn
 
 
 def slice_limit(txn: ReadTxn, operation: bytes) -> int:
-    """Return the ``limit`` for the next step of an unfinished job.
+    """Return how many tasks the next step of a running bulk job should process.
 
-    The state machine lets one entry read ENTRY_READ_BYTES_MAX, and searching that many bytes of payloads would block
-    every node for too long. That limit cannot change, because old logs must replay identically. A job that searches
-    payloads therefore gets a shorter slice when the next tasks are large.
+    This is normally JOB_SLICE_TASKS. If the job's filter searches payloads and the next tasks are large, the number is
+    reduced so that the search does not block every node for long.
+
+    The state machine's own limit on bytes read (ENTRY_READ_BYTES_MAX) is too high for this. It cannot be lowered,
+    because old logs must replay identically.
     """
     raw = txn.get(Table.JOBS, operation)
     assert raw is not None, f"bulk operation {operation.hex()} is not in progress"

@@ -66,7 +66,10 @@ def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
 
 
 def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> None:
-    """Put the stored lines into the error of each attempt that has some."""
+    """Add the worker's last log lines to each attempt in a task's history view that timed out or crashed.
+
+    The lines take the place of the traceback. An attempt that has no error of its own gets a standard one.
+    """
     for attempt in attempts:
         lines = _read_lines(txn, id, attempt["outcome"], attempt["fence"])
         if lines is not None:

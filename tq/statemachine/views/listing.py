@@ -76,7 +76,11 @@ class _Cursor:
         return self.order & ~OLDEST_FIRST == BY_END
 
     def remaining_range(self, prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
-        """Return the unscanned part of a range whose keys are ``prefix`` followed by a position."""
+        """Narrow the key range ``(start, stop)`` to the keys that the listing has not visited yet.
+
+        Each key is ``prefix`` followed by a position. An ascending listing continues after the cursor's position, and a
+        descending one continues before it.
+        """
         if not self.position:
             return start, stop
         key = prefix + self.position
@@ -115,7 +119,11 @@ def list_visible_tasks(
     oldest_first: bool = False,
     payload_bytes: int = 0,
 ) -> Generator[None, None, tuple[list[dict[str, Any]], bytes | None]]:
-    """Like ``list_tasks``, but only for the queues in scope. Yields periodically while it skips hidden tasks."""
+    """Return up to ``limit`` matching tasks from the queues that the caller may see (``scope``), and a cursor.
+
+    A bounded scan can stop at a task that the caller may not see. Its cursor would reveal that task, so scanning
+    continues in that case. This generator yields between scans, so that it does not block the broker.
+    """
     tasks: list[dict[str, Any]] = []
     page_bytes = 0
     while True:
@@ -140,9 +148,11 @@ def _read_page(
     payload_bytes: int,
     read_bytes: int = 0,
 ) -> tuple[list[dict[str, Any]], bytes | None, bool]:
-    """Return tasks, the cursor, and whether the cursor points at a task that is hidden from the caller.
+    """Scan for up to ``limit`` tasks that match the filter ``fields``, stopping early at a limit on work or bytes.
 
-    ``read_bytes`` is the weight of the tasks that are already on the page.
+    Returns the task views, the next cursor (None at the end), and whether that cursor points at a task outside the
+    caller's queues (``scope``). ``read_bytes`` is the part of the byte limit that earlier scans for the same response
+    have used.
     """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
@@ -289,7 +299,11 @@ def _gather_ids(txn: ReadTxn, task_filter: Filter, states: tuple[State, ...], ma
 
 
 def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
-    """Return the open sessions with this name or ID, or None if they may hold too many tasks."""
+    """Return the IDs of the open worker sessions whose name or hexadecimal ID is ``worker``.
+
+    Returns None if there are too many sessions to search, or if the matches could hold too many tasks to sort in
+    memory. The caller then cannot narrow its search to these sessions.
+    """
     sessions = []
     rows = txn.scan(Table.SESSIONS, b"\x00", None, COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
@@ -303,7 +317,12 @@ def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
 def _count_index_rows(
     txn: ReadTxn, states: tuple[State, ...], queue: int | None, *, are_running_few: bool
 ) -> int | None:
-    """Return how many rows ``_gather_ids`` would read, or None if they cannot be counted cheaply."""
+    """Return how many index rows must be read to collect the IDs of all tasks in ``states``.
+
+    Returns None if there are too many counters to add up, or if some of the tasks are WAITING and so have no index.
+    Only pending tasks are indexed by queue, so ``queue`` narrows only their count. ``are_running_few`` means that
+    running tasks are limited to a few sessions and need not be counted.
+    """
     rows = txn.scan(Table.COUNTS, b"s", keys.prefix_end(b"s"), COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None

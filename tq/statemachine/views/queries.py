@@ -95,7 +95,11 @@ def purged_content(txn: ReadTxn, id: bytes) -> bytes | None:
 
 
 def unique_holder(txn: ReadTxn, spec: Spec, now_ms: int) -> bytes | None:
-    """Return the id of the task that a submission of ``spec`` would duplicate because of its unique key, if any."""
+    """Return the ID of the task that holds the unique key of ``spec``, if submitting ``spec`` would duplicate it.
+
+    Returns None if the spec's ID or idempotency key is already known, because a submission checks those first. A key
+    that is held for a fixed time takes precedence over one that an unfinished task holds.
+    """
     if spec.unique is None or state_of(txn, spec.id) is not None or purged_content(txn, spec.id) is not None:
         return None
     if spec.idempotency_key is not None and txn.get(Table.KEYS, keys.idempotency(spec.idempotency_key)) is not None:
@@ -192,7 +196,10 @@ def last_seq(txn: ReadTxn, session: bytes) -> int:
 
 
 def leases_of_claim(txn: ReadTxn, session: bytes, seq: int) -> list[tuple[bytes, int]]:
-    """Return ``(id, fence)`` for the leases still held from claim ``seq``, if it was the last to grant any."""
+    """Return ``(task ID, fencing token)`` for the leases that a session still holds from its claim number ``seq``.
+
+    Only the session's last successful claim is stored, so the result is empty for any other claim.
+    """
     raw = txn.get(Table.SESSIONS, session + keys.LAST_CLAIM_MARK)
     last, first, count = (-1, 0, 0) if raw is None else keys.LAST_CLAIM.unpack(raw)
     if last != seq:
@@ -201,13 +208,17 @@ def leases_of_claim(txn: ReadTxn, session: bytes, seq: int) -> list[tuple[bytes,
 
 
 def iter_leases(txn: ReadTxn) -> Iterator[tuple[bytes, bytes, int, int | None]]:
-    """Yield ``(session, id, fence, grace_ms)`` per running task. ``grace_ms`` is the time left, if cancelling."""
+    """Yield ``(session ID, task ID, fencing token, grace_ms)`` for each running task.
+
+    If the task's cancellation was requested, ``grace_ms`` is the time that it has left to stop. Otherwise it is None.
+    """
     now_ms = log_time_ms(txn)
     for key, value in scan(txn, Table.HELD):
         id = key[16:]
         raw = txn.get(Table.TASKS, id)
         assert raw is not None, f"leased task {id.hex()} is missing from the store"
         grace_ms = None
+        # Bytes 2 and 3 of the packed header are the flags.
         if int.from_bytes(raw[2:4], "big") & t.CANCELLING:
             grace_ms = max(0, t.unpack(id, raw).state_value - now_ms)
         yield key[:16], id, keys.unpack_u64(value), grace_ms
