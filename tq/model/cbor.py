@@ -46,7 +46,10 @@ def dumps_bytes(data: bytes) -> bytes:
 
 
 def dumps_uint(number: int) -> bytes:
-    """Encode an unsigned integer below 2**64. For large ones this is five times faster than ``dumps``."""
+    """Encode an unsigned integer below 2**64. For large integers, this is five times faster than ``dumps``.
+
+    The CBOR header 0x1B introduces an 8-byte integer, and 0x1A a 4-byte integer.
+    """
     if number > 0xFFFF_FFFF:
         return _pack_u64(0x1B, number)
     return _pack_u32(0x1A, number) if number > 0xFFFF else dumps(number)

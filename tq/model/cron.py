@@ -138,8 +138,9 @@ class Timetable:
         return None
 
     def _first_occurrence(self, wall_s: int) -> int:
-        """Return when the wall clock first shows ``wall_s``. If a clock change skips that time, return the end of the
-        gap.
+        """Return the Unix time at which the local clock first shows ``wall_s``, a local time in seconds since 1970.
+
+        A daylight saving change may skip that local time. The result is then the moment of the change.
         """
         local = (_EPOCH + timedelta(seconds=wall_s)).replace(tzinfo=self._zone)
         at_s = int(local.timestamp())

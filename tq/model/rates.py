@@ -31,6 +31,7 @@ class Rate(NamedTuple):
     burst: int
 
     def __str__(self) -> str:
+        """Format the rate as users write it, such as ``100/5m burst 10``. A default burst is omitted."""
         unit = next(name for name in ("d", "h", "m", "s", "ms") if self.per_ms % _UNITS[name] == 0)
         unit_count = self.per_ms // _UNITS[unit]
         burst = f" burst {self.burst}" if self.burst != _default_burst(self.starts, self.per_ms) else ""

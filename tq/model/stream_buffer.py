@@ -56,7 +56,11 @@ class StreamBuffer:
         self._sources: dict[bytes | None, Source] = {}
 
     def append(self, message: bytes, source: Source | None) -> None:
-        """Add a published message. An empty one ends a run. Workers before 0.4.0 do not report a ``source``."""
+        """Add a partial result that a task has published. An empty message marks the end of one run of the task.
+
+        ``source`` identifies the step execution that produced the result. Results from an outdated execution are
+        dropped. Workers before 0.4.0 report no source, so their results are always kept.
+        """
         if not message:
             self._add(StreamEntry(EntryKind.END, None, b""))
         elif source is None:

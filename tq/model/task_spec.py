@@ -242,12 +242,13 @@ def options_of(raw: bytes) -> frozenset[int]:
 
 
 def format_of(raws: Iterable[bytes], since: Mapping[int, int] = FIRST_FORMAT) -> int:
-    """Return the lowest log entry format that can submit these tasks, or the preferred one with ``PREFERRED_FORMAT``.
+    """Return the lowest log entry format that supports all options of these encoded tasks.
 
-    An invalid spec fits any format, because it is rejected when it is applied.
+    ``since`` maps each option to the first format that supports it. Pass ``PREFERRED_FORMAT`` to get the preferred
+    format instead. An invalid task fits any format, because it is rejected when the entry is applied.
 
-    Few tasks need their options decoded, because the bytes in ``_LATER_SUFFIXES`` rarely occur in names, numbers or
-    JSON.
+    For speed, a task's options are decoded only if the task contains one of the byte sequences in ``_LATER_SUFFIXES``,
+    which indicate newer options. Those bytes rarely occur in names, numbers or JSON.
     """
     with_options = [raw for raw in raws if raw[:1] not in _HEADS_WITHOUT_OPTIONS]
     if not with_options:
@@ -337,6 +338,10 @@ def check_retry(value: Any) -> Retry:
 
 
 def _check_unique(value: Any) -> tuple[str, int]:
+    """Validate a task's ``unique`` option, and return (key, during). Raises InvalidRequest.
+
+    ``during`` says in which states the task blocks duplicates with the same key.
+    """
     if type(value) is not list or len(value) != 2:
         raise InvalidRequest.of("unique", value, "must be [key, during]")
     key, during = value
@@ -442,6 +447,7 @@ def _check_promise(value: Any) -> bool:
 
 
 def _check_id(value: Any) -> bytes:
+    """Validate the ID in a task's ``kept_for`` option. Raises InvalidRequest."""
     if type(value) is not bytes or len(value) != limits.ID_BYTES:
         raise InvalidRequest.of("kept_for", value, f"must be {limits.ID_BYTES} bytes")
     return value

@@ -58,6 +58,7 @@ class TlsSocket(ssl.SSLSocket):
             ) from None
 
     def send(self, data: Any, flags: int = 0) -> int:
+        """Send like a plain non-blocking socket, which raises BlockingIOError if it cannot accept data yet."""
         try:
             return super().send(data, flags)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):

@@ -119,7 +119,11 @@ class AddressRotation:
         return len(self._configured) > 1 or bool(self._members)
 
     def next_address(self) -> Address:
-        """Return the address to try now."""
+        """Return the next broker address to connect to.
+
+        If the client is checking whether its cluster has been replaced by another one, the attempt is recorded for that
+        check.
+        """
         address = self._advance()
         if self._search is not None:
             self._search.attempt(address)
@@ -142,12 +146,11 @@ class AddressRotation:
         return address
 
     def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
-        """Check that the broker at ``address`` belongs to the cluster that this program uses, which is called the
-        pinned cluster.
+        """Check that the broker at ``address`` belongs to the cluster that this program uses (the pinned cluster).
 
         The program may switch to a different cluster, such as one restored from a backup. Normally, it switches only
-        after it has tried every known address without finding the pinned cluster. If the pinned cluster has never had a
-        leader while this program was connected, the program switches to a working restored cluster immediately.
+        after it has tried every known address without finding the pinned cluster. If the pinned cluster has never
+        reported a leader or served a request, the program switches to a working restored cluster immediately.
 
         Raises:
             WrongBroker: the caller must close the connection and try the next address.
@@ -202,9 +205,10 @@ class AddressRotation:
 
     @property
     def _members(self) -> list[Address]:
-        """The member addresses that may be tried.
+        """The member addresses that the cluster has reported, and that this client may connect to.
 
-        A program that was given only local addresses stays on this machine: it may use a tunnel, or lack TLS.
+        A client on a Unix socket uses none of them. A client that was configured with only local addresses uses only
+        local ones, because it may rely on a tunnel or have no TLS.
         """
         if self._configured[0][0].startswith(UNIX):
             return []

@@ -92,7 +92,11 @@ class ClusterPin:
         self.is_confirmed |= hello.leader is not None
 
     def set_members(self, members: Iterable[Address]) -> None:
-        """Store the current members. The address of a former member no longer belongs to the cluster."""
+        """Store the addresses of the cluster's current members.
+
+        The addresses of former members are also removed from ``entry_points``, the addresses at which this cluster has
+        been reached.
+        """
         current = tuple(members)
         self.entry_points -= set(self.members) - set(current)
         self.members = current
@@ -117,7 +121,7 @@ class ClusterPin:
         return not self.is_confirmed and is_working_restore and self.could_be_replaced_by(hello, address)
 
     def replace(self, cluster_id: bytes, address: Address) -> None:
-        """Pin another cluster, and report the change."""
+        """Switch this program to another cluster, forget the old cluster's addresses, and call ``on_replaced``."""
         old = self.cluster_id
         self.members, self.entry_points, self.has_several_voters = (), frozenset(), False
         self.cluster_id = cluster_id

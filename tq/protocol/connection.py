@@ -328,7 +328,10 @@ class BrokerConnection(_Connection["Message | RejectedRequest"]):
         return message
 
     def _reject(self, type_: int, rid: int | None, error: TqError) -> RejectedRequest:
-        """Register a rejected request as in flight, so that its ErrorReply can be sent."""
+        """Register an invalid request as in flight, so that its error reply can be sent, and return the rejection.
+
+        ``rid`` is the request id, or None if it could not be read. Raises ProtocolError if that id is already in use.
+        """
         if rid is not None:
             if rid in self._in_flight:
                 raise ProtocolError(f"request id {rid} is already in use by a request in flight")

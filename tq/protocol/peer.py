@@ -49,7 +49,11 @@ def fingerprint(cluster_id: bytes) -> str:
 
 
 def expect_hello_reply(message: m.Message) -> m.HelloReply:
-    """Return ``message`` if it is a HELLO reply. Otherwise, raise the broker's error or ConnectionLost."""
+    """Return the broker's first message if it is the reply to HELLO.
+
+    An error reply is raised as its exception. The only other message that a broker may send first is its shutdown
+    notice, which raises ConnectionLost.
+    """
     if isinstance(message, m.ErrorReply):
         raise from_wire(message.error)
     if not isinstance(message, m.HelloReply):
@@ -120,7 +124,12 @@ class Keepalive:
         return self.silent_since_ms + (self._interval_ms if is_busy else IDLE_PING_AFTER_MS)
 
     def poll(self, now_ms: int, *, is_busy: bool = True) -> Liveness:
-        """Return whether the broker is alive, must be pinged now, or is dead."""
+        """Return whether the broker is alive, must be pinged now, or is dead.
+
+        A broker that has been silent for too long must be pinged, and the ping is recorded as sent. The broker is dead
+        if it then stays silent until the next deadline. ``is_busy`` means that requests are in flight, which makes the
+        ping due sooner.
+        """
         if now_ms < self.next_deadline_ms(is_busy=is_busy):
             return Liveness.ALIVE
         if self.is_after_long_idle and now_ms - self.next_deadline_ms(is_busy=is_busy) > LATE_POLL_MS:

@@ -69,11 +69,12 @@ class Follower:
             self.first_leader_commit = None
 
     def get_catch_up_index(self, commit_index: int) -> int | None:
-        """Return the index that this node must apply to have all entries that were committed when the leader first made
-        contact.
+        """Return the log index that this follower must apply before it counts as caught up, or None if that is not
+        known yet.
 
-        Return None while that is unknown. A new leader's commit index is reliable only after an entry of its own term
-        is committed.
+        The target is the commit index that the leader reported when it first made contact. A new leader's commit index
+        may be too low until an entry of its own term is committed. The result is therefore None until then, and is
+        never below the first entry of the leader's term.
         """
         if self.first_leader_commit is None or self._journal.term_at(commit_index) != self.term:
             return None

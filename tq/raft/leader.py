@@ -107,9 +107,9 @@ class PeerProgress:
     def update_caught_up(self, last_index: int, now_s: float) -> None:
         """Update ``caught_up_s``, the time since which the peer has kept up with the leader's log.
 
-        The end of a busy log keeps moving, so the peer is measured against a target: the end of the log when it reached
-        the previous target. It stops counting as caught up if it needs more than ``_CAUGHT_UP_LAG_S`` to reach a
-        target.
+        A peer may never reach the end of a busy log, because the end keeps moving. The peer is therefore given a fixed
+        target index. Whenever it reaches the target, it counts as caught up, and the current end of the log becomes the
+        next target. The peer stops counting as caught up if it takes more than ``_CAUGHT_UP_LAG_S`` to reach a target.
         """
         if self.match_index >= self.target_index:
             self.caught_up_s = now_s if self.caught_up_s is None else self.caught_up_s
@@ -291,8 +291,10 @@ class Leader:
                 self._promote(peer, progress)
 
     def _promote(self, peer: str, progress: PeerProgress) -> None:
-        """Report a promoted peer's progress to PySyncObj, which assumes a match index of 0 and a next index at the end
-        of the log.
+        """Turn a non-voter into a voter, and tell the PySyncObj library how much of the log the peer already has.
+
+        The library assumes that a new voter has acknowledged nothing, and that sending continues at the end of the log.
+        Both values are corrected here.
         """
         progress.is_voter, progress.reported_index = True, 0
         self._report_match_index(peer, progress)

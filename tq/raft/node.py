@@ -272,6 +272,11 @@ class Node:
         return self.membership.is_peer_removed(peer, index, self.commit_queue.commit_index)
 
     def statistics(self) -> NodeStatistics:
+        """Return the node's role, log positions and disk sync timings.
+
+        The last field is true if the disk is slow compared with the election timeout: its p99 sync time exceeds a tenth
+        of the minimum timeout.
+        """
         journal, sync = self.journal.statistics(), self._sync.statistics()
         return NodeStatistics(
             self.role, self.term, self.leader_id, self.journal.last_index, self.journal.durable_index, self.commit_queue.commit_index,
@@ -462,7 +467,11 @@ class Node:
         self._in_turn = False
 
     def _should_process(self, peer: str, message: m.Message, incarnation: bytes | None) -> bool:
-        """Return whether the membership allows this message. Acknowledgements need a member, and votes need a voter."""
+        """Return whether a message from ``peer`` should be processed, given the cluster's membership.
+
+        A response to replication must come from a member, and a vote must come from a voter. In both cases,
+        ``incarnation`` must identify that node's admitted data directory. Requests are accepted from any node.
+        """
         match message:
             case m.Ack() | m.Reject() | m.SnapshotAck():
                 return self.membership.is_counted(peer, incarnation, must_be_voter=False)
@@ -681,8 +690,9 @@ class Node:
     def can_tick(self) -> bool:
         """Whether it is safe to run a step (tick) of the PySyncObj library, which commits and sends entries.
 
-        A single voter must sync first, because a tick would commit its unsynced entries. The list that adds the first
-        other voters must also be synced first, because a tick would send it.
+        A tick is always safe when the whole log is synced to disk. With unsynced entries, there are two unsafe cases. A
+        single voter would commit them immediately. And when a single voter adds other voters, the entry that adds them
+        must not be sent before it is synced.
         """
         allows_unsynced = (
             not self.membership.is_only_voter and self.journal.durable_index >= self._first_expansion_index
@@ -1059,7 +1069,11 @@ class Node:
             self.journal.close()
 
     def _check_healthy(self) -> None:
-        """Raise if the node is closed or has failed."""
+        """Raise if the node is closed or has failed.
+
+        ``_in_turn`` is still set only if an earlier call was interrupted by an exception, which may have left the state
+        inconsistent.
+        """
         if self._closed:
             raise InternalError("this Raft node is closed")
         if self.journal.failure is not None:

@@ -569,7 +569,11 @@ class EntrySlice(Sequence[SyncObjEntry]):
 
 
 def _get_entry(journal: Journal, index: int) -> SyncObjEntry:
-    """Return the entry from memory, or a stand-in if it is only on disk."""
+    """Return log entry ``index`` in the (payload, index, term) form that PySyncObj expects.
+
+    An entry that is only on disk is returned as a lazy object, which avoids reading its payload. The base entry
+    precedes the first stored entry, so it has a no-op as its payload.
+    """
     if index == journal.base_index:
         return NO_OP, index, journal.base_term
     return journal.get_cached(index) or StoredEntry(journal, index)

@@ -318,9 +318,10 @@ def fair_round(queue: int, priority: int) -> bytes:
 
 
 def fair_last(queue: int, priority: int | None = None, key: str | None = None) -> bytes:
-    """Return the key of a fairness key's last turn, or the prefix for a priority or a whole queue.
+    """Return the store key that records when a fairness key, such as a tenant, last had its turn in a queue.
 
-    The prefix for a priority is also the key of that priority's round.
+    Without ``key``, the result is the prefix of all such rows for one priority. That prefix is also the store key of
+    the priority's current round of turns. Without ``priority``, the result is the prefix for the whole queue.
     """
     if priority is None:
         return b"fk" + U32.pack(queue)

@@ -75,7 +75,10 @@ class LmdbTxn:
         self.dirty_bytes = 0
 
     def rebind(self, txn: Any, databases: list[Any]) -> None:
-        """Attach this object to a new LMDB transaction."""
+        """Attach this long-lived object to a new LMDB transaction, and open one cursor for each table.
+
+        The cursors' ``get`` and ``put`` methods are cached to save an attribute lookup on every access.
+        """
         cursors = [txn.cursor(database) for database in databases]
         self._inner = txn
         self._databases = databases
@@ -183,6 +186,7 @@ class LmdbTxn:
         self.dirty_bytes += len(value) + ROW_OVERHEAD_BYTES
 
     def put_many(self, table: Table, pairs: Iterable[Pair]) -> None:
+        """Write several rows, and add their sizes to the estimate of how much the next commit must write."""
         pairs = list(pairs)
         try:
             self._cursors[table].putmulti(pairs)

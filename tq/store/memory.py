@@ -78,7 +78,10 @@ class _Rows:
         return self.order
 
     def copy_checkpoint(self) -> dict[bytes, bytes]:
-        """Return a copy of the rows as of the last checkpoint."""
+        """Return a copy of the rows as of the last checkpoint.
+
+        ``undo`` maps each key that has changed since then to its old value. None means that the key did not exist.
+        """
         rows = dict(self.data)
         for key, value in self.undo.items():
             if value is None:
@@ -104,14 +107,22 @@ class _Rows:
         self.undo.clear()
 
     def insert(self, key: bytes) -> None:
-        """Record that a new key must be added to the sorted list. The caller stores its value."""
+        """Record that a new key belongs in the sorted key list, which is updated lazily. The caller stores the value.
+
+        ``fresh`` holds the keys that are waiting to be added. ``stale`` holds deleted keys that are still in the list,
+        so such a key only needs its removal cancelled.
+        """
         if key in self.stale:
             self.stale.remove(key)
         else:
             self.fresh.add(key)
 
     def remove(self, key: bytes) -> None:
-        """Delete a row, and record that its key must leave the sorted list if it has already entered it."""
+        """Delete a row, and record that its key must leave the sorted key list, which is updated lazily.
+
+        ``stale`` holds the keys that are waiting to be removed. A key in ``fresh`` has not been added to the list yet,
+        so it only needs its addition cancelled.
+        """
         del self.data[key]
         if key in self.fresh:
             self.fresh.remove(key)
@@ -133,12 +144,16 @@ class _MemoryReads:
         self._tables = tables
 
     def get(self, table: Table, key: bytes) -> bytes | None:
+        """Return a row's value, or None if there is no such row. An empty key raises BadKey, as it does in the LMDB
+        store.
+        """
         value = self._tables[table].data.get(key)
         if value is None and not key:
             raise BadKey(table, key)
         return value
 
     def get_many(self, table: Table, keys: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return the values of the keys that exist. An empty key raises BadKey, as it does in the LMDB store."""
         data = self._tables[table].data
         rows = {}
         for key in keys:

@@ -12,7 +12,11 @@ _INSTRUCTION_BYTES: Final = 2
 
 
 def is_result_discarded(caller: FrameType) -> bool:
-    """Return whether the call that ``caller`` is making is a statement of its own."""
+    """Return whether the frame ``caller`` ignores the result of the call that it is currently making.
+
+    That is the case if its next bytecode instruction is POP_TOP. The interpreter's inline cache slots after the call
+    are skipped.
+    """
     code = caller.f_code.co_code
     position = caller.f_lasti + _INSTRUCTION_BYTES
     while position < len(code) and code[position] == _CACHE:

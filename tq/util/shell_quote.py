@@ -38,7 +38,10 @@ def quote(text: str) -> str:
 
 
 def escape_controls(text: str, *, keep_colours: bool = False) -> str:
-    """Replace control characters and invisible characters with their codes. Line feeds and tabs stay."""
+    """Replace control characters and invisible characters with escape sequences. Line feeds and tabs are kept.
+
+    With ``keep_colours``, terminal colour codes are kept too. They are the odd-numbered parts of the split text.
+    """
     if keep_colours:
         return "".join(part if index % 2 else escape_controls(part) for index, part in enumerate(COLOUR.split(text)))
     return INVISIBLE.sub(lambda match: match[0] if match[0] in "\n\t" else repr(match[0])[1:-1], text)

@@ -46,8 +46,10 @@ def decode_text(data: bytes) -> str:
 
 
 def to_cadata(data: bytes) -> str | bytes:
-    """Convert CA certificates for the ``cadata`` argument of ``ssl``: PEM text, or one DER certificate as Windows
-    exports it.
+    """Convert the contents of a CA file to the ``cadata`` argument of the ``ssl`` module.
+
+    A binary DER certificate, as Windows exports it, starts with the byte 0x30 and is returned unchanged. Anything else
+    is returned as PEM text.
     """
     if data.startswith(b"\x30") and b"-----BEGIN" not in data:
         return data

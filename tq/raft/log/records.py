@@ -105,7 +105,12 @@ class SegmentHeader:
 def encode_records(
     header: SegmentHeader, entries: Iterable[RawEntry], durable_index: int, commit_index: int
 ) -> list[bytes]:
-    """Return the byte strings to write for ``entries``: a record header and a payload for each."""
+    """Return the byte strings to write for ``entries``: a record header and a payload for each.
+
+    A record header starts with the segment's marker bytes and a checksum. It also stores how far the log was synced and
+    committed at the time of writing. Recovery uses the synced index to distinguish corruption from an interrupted
+    write.
+    """
     seed, mark = header.seed, header.mark
     parts: list[bytes] = []
     for payload, index, term in entries:

@@ -142,6 +142,7 @@ class ThreadSync:
         self._in_flight = False
 
     def start(self, job: Job) -> None:
+        """Queue a job for the sync thread, which is started on first use. Only one job may be in progress."""
         if self._in_flight:
             raise InternalError("cannot start a sync while another is in progress")
         if self._thread is None:
@@ -175,6 +176,7 @@ class ThreadSync:
         return self.durations.statistics("thread")
 
     def close(self) -> None:
+        """Stop the sync thread, after waiting for any job in progress."""
         self.wake = None
         if self._thread is not None:
             self._jobs.put(None)

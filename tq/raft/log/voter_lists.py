@@ -117,7 +117,11 @@ def is_membership_entry(payload: bytes) -> bool:
 def encode(
     ids: Iterable[str], records: Mapping[str, MemberRecord] | None = None, new_member: str | None = None
 ) -> bytes:
-    """Return the payload of a membership entry. ``new_member`` gets this entry as its admission index."""
+    """Return the payload of a log entry that sets the cluster's voters (``ids``) and member records.
+
+    ``new_member`` names a member that this entry admits. Its record is marked so that decoding fills in the entry's own
+    log index.
+    """
     body: list[Any] = sorted(ids)
     if records:
         rows = {id: record.to_row(is_new=id == new_member) for id, record in sorted(records.items())}

@@ -306,8 +306,9 @@ class Identity:
     def missing_founders(self) -> list[str]:
         """The configured nodes that this node is still waiting for before a new cluster can form.
 
-        This node first needs every node's identity, from which it computes the cluster id. It then needs every node to
-        report the same id. A node that was restored from a backup waits for those reports before it stores the id.
+        This node first needs every node's identity, from which it computes and stores the cluster id. It then needs
+        every node to report the same id. A node that was restored from a backup stores the id last, after all other
+        nodes have reported theirs.
         """
         if self.is_formed or self.is_waiting_to_join:
             return []
@@ -356,20 +357,25 @@ class Identity:
         self._advance_bootstrap()
 
     def find_peers_to_check(self, members: Collection[str]) -> list[str]:
-        """Return the configured peers that are not members of this node's cluster, if they are at least half of all
-        nodes.
+        """Return the configured peers that might belong to a rival cluster that is large enough to matter.
 
-        Fewer cannot make this node reject clients, even if they belong to another cluster, so the result is then empty.
+        This node rejects clients if at least half of the nodes in ``cluster.peers`` belong to another cluster. The
+        result lists the configured peers that are not members of this node's cluster. It is empty if they are fewer
+        than half.
 
-        ``members`` are the members according to the log. Former members do not count as outside, because an outdated
-        ``cluster.peers`` still lists them after their machines were reused.
+        ``members`` are the members according to the log. The cluster's initial members are never listed, even if they
+        have left. An outdated ``cluster.peers`` may still name them after their machines were reused.
         """
         own = {self._record.node_id, *members, *self.initial_members}
         outside = [id for id in self._configured_ids if id not in own]
         return outside if 2 * len(outside) >= len(self._configured_ids) else []
 
     def find_conflicting_peers(self, members: Collection[str]) -> list[str]:
-        """Return the configured peers of another cluster, if they are at least as many as those of this cluster."""
+        """Return the nodes in ``cluster.peers`` that are known to belong to another cluster.
+
+        The result is empty if there are fewer of them than configured nodes of this cluster. ``members`` are this
+        cluster's members according to the log.
+        """
         outside = self.find_peers_to_check(members)
         foreign = [id for id in outside if id in self._other_clusters.foreign_peers]
         return foreign if len(foreign) >= len(self._configured_ids) - len(outside) else []
@@ -473,7 +479,10 @@ class Identity:
             self._withdraw_promise()
 
     def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
-        """Store whether a configured peer outside the initial members belongs to another cluster."""
+        """Durably record whether ``peer`` belongs to another cluster (``is_foreign``), and report any change.
+
+        Only peers that are in ``cluster.peers`` but were not initial members of this cluster are tracked.
+        """
         is_candidate = self.is_formed and peer in self._configured_ids and peer not in self.initial_members
         if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
             self._other_clusters.set_foreign(peer, is_foreign=is_foreign)
@@ -481,11 +490,10 @@ class Identity:
                 self.on_conflict_change()
 
     def _withdraw_promise(self) -> None:
-        """Abandon the new cluster that this node has agreed to form, if a node outside ``cluster.peers`` shows that one
-        exists.
+        """Cancel this node's agreement to form a new cluster, if it has learned that a cluster already exists.
 
-        The stored cluster id and members are erased. That is safe because a node does not vote until its cluster is
-        formed.
+        The evidence is a connection from a cluster member that is not listed in ``cluster.peers``. The stored cluster
+        id and members are then erased. That is safe because a node does not vote until its cluster is formed.
         """
         record, contact = self._record, self._other_clusters.contact
         is_founding = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
@@ -664,8 +672,11 @@ class Identity:
             ) from error
 
     def _store_restored_membership(self) -> None:
-        """Store the first membership list of a restored cluster. The other nodes learn only from this list that they
-        are voters.
+        """Store the first membership list of a cluster that was restored from a backup, with all configured nodes as
+        voters.
+
+        The other nodes have no other way to learn that they are voters. From then on, this node's identity is that of
+        an ordinary member that joined the cluster.
         """
         record = self._record
         members = {

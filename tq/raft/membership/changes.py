@@ -112,7 +112,10 @@ class Membership:
         return True
 
     def on_committed(self, index: int) -> bool:
-        """Record a new commit index, and return whether it newly commits the current list."""
+        """Record a new commit index. Return True if the latest membership list has just become committed.
+
+        In that case, ``on_change`` is called too. Later calls return False until there is a new list.
+        """
         if self._uncommitted_index > index:
             return False
         self._uncommitted_index = _NO_INDEX
@@ -159,8 +162,10 @@ class Membership:
         return statuses | ({self._node_id: MembershipStatus.REMOVED} if self.is_removed else {})
 
     def is_counted(self, peer: str, incarnation: bytes | None, *, must_be_voter: bool = True) -> bool:
-        """Return whether a response from ``peer`` with this data directory counts. Non-voters count only if
-        ``must_be_voter`` is false.
+        """Return whether a vote or acknowledgement from ``peer`` may be counted.
+
+        The peer must be a voter. If ``must_be_voter`` is false, it may also be a non-voting member. ``incarnation``,
+        the id of its data directory, must match the id in the membership list, if the list has one.
         """
         record = self.records.get(peer)
         is_eligible = peer in self.peers or (not must_be_voter and peer in self.non_voters)
@@ -213,6 +218,7 @@ class Membership:
         self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
 
     def set_removed(self, *, is_removed: bool) -> None:
+        """Record whether this node has been removed from the cluster, and call ``on_removed`` if that has changed."""
         if is_removed != self.is_removed:
             self.is_removed = is_removed
             self.on_removed()

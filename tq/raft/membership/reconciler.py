@@ -109,7 +109,11 @@ def _can_remove_voter(voters: tuple[str, ...], staying: list[str], candidates: l
 def find_missing_successors(
     voters: tuple[str, ...], records: Mapping[str, MemberRecord], *, is_unavailable: Callable[[str], bool]
 ) -> list[str]:
-    """Return the unavailable non-voters that would have to be promoted before an available voter could leave."""
+    """Return the unavailable non-voters that block the removal of a working voter.
+
+    Before a working voter leaves, non-voters are promoted to take its place. The result is empty if no working voter is
+    leaving, or if enough non-voters are available.
+    """
     leaving_ids = {id for id, record in records.items() if record.state is MemberState.LEAVING}
     staying = [id for id in voters if id not in leaving_ids]
     candidates = [id for id in sorted(records) if id not in voters and id not in leaving_ids]

@@ -105,7 +105,12 @@ class PreauthBudget:
         self._balance_s = min(BURST_S, self._balance_s - seconds)
 
     def _refill(self, now_s: float) -> bool:
-        """Add the budget earned since the last call, and return whether any budget is available."""
+        """Add the CPU time that unauthenticated connections have earned since the last call, and return whether any is
+        available.
+
+        They earn a fixed share of the elapsed time, plus a share of the time in which this thread was idle. A negative
+        charge adds to the balance.
+        """
         cpu_s = self.cpu_time_s()
         elapsed_s = now_s - self._refilled_s
         idle_s = elapsed_s - (cpu_s - self._refill_cpu_s)

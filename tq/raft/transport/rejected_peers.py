@@ -117,7 +117,8 @@ class RejectedPeers:
         """Forget the rejection of a node that has been accepted."""
         self._last_reasons.pop(ident.node_id, None)
         rejection = self._by_node.get(ident.node_id)
-        # An older copy of a directory passes the first check, and is rejected again when its marks arrive.
+        # Keep the rejection until the peer's rollback tokens have been checked, unless it now has another data
+        # directory. An older copy of a directory is accepted at first, and is rejected again when its tokens arrive.
         if rejection is not None and (
             ident.rollback_tokens is not None or ident.incarnation != rejection.ident.incarnation
         ):
