@@ -59,7 +59,7 @@ class SocketStream:
         self._is_sending = False
 
     def send_now(self, data: bytes) -> int:
-        """Send as much of ``data`` as possible without blocking, and return the number of bytes sent, which may be 0."""
+        """Send as much of ``data`` as possible without blocking, and return the number of bytes sent."""
         try:
             return self._channel.send(data)
         except (BlockingIOError, InterruptedError):
