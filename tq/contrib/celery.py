@@ -331,6 +331,9 @@ class CeleryTask(CeleryEmulation, CopiedByReference):
         return bound
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the task's function in this thread. The nesting depth is tracked so that ``request`` can report a direct
+        call.
+        """
         depth = getattr(self._direct_calls, "depth", 0)
         self._direct_calls.depth = depth + 1
         try:

@@ -54,6 +54,7 @@ class Canvas(CeleryEmulation):
         raise AssertionError(f"{type(self).__name__} must implement _flow()")
 
     def __or__(self, other: Canvas) -> Canvas:
+        """Return a canvas that runs ``other`` after this one. A group followed by a non-group is a chord."""
         if not isinstance(other, Canvas):
             return NotImplemented
         return chord(self, other) if isinstance(self, group) and not isinstance(other, group) else chain(self, other)
@@ -149,6 +150,9 @@ class Signature(Canvas):
         return self.task.with_options(self.options)
 
     def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+        """Return a workflow that runs this call after ``before``. Unless it is immutable, it receives the previous
+        result.
+        """
         task = self.bound()
         if before is None:
             return task.task(*self.args, **self.kwargs)

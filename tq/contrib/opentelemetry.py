@@ -173,6 +173,7 @@ class TracingWorker(Observer):
             return await call_next()
 
     def failed_inside(self, failure: Failure) -> None:
+        """Mark the current span as failed for a failure that is not raised, such as a result that cannot be stored."""
         span = trace.get_current_span()
         span.add_event("exception", {"exception.type": failure.type, "exception.message": failure.message})
         span.set_attribute("error.type", failure.type)

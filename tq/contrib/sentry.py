@@ -35,6 +35,7 @@ class SentryClient(ClientMiddleware):
     """
 
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
+        """Add Sentry's trace headers to a task, unless it already has them or Sentry is not active."""
         if TRACE_HEADER in (spec.headers or {}) or not sentry_sdk.get_client().is_active():
             return spec
         return add_trace_context(spec, dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers()))
@@ -62,6 +63,7 @@ class SentryWorker(Observer):
             return await call_next()
 
     def failed_inside(self, failure: Failure) -> None:
+        """Send Sentry an event for a failure that has no exception object. By default, only final failures are sent."""
         if self._reports_retried or not failure.will_retry:
             error = {"type": failure.type, "value": failure.message, "mechanism": _build_mechanism()}
             # Without a stack trace, Sentry would group the failures of all task types into one issue.

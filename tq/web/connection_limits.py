@@ -57,7 +57,10 @@ class LimitedHttpProtocol(H11Protocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Stop counting the connection as idle, and as new once Uvicorn has parsed a request (``cycle``) from it."""
+        """Process received data, and remove the connection from the list of idle connections.
+
+        Once Uvicorn has parsed a request, which sets ``cycle``, also remove it from the list of new connections.
+        """
         self._idle_connections.pop(self, None)
         super().data_received(data)
         if self.cycle is not None:

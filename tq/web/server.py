@@ -241,6 +241,7 @@ class Server(uvicorn.Server):
         self._app = inner
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Cancel the application's background tasks, such as event subscriptions, and then shut Uvicorn down."""
         self._app.state.end()
         await super().shutdown(sockets)
 
@@ -259,6 +260,7 @@ class IdleTracker:
         return 0.0 if self._active_requests else self._clock.monotonic_s() - self._last_request_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass a request to the application, tracking how many HTTP requests are active and when the last one ended."""
         is_request = scope["type"] == "http"
         self._active_requests += is_request
         try:

@@ -48,7 +48,11 @@ class Bindings:
         self._unsaved: dict[tuple[str, Binding], None] = {}  # Declared in an outbox while no broker was reachable.
 
     def add(self, exchange: str, binding: Binding) -> None:
-        """Store a binding. In an outbox, a direct binding is kept in this process until a broker is reachable."""
+        """Store a queue's binding to an exchange in the cluster.
+
+        Writing to a transactional outbox must work while the broker is unavailable. In that case, a binding without a
+        pattern (``binding[1]``) is kept in memory and stored later.
+        """
         try:
             self._save(exchange, binding)
         except BrokerUnavailable:

@@ -219,6 +219,9 @@ class Channel(virtual.Channel):
             )
 
     def _get_exchange_type(self, exchange: str) -> str:
+        """Return an exchange's type. If this process has not declared the exchange, ask the cluster whether it is a
+        fanout.
+        """
         if not exchange:
             return "direct"
         if exchange not in self.state.exchanges and self.connection.bindings.is_fanout(exchange):
@@ -253,7 +256,10 @@ class Channel(virtual.Channel):
                     self.connection.submit(self.connection.build_task_spec(queue, message, is_id_taken=True))
 
     def _is_duplicate(self, id: Any, message: dict[str, Any]) -> bool:
-        """Return whether the task with this ID came from this message, even if their contents differ."""
+        """Return whether the existing tq task ``id`` was created from this message.
+
+        Only the message's unique delivery tag is compared, because other parts can differ when a message is sent again.
+        """
         try:
             payload = self.connection.tq.get(id, parts=PART_PAYLOAD).payload
         except NotFound:  # The task was purged.
@@ -356,6 +362,7 @@ class Channel(virtual.Channel):
         return message
 
     def _build_message(self, raw: dict[str, Any]) -> ReceivedMessage:
+        """Wrap a decoded message for kombu, replacing its delivery tag with this channel's next sequence number."""
         raw["properties"]["delivery_tag"] = str(next(self._delivery_tags))
         return self.Message(raw, channel=self)
 

@@ -61,7 +61,10 @@ log = logging.getLogger("tq.contrib.under_celery.intake")  # logging configurati
 
 
 def _is_transient(error: TqError) -> bool:
-    """Return whether to retry after an error. A rejected API key counts, because it may be a mistake in a rotation."""
+    """Return whether to retry after an error.
+
+    A rejected API key is retried too, because the rejection may be a temporary mistake during a key rotation.
+    """
     return error.retryable or isinstance(error, Unauthenticated)
 
 

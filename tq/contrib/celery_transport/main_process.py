@@ -147,7 +147,9 @@ class MainProcess:
         return ForkedProcess(EXIT_CODE.unpack(response)[0], parent_socket)
 
     def respond_to_pings(self, app: Any, node_name: str) -> None:
-        """Respond from ``ready`` until ``close``, as long as the main process can start processes for tasks."""
+        """Arrange to respond to ``celery inspect ping`` once the worker is ready, for as long as the main process is
+        alive.
+        """
         self._pings = PingResponder(app, node_name, self._is_alive)
 
     def _is_alive(self) -> bool:
@@ -217,7 +219,10 @@ def _exit_process(code: int) -> NoReturn:
 
 
 def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
-    """Use Celery's logger, template and exception class, so that existing alerts and Sentry issues match."""
+    """Log that a task's process has died, and mark the task's Sentry cron ``monitor``, if any, as failed.
+
+    The record uses Celery's logger, message and exception class, so that existing alerts and Sentry issues match it.
+    """
     try:
         raise WorkerLostError(f"Worker exited prematurely: {text}")
     except WorkerLostError as error:

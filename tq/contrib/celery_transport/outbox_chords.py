@@ -21,13 +21,20 @@ class OutboxChords:
         self._open: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
     def begin(self, group_id: str, body: Any, members: Any) -> None:
-        """Prepare ``body`` before the members copy it. The copies share the list, which ``set_size`` fills later."""
+        """Start tracking a chord that is being written to an outbox, before its size is known.
+
+        An empty list is added to the chord's ``body``. Each member's copy of the body shares that list, so ``set_size``
+        can later fill it with the size and the ``members``.
+        """
         body[_KEY] = []
         body.tq_members = members
         self._open[group_id] = body
 
     def set_size(self, group_id: str, size: int) -> tuple[int, Any] | None:
-        """Attach the chord's state to the following messages and return it, or None if it did not ``begin`` here."""
+        """Add a chord's size and member list to the member messages that are sent from now on, and return both.
+
+        Returns None if ``begin`` was not called for this chord, which means that it is not being written to an outbox.
+        """
         body = self._open.get(group_id)
         if body is None or _KEY not in body:
             return None

@@ -19,6 +19,7 @@ def batch_parent_checks(app: Any) -> None:
 
 
 def _raise_parent_error(result: Any) -> None:
+    """Raise the error of a failed parent task as Celery does, but read the parents' states in batches first."""
     reading_ahead = getattr(result.backend, "reading_ahead", None)  # A task may have a backend of its own.
     with nullcontext() if reading_ahead is None else reading_ahead(list(_iter_unfinished_ids(result._parents()))):
         AsyncResult._maybe_reraise_parent_error(result)

@@ -70,6 +70,7 @@ class PingResponder:
                     connection.drain_events(timeout=POLL_S)
 
     def _on_message(self, body: Any, message: Any) -> None:
+        """Reply to a Celery control message if it is a ping and the worker is healthy. Ignore all other messages."""
         if isinstance(body, dict) and body.get("method") == "ping" and self._is_healthy():
             try:
                 self._node.handle_message(body, message)

@@ -54,6 +54,7 @@ class Request(request.Request):
         return wrapper
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
+        """Record whether Celery acknowledges this task before running it, and let Celery handle the start."""
         if self._delivery is not None:
             self._delivery.acks_early = not self.task.acks_late
         super().on_accepted(pid, time_accepted)
@@ -71,16 +72,21 @@ class Request(request.Request):
             self._finish_delivery()
 
     def send_event(self, type: str, **fields: Any) -> None:
+        """Send a Celery monitoring event. An event that shows that the task did not fail clears the error recorded for
+        tq.
+        """
         if self._delivery is not None and type in NON_FAILURE_EVENTS:
             self._delivery.error = None
         super().send_event(type, **fields)
 
     def terminate(self, pool: Any, signal: str | int | None = None) -> None:
+        """Terminate the task. If it has started, record an error so that tq does not store it as completed."""
         if self._delivery is not None and self.time_start:
             self._delivery.error = "Terminated", "the task was revoked while it was running", ""
         super().terminate(pool, signal)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
+        """Let Celery handle a time limit. For a hard limit, also record the error and mark the task as finished."""
         if self._delivery is not None and not soft:
             self._delivery.error = "TimeLimitExceeded", f"the task exceeded its time_limit of {timeout} s", ""
         try:

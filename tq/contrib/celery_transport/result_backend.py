@@ -114,7 +114,11 @@ class Results(KeyValueStoreBackend):
         self.client.change_notes([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
-        """Store a task's state or a group, with the expiry and the rank of that state."""
+        """Store a task's state or a group in the cluster's key-value store, with the expiry time for that state.
+
+        Each state has a rank, and a write does not overwrite a value of a higher rank. If a finished task starts again,
+        its final state must therefore be removed first.
+        """
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
         changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, 0))]
         if state == states.STARTED and self._decode_if_final(self.get(key)):  # A finished task is running again.
@@ -304,7 +308,10 @@ class Results(KeyValueStoreBackend):
         return self._local.chord_position
 
     def is_cached(self, task_id: str) -> bool:
-        """Also report the failed member as cached, because Celery uses this to name the culprit of a failed chord."""
+        """Return whether a task's result is cached. The task that was last seen to fail always counts as cached.
+
+        Celery looks only at cached results when it names the member that made a chord fail.
+        """
         return super().is_cached(task_id) or task_id == self._local.failed_id
 
     # ---- waiting -----------------------------------------------------------------------------------

@@ -144,7 +144,11 @@ def _record_publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str
 
 
 def find_monitor(headers: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the open check-in of a message from either scheduler, or None if its task is not monitored."""
+    """Return the Sentry cron check-in for a task's message, or None if the task is not monitored.
+
+    tq's scheduler stores the monitor under ``HEADER``, and the check-in ID is the task ID. With Celery's own scheduler,
+    Sentry writes its own headers.
+    """
     if monitor := headers.get(HEADER, {}).get("monitor"):
         return {**monitor, CHECK_IN: uuid.UUID(headers["id"]).hex}
     return {name: headers.get(name) for name in (SLUG, CONFIG, CHECK_IN)} if CHECK_IN in headers else None

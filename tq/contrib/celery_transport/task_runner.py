@@ -101,6 +101,7 @@ class LostTaskReporter(Observer):
         self._tasks = tasks
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
+        """Have Celery's main process log a failure that the task's process could not report, such as a crash."""
         if self._tasks.fork_server is not None and failure.type != HARD_LIMIT:  # Celery has logged that one
             headers = decode_message(failure.payload, failure.context.id)["headers"]
             text = f"{failure.context.type}[{headers.get('id')}]: {failure.message}"

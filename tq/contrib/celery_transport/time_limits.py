@@ -40,6 +40,7 @@ class TimeLimits:
             threading.Thread(target=self._watch, daemon=True).start()
 
     def __exit__(self, *error: object) -> None:
+        """Stop enforcing the limits. If the hard limit has already fired, block on its lock until the process exits."""
         self._finished.set()
         self._outcome_lock.acquire()
         if self._soft_s or self._hard_s:
@@ -47,7 +48,10 @@ class TimeLimits:
 
     @contextmanager
     def task_paused(self, seconds_max: float) -> Iterator[None]:
-        """Keep the task from making progress during the block. The pause is limited, because it may hold a lock."""
+        """Pause the task's thread during the block, by making it wait in a signal handler.
+
+        The pause lasts at most ``seconds_max``, because the task may hold a lock that the block needs.
+        """
         self._pause_s = seconds_max
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
         try:

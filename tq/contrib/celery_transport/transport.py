@@ -138,6 +138,7 @@ class Transport(virtual.Transport):
             tq.submit_spec(self.build_task_spec(queue, decode_message(data)))
 
     def submit(self, task: TaskSpec) -> None:
+        """Submit a task. If no broker is reachable, record the time so that reconnecting fails quickly."""
         tq = self.tq
         try:
             tq.submit_spec(task)
@@ -218,6 +219,10 @@ class Transport(virtual.Transport):
             self.inbox.close()
 
     def get_subscriber(self, name: str) -> Subscriber:
+        """Return the publish/subscribe subscriber of a transient queue, creating it if necessary.
+
+        A new subscriber listens on the default exchange (``""``) for the queue's own name.
+        """
         if name not in self.subscribers:
             self.subscribers[name] = Subscriber(self.tq, name, uuid.uuid4(), {("", name): None})
         return self.subscribers[name]

@@ -36,6 +36,11 @@ class Connections(Middleware):
         return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
+        """Clean up Django's database connections before and after an async task.
+
+        The cleanup is sent as a Django signal, because ``asend`` runs it in the thread that owns the connections. That
+        requires asyncio, so it is skipped on trio.
+        """
         if current_loop_library() == "trio":
             return await call_next()
         await _cleanup_signal.asend(type(self))

@@ -59,7 +59,11 @@ class TransactionOutbox:
         return reachable.run(partial(_insert, reachable.connection, build_rows(submissions)))
 
     def on_commit(self, action: Callable[[], object]) -> None:
-        """Call ``action`` after the commit. Django logs its errors by function name, which a ``partial`` lacks."""
+        """Call ``action`` after the transaction commits.
+
+        It is wrapped in a lambda, because Django logs a hook's errors with the hook's name, and a ``partial`` has no
+        name.
+        """
         reachable = self.locate()
         reachable.run_blocking(lambda: reachable.connection.on_commit(lambda: action(), robust=True))
 
@@ -72,7 +76,11 @@ def find_transaction_outbox() -> TransactionOutbox | None:
 
 
 def create_connection_outbox(connection: Any) -> TransactionOutbox:
-    """Return the outbox for an explicit ``outbox(connection)`` block."""
+    """Return the outbox for an explicit ``outbox(connection)`` block.
+
+    Django's registered connections differ between threads, so they are looked up by alias for each write. Any other
+    connection object is used directly.
+    """
     track_connections()
     alias = connection.alias
     if isinstance(connection, ConnectionProxy) or (alias in connections and connections[alias] is connection):

@@ -47,6 +47,7 @@ def translate_priority(task: Any) -> int:
 
 
 def build_headers(task: Any) -> dict[str, str]:
+    """Return the task headers that preserve Django's ``priority`` and ``run_after`` for the task's result."""
     headers = {}
     if task.priority:
         headers[PRIORITY_HEADER] = str(task.priority)

@@ -80,6 +80,7 @@ def build_spec_fields(values: Mapping[str, Any], args: tuple[Any, ...], kwargs: 
 
 
 def _build_static_fields(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``TaskSpec`` fields that are the same for every call of a task. By default, a task is not retried."""
     return static_spec_fields(
         {"retry": NO_RETRY} | {name: value for name, value in values.items() if name not in WORKER_OPTIONS}
     )

@@ -25,6 +25,7 @@ if getattr(settings, "ROOT_URLCONF", None):
 
 
 def __getattr__(alias: str) -> Any:
+    """Return the tq app of a ``TASKS`` backend, so that a worker can load it as ``tq.contrib.django.worker:ALIAS``."""
     if alias not in framework.task_backends.settings:
         raise AttributeError(f"the TASKS setting has no backend {alias!r}")
     return getattr(framework.task_backends[alias], "app", None)

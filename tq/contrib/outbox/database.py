@@ -57,6 +57,7 @@ class Database(ABC):
 
 
 def is_missing_table(error: Exception) -> bool:
+    """Return whether a database error means that a table does not exist. ``42P01`` is PostgreSQL's code for that."""
     # Django wraps the driver's error, which is the one with the SQLSTATE.
     states = {
         getattr(candidate, name, None) for candidate in (error, error.__cause__) for name in ("sqlstate", "pgcode")

@@ -38,7 +38,10 @@ _CHECK_S: Final = 5.0
 
 
 def join_type(task_type: str, addresses: Sequence[str]) -> str:
-    """Return the value of the ``type`` column. Long values are shortened: ``data`` has the full task type."""
+    """Combine a task type and its broker addresses into the value of an outbox row's ``type`` column.
+
+    Both parts are shortened to fit the column. That is safe, because the row's ``data`` has the full task type.
+    """
     listed = list(addresses)
     while len(listed) > 1 and len(",".join(listed)) > _DESTINATION_CHARS_MAX:
         listed.pop()

@@ -530,6 +530,7 @@ class Relay:
             self._reject(row.seq, row.task, row.type, error)
 
     def _reject(self, seq: int, task: object, kind: object, error: TqError) -> None:
+        """Log that an outbox row cannot be delivered, and queue its error for storing. ``seq`` is the row's number."""
         message = escape_unprintable(error.message)
         self._rejected[seq] = f"{error.code}: {message}"
         log.error(
@@ -585,7 +586,10 @@ def _may_have_arrived(error: TqError) -> bool:
 
 
 def _build_row_condition(rows: Sequence[Row]) -> str:
-    """Return a condition for these rows. After a failover or a restore, their numbers may belong to newer rows."""
+    """Return an SQL condition that matches these outbox rows.
+
+    It also compares the creation times, because after a database failover or restore, newer rows may reuse the numbers.
+    """
     times = sorted({row.created_ms for row in rows})
     return f"seq IN ({_join_numbers(row.seq for row in rows)}) AND created_ms IN ({_join_numbers(times)})"
 

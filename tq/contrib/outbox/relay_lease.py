@@ -36,7 +36,10 @@ class Lease:
         self.is_requested = False
 
     def is_available(self) -> bool:
-        """Check, without writing, that no other relay holds the lease."""
+        """Check, without writing, that no other relay holds the lease (row 1 of the table).
+
+        An expiry time more than two lease durations ahead is implausible, so such a lease is ignored.
+        """
         now_ms = self._clock.wall_ms()
         query = "SELECT 1 FROM tq_outbox_relay WHERE id = 1 AND holder <> ? AND until_ms BETWEEN ? AND ?"
         if self._run(query, self._name, now_ms, now_ms + 2 * LEASE_MS):
@@ -84,7 +87,7 @@ class Lease:
         return bool(self._run("SELECT 1 FROM tq_outbox_relay WHERE id = 2"))
 
     def request(self) -> None:
-        """Ask the holder for the lease, unless another relay has asked first."""
+        """Ask the lease holder to hand over the lease, by inserting row 2, unless another relay has asked first."""
         self._run("UPDATE tq_outbox_relay SET holder = holder WHERE id = 1")  # The row lock serializes requests.
         if not self.has_request():
             self._insert(2, 0)
@@ -95,6 +98,7 @@ class Lease:
         self._hold_until(self._clock.wall_ms() + IDLE_MS)
 
     def release(self) -> None:
+        """Let the lease expire immediately if this relay holds it, and withdraw this relay's request for it, if any."""
         self._hold_until(0)
         if self.is_requested:
             self._withdraw()

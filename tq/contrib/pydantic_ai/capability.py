@@ -133,6 +133,9 @@ class Steps(BaseDurabilityCapability[Any]):
         return self._find_model_id(request_context.model)
 
     def _find_model_id(self, model: Model) -> str:
+        """Return a model's ID as a string that also references the model object, so that a step can use the same
+        instance.
+        """
         self._live_models[id(model)] = model
         model_id = _ModelId(model.model_id)
         model_id.model = model
@@ -144,6 +147,7 @@ class Steps(BaseDurabilityCapability[Any]):
         return super()._registered_model_id(model)  # type: ignore[no-any-return]
 
     async def _resolve_model_for_request(self, model_id: str | None, run_context: RunContext[Any]) -> Model:
+        """Return the model object for a model ID, preferring the instance that the agent run is already using."""
         if isinstance(model_id, _ModelId):
             return model_id.model
         if model_id == run_context.model.model_id:  # Serialization has turned the ID into a plain string.

@@ -153,6 +153,7 @@ def _pack(codec: Codec, value: Any) -> list[Any]:
 
 
 def _unpack(codec: Codec, packed: list[Any]) -> Any:
+    """Rebuild an output function's return value from the nested ``[tag, data]`` pairs that ``_pack`` has produced."""
     tag, data = packed
     if tag == "dict":
         return {_unpack(codec, key): _unpack(codec, item) for key, item in data}

@@ -47,6 +47,11 @@ def pack_response(payload: dict[str, Any]) -> list[Any]:
 
 
 def unpack_response(stored: list[Any], *, is_streamed: bool) -> dict[str, Any]:
+    """Rebuild a serialized model response from its stored form.
+
+    A streamed request's response is wrapped again with the fields, such as the output mode, that were stored alongside
+    it.
+    """
     response = dict(stored[0])
     extras = response.pop(_EXTRAS, None)
     return {"response": response, **extras} if extras and is_streamed else response

@@ -39,7 +39,11 @@ def recording_context() -> Context | None:
 
 @contextmanager
 def keep_previous_step() -> Iterator[None]:
-    """Keep a step that tq 0.3.0 did not record out of the keys of later sleeps and steps without arguments."""
+    """Restore the "previous step" key after the block, so that steps inside it do not affect later steps' keys.
+
+    The key of a sleep, or of a step without arguments, depends on the previous step. This is used for steps that tq
+    0.3.0 did not record, so that step histories from that version still match.
+    """
     previous = PREVIOUS_STEP_KEY.get()
     try:
         yield
@@ -73,7 +77,10 @@ class Run:
     running_tools: list[tuple[int, anyio.Event]] = attrs.Factory(list)
 
     def position(self, ctx: RunContext[Any], kind: str) -> bytes:
-        """Return the second key of a step. Equal positions, such as retries of a request, are counted in order."""
+        """Return a hash of where a step occurs in the agent run, which serves as the step's second key.
+
+        Steps with the same position, such as retries of one request, are distinguished by their order.
+        """
         return digest(self.identity, dump_canonical_json([kind, ctx.run_step, ctx.tool_call_id]))
 
 

@@ -67,6 +67,7 @@ class _StepToolset(WrapperToolset[Any]):
 
 
 def _ends_run(error: Exception, ctx: RunContext[Any]) -> bool:
+    """Return whether a tool's error aborts the agent run, rather than being handled by Pydantic AI."""
     if isinstance(error, ModelRetry):
         return bool(ctx.retry >= ctx.max_retries)
     return not isinstance(error, (ApprovalRequired, CallDeferred, ToolFailed))

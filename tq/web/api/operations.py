@@ -80,6 +80,7 @@ class Operation:
 
     @property
     def has_json_body(self) -> bool:
+        """Whether the endpoint reads its parameters, other than those in the path, from a JSON body."""
         allows_body = self.method in ("POST", "PUT", "PATCH")
         return (
             allows_body and self.raw_body_parameter is None and bool(set(self.validators) - set(self.path_parameters))

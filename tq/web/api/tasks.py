@@ -303,6 +303,7 @@ def translate_cursor_errors(text: str | None) -> Iterator[None]:
 
 
 def decode_cursor(text: str | None) -> bytes | None:
+    """Decode a pagination cursor from URL-safe Base64 without padding. Raises InvalidRequest if it is malformed."""
     if text is None:
         return None
     try:

@@ -920,8 +920,9 @@ def _get_raw_path(request: Request) -> str:
 
 
 def _sanitize_redirect(path: str) -> str:
-    """Return ``path`` if it is on this server, and ``/`` otherwise. Browsers read ``//`` or a backslash as another
-    host.
+    """Return ``path`` if it is on this server, and ``/`` otherwise.
+
+    Browsers treat a path that starts with two slashes, or with a slash and a backslash, as an address on another host.
     """
     return path if path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable() else "/"
 
