@@ -82,8 +82,9 @@ class SimulatedDriver(Runner):
             return result
 
     def run_submitted_work(self) -> None:
-        """Pass this thread's work-creating requests to ``on_work_submitted``, which ``inline`` uses to
-        run the tasks.
+        """Report the calling thread's recent requests that can create work, such as submissions and retries.
+
+        The requests go to the ``on_work_submitted`` callback, which ``inline`` uses to run the tasks immediately.
         """
         requests = self._submitted_by_thread.pop(threading.get_ident(), None)
         if requests:
@@ -140,9 +141,7 @@ class SimulatedDriver(Runner):
             return self._core.start(make_request, deadline_ms, request)
 
     def _await_reply(self, call: Call) -> Any:
-        """Advance the simulation until the call has a response or its deadline passes. Return the reply or raise the
-        error.
-        """
+        """Advance the simulation until the call is answered or times out, and return its reply or raise its error."""
         try:
             self._runtime.drive_until(lambda: call.done, virtual_deadline_ms(call))
         except BaseException:
@@ -210,13 +209,17 @@ class SimulatedDriver(Runner):
         return is_quiescent(self._runtime)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
-        """Return a context manager that counts the wait in the runtime if it has no timeout."""
+        """Return a context manager that registers a wait without a timeout with the simulation during the block.
+
+        For a wait with a timeout, the context manager does nothing.
+        """
         return waiting_without_timeout(self._runtime) if timeout is None else nullcontext()
 
     def next_event(self, rows: stdlib_queue.SimpleQueue[Any], timeout: float | None) -> Any:
-        """Return the next event.
+        """Advance the simulation until the subscription's queue ``rows`` has an event, and return that event.
 
-        Raises ``queue.Empty`` after ``timeout`` seconds, or once the simulation is quiescent.
+        Raises ``queue.Empty`` after ``timeout`` virtual seconds. Without a timeout, it is raised once nothing in the
+        simulation can make progress.
         """
         runtime = self._runtime
         if not rows.empty():
@@ -257,7 +260,10 @@ class SimulatedDriver(Runner):
         return min(due, default=None)
 
     def pump(self) -> bool:
-        """Exchange bytes with the broker and step the core until it waits. Return whether anything happened."""
+        """Exchange bytes with the simulated broker, and run the client's protocol logic until it has to wait.
+
+        Return whether anything happened.
+        """
         core = self._core
         is_busy = self._flush()
         connection = self._connection
@@ -359,7 +365,10 @@ class SimulatedClient(Client):
         self.driver.close()
 
     def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
-        """Wait like ``tq.Client.wait``. Without a timeout, raise ``WaitTimeout`` once the simulation is quiescent."""
+        """Wait for a task like ``tq.Client.wait``, in virtual time.
+
+        Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress.
+        """
         effects = self._operations.wait(id, timeout, min_index=min_index)
         if self._chain is not None:
             effects = self._chain.around("wait", effects)
@@ -397,7 +406,10 @@ class SimulatedClient(Client):
         timeout: float | None = None,
         **only: Unpack[EventFilters],
     ) -> SimulatedEvents:
-        """Subscribe like ``tq.Client.events``. Without a timeout, iteration ends once the simulation is quiescent."""
+        """Subscribe to events like ``tq.Client.events``, in virtual time.
+
+        Without a timeout, the iteration ends once nothing in the simulation can make progress.
+        """
         return SimulatedEvents(self.driver, self._operations, id, after, timeout, only)
 
 

@@ -79,7 +79,10 @@ class ThreadScheduler:
 
     @contextmanager
     def call(self, is_from_handler: bool) -> Iterator[None]:
-        """Hold the turn during the block, except while waiting. Raises ``InvalidState`` if the simulation ends."""
+        """Give this thread exclusive access to the simulation during the block, except while the thread waits.
+
+        Calls may be nested. Raises ``InvalidState`` if the simulation ends.
+        """
         thread_id = threading.get_ident()
         outer = self._callers.get(thread_id)
         had_turn = self.holder == thread_id
@@ -110,7 +113,7 @@ class ThreadScheduler:
         self._sleep(waiter)
 
     def release(self) -> None:
-        """Pass the turn to a thread that is ready, or else to one that may drive."""
+        """Pass the turn to a thread whose wait is over, or else to a waiting thread that may advance virtual time."""
         with self._mutex:
             self._hand_to((self._find_ready() or self._find_driver()) if self._waiting else None)
 
@@ -135,7 +138,7 @@ class ThreadScheduler:
                 return
 
     def sleep_until(self, is_ready: Callable[[], bool]) -> None:
-        """Wait for a condition that another thread will make true, without driving."""
+        """Wait for a condition that another thread will make true, without advancing virtual time in this thread."""
         while not is_ready():
             with self._mutex:
                 waiter = self._add_waiter(is_ready, None)
@@ -171,7 +174,10 @@ class ThreadScheduler:
 
     @property
     def late_count(self) -> int:
-        """The number of threads that arrived late. They may be the external work that a coroutine is awaiting."""
+        """The number of threads that called the simulation while another thread was already inside a call.
+
+        A coroutine may be awaiting such a thread, for example through ``to_thread``.
+        """
         return sum(caller.is_late for caller in list(self._callers.values()))
 
     @property
@@ -212,8 +218,11 @@ class ThreadScheduler:
     def _can_drive(self, thread_id: int) -> bool:
         """Return whether a thread may advance virtual time now.
 
-        It may not while more ``def`` handlers are running than when it arrived, so that time does not run ahead of
-        them. A thread that a handler started also needs at least one running ``def`` handler.
+        If a ``def`` task function has started since the thread entered the simulation and is still running, the answer
+        is False. Otherwise, time would run ahead of that function.
+
+        A thread that a task started may advance time only while at least one ``def`` task function is running, because
+        that function may be waiting for the thread.
         """
         caller = self._callers.get(thread_id)
         return caller is None or caller.is_from_handler <= self._count_handlers() <= caller.handlers_on_entry
@@ -235,7 +244,14 @@ class ThreadScheduler:
     # ---- called without the turn ----------------------------------------------------------------------
 
     def _sleep(self, waiter: Waiter) -> bool:
-        """Block until this thread has the turn. Return False if it took over an unused turn instead of receiving it."""
+        """Block until this thread has exclusive access to the simulation (the turn).
+
+        Normally another thread hands the turn over, and the result is True. A task function may instead be blocked
+        waiting for this very thread. If the turn goes unused for ``IDLE_TAKEOVER_S`` real seconds while a task function
+        runs, this thread takes the turn, and the result is False.
+
+        Raises ``InvalidState`` if the simulation ends.
+        """
         last_activity = self._activity
         was_handed_over = True
         try:

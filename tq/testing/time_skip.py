@@ -37,7 +37,10 @@ class TimeSkip(Pause):
 def wait_with_skips(
     driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: TaskId, timeout: float | None
 ) -> Operation[T]:
-    """Run a client's wait operation with time skips. Without a timeout, it fails once the simulation is quiescent."""
+    """Run a client's wait for a task, and skip over periods of virtual time in which no timer is due.
+
+    Without a timeout, raise ``WaitTimeout`` once nothing in the simulation can make progress.
+    """
     with driver.waiting(timeout):
         return (yield from _wait(driver, runtime, operation, to_bytes("id", id), timeout))
 
@@ -45,7 +48,13 @@ def wait_with_skips(
 def _wait(
     driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: bytes, timeout: float | None
 ) -> Operation[T]:
-    """Forward the operation's effects, and insert a ``TimeSkip`` between polls when nothing is due for a while."""
+    """Run a client's polling wait for the task ``id``, and jump to the broker's next timer when it is far away.
+
+    The operation's effects are passed through unchanged, and a ``TimeSkip`` is inserted between polls.
+
+    A wait without a timeout fails if nothing in the simulation can make progress at two consecutive polls. One such
+    poll is not enough, because the task may have just finished.
+    """
     started_ms = runtime.now_ms
     end_ms = None if timeout is None else started_ms + round(timeout * 1000)
     was_quiescent = False
@@ -76,7 +85,11 @@ def _wait(
 
 
 def _skippable_ms(runtime: SimRuntime, end_ms: int | None) -> int:
-    """Return the time until the next relevant timer, or 0 if there is none or no leader."""
+    """Return how many virtual milliseconds a wait can skip before the broker's next timer is due.
+
+    Background timers are ignored, and the skip stops just before the wait's deadline ``end_ms``. The result is 0 if
+    there is no timer or no leader.
+    """
     leader = runtime.leader()
     if leader is None:
         return 0

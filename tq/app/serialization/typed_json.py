@@ -194,9 +194,9 @@ def abstract_iterable_type(hint: Any) -> type | None:
 
 
 def materialize(value: Any, iterable_type: Any) -> Any:
-    """Convert an instance of ``iterable_type`` to a list.
+    """Convert an instance of ``iterable_type``, such as a generator or a range, to a list that can be serialized.
 
-    Tuples, strings, bytes, sets and mappings are left unchanged.
+    Tuples, strings, bytes, sets and mappings are left unchanged. So is every value if ``iterable_type`` is None.
     """
     if (
         iterable_type is None
@@ -302,9 +302,11 @@ class _ConverterBuilder:
         return placeholder.target
 
     def _build_union(self, hint: Any) -> Converter:
-        """Return the simplest converter for a union: one for scalars, one for ``T | None``, or the general one.
+        """Return the converter for a union type.
 
-        An enum with a member that is serialized as null needs the general one, to tell that member from None.
+        A union of scalars gets a ``ScalarConverter``, ``T`` or None gets an ``OptionalConverter``, and any other union
+        gets a ``UnionConverter``. An optional enum also needs ``UnionConverter`` if one of its members has the value
+        None, because JSON null could then mean either that member or None.
         """
         members = union_members(hint)
         unwrapped = {unwrap_hint(member) for member in members}

@@ -70,10 +70,13 @@ class UnionConverter(Converter):
         return self._convert_memoized(self._write, value)
 
     def _write(self, value: Any) -> Any:
-        """Serialize a value with the first member that preserves both its value and its class.
+        """Serialize a value by trying each type in the union, and checking that the data reads back unchanged.
 
-        Failing that, use the first member that gives an equivalent value. If none does, raise the most specific
-        problem.
+        The first type that preserves both the value and its class is used. If there is none, the first type that gives
+        an equivalent value is used.
+
+        If no type fits, raise ``ConversionError``. The error describes the first way in which a type changed the value,
+        or else the failure that occurred deepest inside the value.
         """
         equivalent = change = None
         problems = []
@@ -99,10 +102,10 @@ class UnionConverter(Converter):
         raise ConversionError(problem.reason, problem.location)
 
     def _tag_if_ambiguous(self, name: str, data: Any, restored: Any) -> Any:
-        """Return serialized data, tagged with its union member's name if the reader would otherwise misread it.
+        """Return ``data``, wrapped as ``{"tq:<name>": data}`` if it would otherwise deserialize to the wrong value.
 
-        ``restored`` is the value that the reader should get. Without a tag, it uses the first member that accepts the
-        data.
+        Untagged data is deserialized as the first type in the union that accepts it, which may not be the type ``name``
+        that produced it. ``restored`` is the value that deserialization should give.
         """
         try:
             return data if _is_equivalent(restored, self.from_json(data)) else {TAG_PREFIX + name: data}
