@@ -296,8 +296,9 @@ class AsyncClient(ClientBase, OperationHost[Operations]):
     def session(self, id: TaskId) -> AsyncSession:
         """Attach to an existing worker session, possibly from another process, without contacting the broker.
 
-        The returned object starts without the session's state. Pass the held tasks to each ``heartbeat``, and number
-        each ``claim`` with ``seq``. Its ``name`` is empty, and ``lease`` and ``heartbeat_every`` are not available.
+        The returned object has no record of the session's tasks or earlier claims. You must therefore pass the leased
+        tasks to each ``heartbeat``, and a sequence number (``seq``) to each ``claim``. The object's ``name`` is empty,
+        and ``lease`` and ``heartbeat_every`` are not available.
 
         Args:
             id: The ``id`` of a session that ``register_worker`` opened.

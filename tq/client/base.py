@@ -116,10 +116,11 @@ class ClientBase(Unpicklable):
         self._create_driver()
 
     def once(self, key: str) -> Self:
-        """Return a view of this client that uses ``key`` as the idempotency key for one change.
+        """Return a copy of this client that uses ``key`` as an idempotency key, which makes one call safe to repeat.
 
-        If any process repeats the call with the same key within the deduplication window (one day by default), the
-        broker returns the first response and changes nothing. The view shares this client's connection.
+        Make one modifying call, such as ``purge_where``, on the returned client. If any process repeats that call with
+        the same key within the deduplication window (one day by default), the broker returns the first response and
+        changes nothing. The returned client shares this client's connection.
 
         Args:
             key: A string that identifies the change. Use a different key for each change.
@@ -155,7 +156,11 @@ class ClientBase(Unpicklable):
 
     @property
     def last_index(self) -> int:
-        """The highest log index that this client has seen in a response. Later reads are at least this recent."""
+        """The latest position in the cluster's replicated log that this client has seen in a response.
+
+        This client's later reads are at least this recent. Pass the value as ``min_index`` to another client, so that
+        the other client sees this client's writes.
+        """
         return self._core.last_index
 
     @property
@@ -265,7 +270,10 @@ class EventsBase(Unpicklable):
 
     @property
     def closed(self) -> bool:
-        """Whether the subscription is closed. If iteration only ended by timing out, you can iterate again."""
+        """Whether the subscription is closed.
+
+        A timeout ends the iteration but leaves the subscription open, so you can iterate again.
+        """
         return self._is_closed
 
     @staticmethod

@@ -302,10 +302,10 @@ class ClientCore:
         self.finished.remove(call)
 
     def abandon(self, call: Call) -> None:
-        """Clean up after a caller that has stopped waiting for its call.
+        """Clean up after a caller that has stopped waiting for its request (``call``).
 
-        A pending call is failed. If the call was a claim whose reply has already leased tasks, nobody will run them, so
-        the broker is asked to release them.
+        A call without a reply is failed with a timeout. A worker's claim may already have a reply that leases tasks to
+        the worker. Nobody will run those tasks, so the broker is asked to release them.
         """
         if not call.done:
             self.give_up(call)
@@ -314,10 +314,13 @@ class ClientCore:
             self._send_give_up(call)
 
     def _send_give_up(self, call: Call) -> None:
-        """Ask the broker to end an abandoned long poll, and to release any tasks that an abandoned claim leased.
+        """Tell the broker that the caller has stopped waiting for a request that the broker may still be holding open.
 
-        Sending this once is enough. A long poll ends with its connection, and a repeated claim reuses its sequence
-        number.
+        This applies to long polls: claims, waits for a task and waits for a signal. For a claim, the broker also
+        releases any tasks that it has leased.
+
+        The message is never resent, and is skipped without a ready connection. That is safe, because a long poll ends
+        with its connection, and the worker's next claim reuses the sequence number and so receives the leased tasks.
         """
         if self.state is not State.READY:
             return
@@ -352,10 +355,12 @@ class ClientCore:
         return call
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """End a subscription without waiting for the broker's reply. Events that still arrive are dropped."""
+        """End an event subscription without waiting for the broker's reply. Events that still arrive are dropped."""
         rid = subscription.rid
+        # If the request that opens the subscription is still pending, withdraw it.
         if subscription.call is not None and not subscription.call.done:
             self._remove_call(subscription.call)
+        # If the subscription is active on the current connection, end it on the broker too.
         if rid is not None and self._subscriptions.get(rid) is subscription:
             del self._subscriptions[rid]
             subscription.rid = None
@@ -437,7 +442,8 @@ class ClientCore:
         broker. The driver must call this again after performing ``Connect`` or ``Close``.
         """
         now_ms = self.stepped_ms = self._clock.monotonic_ms()
-        if self.is_steady and now_ms < self._next_overdue_check_ms:  # This is the common case.
+        # Fast path: the connection is ready, no retry is waiting, and no timer is due.
+        if self.is_steady and now_ms < self._next_overdue_check_ms:
             until_ms = self.silence.next_deadline_ms(is_busy=bool(self._in_flight))
             if now_ms < until_ms:
                 return Wait(until_ms)
@@ -499,9 +505,11 @@ class ClientCore:
     def on_rejected(self, error: TqError) -> None:
         """Handle an error from connection setup or from the HELLO handshake, and move on to another broker address.
 
-        A non-retryable error is saved, so that it can fail the queued calls once every address has been tried. A client
-        that has connected before does this only for authentication errors, because an operator will probably fix the
-        others.
+        A non-retryable error is saved, and fails the queued calls once every address has been tried.
+
+        If the client has connected before (``hello`` is set), its settings are known to be valid. Other errors, such as
+        a bad certificate, are then broker problems that an operator will probably fix. Only authentication errors are
+        saved in that case.
         """
         if self.state is State.CLOSED:
             return
@@ -511,7 +519,7 @@ class ClientCore:
         self._fail_connection(f"{self.address}: {error.message}", has_responded=True)
 
     def on_data(self, data: bytes) -> None:
-        """Process bytes from the current connection. Empty ``data`` means the end of the stream."""
+        """Decode and handle bytes received from the broker. Empty ``data`` means that the broker closed the connection."""
         connection = self._connection
         if connection is None:
             return
@@ -519,20 +527,24 @@ class ClientCore:
         try:
             for message in receive_messages(connection, data):
                 self._on_message(message)
+                # Handling the message dropped the connection, so ignore the remaining messages.
                 if self._connection is not connection:
                     return
         except ConnectionLost as lost:
+            # The connection ended with a protocol error, which resending the requests would only repeat.
             if lost.error is not None:
                 self._fail_in_flight(lost.error)
             self.on_connection_lost(str(lost), has_responded=lost.error is not None)
 
     def on_connection_lost(self, reason: str, *, has_responded: bool = False) -> None:
-        """Drop the current connection and requeue its calls.
+        """Discard the current connection, and queue its unanswered requests so that the next connection resends them.
 
-        ``has_responded`` is true if the broker gave the reason.
+        The client normally reconnects immediately. It backs off if several connections in a row were lost before any
+        reply. ``has_responded`` is true if ``reason`` is an error message from the broker.
         """
         if self._connection is None:
             return
+        # The handshake had not finished, so this counts as a failed connection attempt.
         if self.state is State.GREETING:
             self._fail_connection(f"{self.address}: {reason}", has_responded=has_responded)
             return
@@ -586,6 +598,7 @@ class ClientCore:
             self._addresses.learn(message, self.cluster_id)
         else:
             self.observe_index(getattr(message, "index", 0))
+            # This is the reply to an ordinary request, so the connection to this cluster works.
             self._has_received_reply = self._addresses.pin.is_confirmed = True
             call = self._in_flight.pop(message.rid, None)
             if call is not None:
@@ -607,8 +620,10 @@ class ClientCore:
             self._wrong_broker = f"{self.address}: {error}"
             self._fail_connection(self._wrong_broker, has_responded=True)
             return
+        # This is the first cluster ID that the client has seen.
         if self.cluster_id in (None, NO_CLUSTER):
             self.cluster_id = hello.cluster_id
+        # The broker passed the check above, so its different ID belongs to a replacement cluster.
         elif hello.cluster_id not in (self.cluster_id, NO_CLUSTER):
             self.cluster_id = hello.cluster_id
             self._forget_log_positions()
@@ -646,6 +661,7 @@ class ClientCore:
                 self._fail_in_flight(error)
             self.on_connection_lost(error.message, has_responded=True)
             return
+        # During the handshake, the only request is HELLO, so the broker has rejected the connection.
         if self.state is State.GREETING:
             self.on_rejected(error)
             return
@@ -701,6 +717,7 @@ class ClientCore:
             return
         if not reply.complete:
             subscription.complete = False
+        # No starting position was requested, so a reconnection must resume after all events of this log entry.
         if subscription.position is None:
             subscription.position = (reply.index, ORDINAL_LAST)
 
@@ -721,7 +738,7 @@ class ClientCore:
             self._resubscribe(subscription)
 
     def _resubscribe(self, subscription: Subscription) -> None:
-        """Reopen a subscription from its current position, unless a Subscribe call is already pending."""
+        """Reopen an event subscription after its last received event, unless a request to open it is already pending."""
         subscription.rid = None
         if subscription.call is None or subscription.call.done:
             self.subscribe(subscription, None)
@@ -729,14 +746,19 @@ class ClientCore:
     # ---- Sending -------------------------------------------------------------------------------------
 
     def write(self, call: Call) -> None:
-        """Add a call's request to the output, and mark the call as in flight."""
+        """Add a call's encoded request to the bytes that the driver will send, and record that the call awaits a reply.
+
+        If the request cannot be encoded, the call fails instead.
+        """
         assert self._connection is not None
+        # The encoded request is discarded when it is sent, so a resend must encode it again.
         if call.frame is None:
             _encode_call(call)
         frame, call.frame = call.frame, None
         if frame is None:
             self._finish(call, error=call.error)
             return
+        # The broker now owes a reply, so start measuring how long it stays silent.
         if not self._in_flight:
             self.silence.on_busy(call.started_ms)
         rid = to_request_id(call.number)
@@ -777,13 +799,16 @@ class ClientCore:
         return liveness is Liveness.DEAD
 
     def _next_wakeup_ms(self) -> int | None:
-        """Return the next monotonic time at which ``step`` has work to do, or None."""
+        """Return the monotonic time of the next timer that ``step`` must handle, or None if there is no timer."""
         times = [due_ms for due_ms, _call in self._retries]
+        # These states end at a deadline.
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
             times.append(self._state_deadline_ms)
+            # Queued calls fail once no broker has been reachable for `_reach_ms`.
             if self.state is State.BACKOFF and self._reach_ms is not None and not self._addresses.has_replacement:
                 times += [call.started_ms + self._reach_ms for call in self._queue if call.deadline_ms is not None]
         elif self.state is State.READY:
+            # A silent broker must be pinged, or declared dead.
             times.append(self.silence.next_deadline_ms(is_busy=bool(self._in_flight)))
         return min(times, default=None)
 
@@ -792,10 +817,8 @@ class ClientCore:
     def _fail_connection(self, reason: str, *, has_responded: bool = False) -> None:
         """Handle a connection attempt that failed before the handshake finished, and prepare to try the next address.
 
-        ``has_responded`` is true if a broker sent the ``reason``. Addresses that were discovered instead of configured
-        do not count as attempts. Once all addresses have been tried, the client backs off between attempts. After each
-        pass over the addresses, the queued calls fail if any broker rejected the client permanently, for example for
-        its API key.
+        The client tries the configured addresses in turn. After the first full pass, it backs off between attempts.
+        ``has_responded`` is true if ``reason`` is an error message from a broker.
         """
         self._last_failure = reason
         self._has_peer_responded = has_responded
@@ -803,20 +826,22 @@ class ClientCore:
         self._requeue_in_flight()
         now_ms = self._clock.monotonic_ms()
         assert self._address is not None
+        # An address that the cluster advertised, and the user did not configure, does not count toward a pass.
         if self._addresses.is_discovered(self._address):
             self._addresses.on_failure(self._address, now_ms)
             self.state = State.IDLE
             return
         self._failed_connections += 1
-        round_, position = divmod(self._failed_connections, len(self._addresses))
+        completed_passes, position = divmod(self._failed_connections, len(self._addresses))
+        # A pass has ended in which a broker rejected the client permanently, for example for its API key.
         if position == 0 and self._permanent_rejection is not None:
             queued_calls, self._queue = self._queue, deque()
             for call in queued_calls:
                 self._finish(call, error=self._permanent_rejection)
             self._permanent_rejection = None
-        if round_ >= 1 and not self._addresses.should_keep_searching:
+        if completed_passes >= 1 and not self._addresses.should_keep_searching:
             self.state = State.BACKOFF
-            self._state_deadline_ms = now_ms + backoff_ms(round_, self._random.below(BACKOFF_MS_MAX))
+            self._state_deadline_ms = now_ms + backoff_ms(completed_passes, self._random.below(BACKOFF_MS_MAX))
             self._fail_unreachable_calls(now_ms)
         else:
             self.state = State.IDLE
@@ -896,7 +921,11 @@ class ClientCore:
         return to_request_id(next(self._call_numbers))
 
     def timeout_error(self, call: Call) -> BrokerUnavailable:
-        """Return the error that explains why a call got no reply in time. This method is thread-safe."""
+        """Return the error that explains why a call got no reply in time. This method is thread-safe.
+
+        The message reports the broker's last rejection of the call, if there was one. Otherwise it reports either that
+        the connected broker did not respond, or why no broker could be reached.
+        """
         waited_ms = self._clock.monotonic_ms() - call.started_ms
         detail = {"sent": call.sent, "waited_ms": waited_ms, "addresses": str(self._addresses)}
         if call.last_rejection is not None:
@@ -907,8 +936,10 @@ class ClientCore:
             message = f"no response from {self.address} within {waited_ms} ms"
         else:
             message = f"cannot reach {self._addresses} within {waited_ms} ms ({self._last_failure})"
+            # An earlier address reached the wrong broker, such as one from another cluster. Report that too.
             if self._wrong_broker not in (None, self._last_failure):
                 message += f"; {self._wrong_broker}"
+            # A broker did respond, so advice to check that one is running would mislead.
             if self._has_peer_responded or self._wrong_broker is not None:
                 detail["is_answered"] = True
             elif not self._last_failure.endswith("?"):

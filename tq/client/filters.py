@@ -27,8 +27,8 @@ class Filters(TypedDict, total=False):
         queue: The queue name.
         tag: A tag that the task must have.
         id_prefix: The first characters of the task ID, with or without dashes.
-        worker: The name or session ID of the worker that is running the task or ran it last. A session ID matches only
-            while the session is open, or for completed tasks.
+        worker: The name or session ID of the worker that is running the task or ran it last. After a session has
+            closed, its ID matches only completed tasks.
         error: The class of the task's last error, or its name, such as ``"ValueError"`` or
             ``"shop.errors.OutOfStock"``. The module is optional.
         place: The location of the last error as ``Client.failures`` reports it, such as ``"shop/mail.py:send"``.

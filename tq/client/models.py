@@ -56,7 +56,7 @@ class Submitted:
         outcome: ``created``, or ``duplicate`` if the task already existed. In a batch it can also be ``conflict``,
             ``queue_full``, ``too_large``, ``invalid``, ``not_done`` (not submitted because of another error) or
             ``unknown`` (the request timed out).
-        state: The task's state at the time of submission, or None if there is no such task.
+        state: The task's state at the time of submission. None if the task was not created and does not already exist.
         error: The reason why the submission failed, or None if it succeeded.
     """
 
@@ -127,7 +127,8 @@ class Job:
         filter: The filter, as ``Filters`` keywords.
         limit: The maximum number of tasks to change, or None for no limit.
         delay: The retry delay or the cancellation grace period, in seconds.
-        as_of: The cutoff, as a Unix timestamp. Tasks that are newer are not changed.
+        as_of: The cutoff, as a Unix timestamp. A retry or purge excludes tasks that finished later. A cancellation
+            excludes tasks that were submitted later.
         started_at: When the operation started, as a Unix timestamp.
         ended_at: When the operation ended, as a Unix timestamp.
         stopped_by: Who stopped the operation, if it was stopped.
@@ -171,9 +172,10 @@ class DryRun:
         count: How many tasks the operation would change.
         at_least: True if counting stopped at its time limit, so that ``count`` is a lower bound.
         first: A sample of the matching tasks.
-        as_of: The time of the preview, as a Unix timestamp. Pass it to the bulk operation to exclude newer tasks. None
-            if the broker is too old to support this.
-        undos: How many compensation tasks the cancellation would submit.
+        as_of: The time of the preview, as a Unix timestamp. Pass it as ``as_of`` to ``retry_where``, ``purge_where`` or
+            ``cancel_where`` to exclude tasks that are newer than the preview. None if the broker is too old to support
+            this.
+        undos: How many compensations (the ``undo`` tasks of durable steps) a cancellation would submit.
     """
 
     verb: str
@@ -194,7 +196,7 @@ class Page:
     Attributes:
         tasks: The tasks on this page. A page can be empty even though more pages follow.
         cursor: The value to pass as ``cursor`` to get the next page, or None on the last page.
-        index: The log index at which the data was read.
+        index: The position in the cluster's replicated log at which the data was read.
     """
 
     tasks: list[TaskInfo]
@@ -203,10 +205,13 @@ class Page:
 
     @property
     def looked_until(self) -> float | None:
-        """How far the scan has reached, as a Unix timestamp.
+        """The point in time that the listing has reached, as a Unix timestamp.
 
-        This is a submission time, or a finish time if the filter selects only finished tasks. It is None if the scan is
-        complete, or if it stopped at an ID that contains no time.
+        The broker scans tasks in order of submission time, or in order of finish time if the filter selects only
+        finished tasks. This value is the time at which the scan stopped for this page.
+
+        The value is None on the last page. It is also None if the scan stopped at a task whose ID contains no
+        timestamp.
         """
         reached_ms = None if self.cursor is None else cursors.reached_ms(self.cursor)
         return None if reached_ms is None else reached_ms / 1000
@@ -230,7 +235,7 @@ class TaskEvent:
     """A change to a task, group or queue, as delivered by ``Client.events``.
 
     Attributes:
-        index: The index of the log entry that caused the event.
+        index: The index of the entry in the cluster's replicated log that caused the event.
         ordinal: The event's position within that log entry.
         kind: What happened, such as ``created``, ``started``, ``completed``, ``failed`` (one attempt), ``dead``,
             ``cancelled``, ``queue_paused`` or ``group_ended``.
@@ -254,7 +259,11 @@ class TaskEvent:
 
     @property
     def position(self) -> tuple[int, int]:
-        """The event's ``(index, ordinal)``, which is the same on every node. Pass it as ``after`` to resume."""
+        """The event's position in the event stream, as ``(index, ordinal)``.
+
+        Pass it as ``after`` to ``Client.events`` to resume after this event. The position is the same on every broker
+        node.
+        """
         return self.index, self.ordinal
 
     @classmethod
@@ -346,7 +355,8 @@ class CancelRequest:
     Attributes:
         id: The task ID.
         fence: The fencing token of the attempt to stop.
-        grace: Seconds that the handler has to stop before its fencing token is revoked.
+        grace: The grace period in which the handler must stop, in seconds. After that, the broker rejects the attempt's
+            outcome.
     """
 
     id: str
@@ -364,8 +374,8 @@ class Heard:
     """The publish/subscribe messages returned by ``Client.hear``.
 
     Attributes:
-        last: The sequence number of the last message. Pass it as ``after`` in the next call. If ``last - after`` is
-            greater than the number of messages returned, some messages were lost.
+        last: The sequence number of the last message. Pass it as ``after`` in the next call. Messages are numbered
+            consecutively, so some were lost if ``last`` advanced by more than ``len(words)``.
         words: The messages, as ``(topic, key, data)`` tuples.
     """
 
@@ -379,7 +389,7 @@ class Beat:
 
     Attributes:
         cancel: The running tasks that the worker should stop.
-        lost: The ``(id, fence)`` pairs of the tasks that the session no longer holds.
+        lost: The tasks whose leases the session has lost, as ``(task ID, fencing token)`` pairs.
         drain: True if the worker should stop claiming tasks and shut down gracefully.
     """
 
@@ -435,9 +445,9 @@ class FailureGroup:
         message: The error message of the latest failure.
         example: The ID of the task that failed most recently.
         lately: The number of failures in each five-minute interval of the last hour.
-        compensated: How many of the dead tasks can no longer be retried. Either their steps have been compensated, or
-            ``Client.run_again`` has already created a new task from them. Use ``Client.run_again`` to rerun a
-            compensated task.
+        compensated: How many of the dead tasks can no longer be retried. A task counts if the compensations (``undo``)
+            of its steps have run, or if ``Client.run_again`` has already rerun it as a new task. Use
+            ``Client.run_again`` to rerun a compensated task.
     """
 
     queue: str
@@ -502,12 +512,13 @@ class History:
         completed: The number of tasks completed in each interval.
         failed: The number of failed attempts in each interval.
         died: The number of tasks that became dead in each interval.
-        waiting: The number of pending tasks at the end of each interval. Only available for the whole cluster.
+        waiting: The number of pending tasks at the end of each interval. Not available in the history of a single
+            queue.
         marks: Events such as leader changes and queue pauses.
-        lately: For each busy queue, the ``(submitted, completed, failed)`` rates per second over the last minute. Only
-            available for the whole cluster.
-        oldest: How many seconds the oldest pending task had been ready at the end of each interval. Only available for
-            the whole cluster.
+        lately: For each busy queue, the ``(submitted, completed, failed)`` rates per second over the last minute. Not
+            available in the history of a single queue.
+        oldest: How many seconds the oldest pending task had been ready at the end of each interval. Not available in
+            the history of a single queue.
         run_times: Run times for the last hour, by queue and task type.
     """
 
@@ -529,7 +540,7 @@ class QueuePause:
     """The details of a paused queue or schedule.
 
     Attributes:
-        by: Who paused it, as reported by the caller.
+        by: Who paused the queue or schedule. This is the ``by`` argument of the call, which defaults to ``user@host``.
         since: When it was paused, as a Unix timestamp.
         reason: The reason that the caller gave, or None.
     """
@@ -549,7 +560,7 @@ class QueueSettings:
         paused: Who paused the queue, when and why. None if the queue is not paused.
         max_length: The maximum number of queued (waiting, scheduled or pending) tasks.
         timeout: The default time limit for each attempt, in seconds.
-        expires_in: The default number of seconds within which a task must start.
+        expires_in: The default number of seconds that a task may wait to start before it expires.
         result_ttl: The default number of seconds to keep a result.
         retry: The default retry policy.
         finished_keep: Seconds to retain completed, cancelled and expired tasks.
@@ -583,11 +594,12 @@ class QueueSettings:
 class QueueInfo:
     """A queue's task counts by state and its settings, as returned by ``Client.queues``.
 
-    Finished tasks are counted for as long as they are retained.
+    The counts of finished tasks include only the tasks that the broker still stores.
 
     Attributes:
         name: The queue name.
-        waiting: The number of tasks that are waiting for dependencies, are open promises or are suspended.
+        waiting: The number of tasks in the ``waiting`` state. This includes tasks whose dependencies have not finished,
+            promises (approvals or callbacks) that have not been completed, and suspended durable tasks.
         scheduled: The number of tasks that are waiting for a start time or a retry backoff.
         pending: The number of tasks that are ready to run, by priority range: ``low`` (0-99), ``normal`` (100-199) and
             ``high`` (200-255).
@@ -598,11 +610,12 @@ class QueueInfo:
         skipped: The number of tasks that were skipped because a dependency was not met.
         dead: The number of tasks in the dead-letter queue.
         oldest_ready_at: When the longest-waiting pending task became ready, as a Unix timestamp, or None.
-        oldest_ready_age: How many seconds that task has been ready.
+        oldest_ready_age: How many seconds the longest-waiting pending task has been ready to run.
         ready_types: Up to ten task types that have tasks ready to run.
         settings: The queue's settings.
         more: Fields from a newer broker that this client version does not recognize.
-        asleep: How many of the ``waiting`` tasks are durable tasks that have started and are now suspended or paused.
+        asleep: How many of the ``waiting`` tasks are durable tasks that have already started. Such a task is either
+            suspended (for example during a sleep) or paused (see ``diverged``).
         diverged: The number of durable tasks that are paused because their code no longer matches their step history.
     """
 
@@ -631,7 +644,10 @@ class QueueInfo:
 
     @property
     def length(self) -> int:
-        """The number that ``max_length`` limits: waiting, scheduled and pending tasks, except suspended ones."""
+        """The queue length, which the ``max_length`` setting limits.
+
+        It counts the waiting, scheduled and pending tasks. Suspended durable tasks (``asleep``) are not counted.
+        """
         return self.waiting - self.asleep + self.scheduled + self.pending_total
 
 

@@ -85,9 +85,9 @@ class Client(ClientBase, OperationHost[Operations]):
     that timed out may still have been applied. It is safe to repeat a submission with the same task IDs.
 
     Args:
-        brokers: The broker addresses, as ``"host:port,host:port"`` or a list. Defaults to ``TQ_BROKERS``, then
-            ``127.0.0.1:7379``. A ``tqs://`` prefix on any address enables TLS for all brokers, including those that the
-            client discovers.
+        brokers: The broker addresses, as ``"host:port,host:port"`` or a list. Defaults to the environment variable
+            ``TQ_BROKERS``, then ``127.0.0.1:7379``. A ``tqs://`` prefix on any address enables TLS for all brokers,
+            including those that the client discovers.
         api_key: The API key, or the ``Path`` of a file that contains it. The file is reread for each connection.
             Defaults to the key in the address (``tqs://:KEY@host:port``), then ``TQ_API_KEY``, then
             ``TQ_API_KEY_FILE``.
@@ -100,8 +100,9 @@ class Client(ClientBase, OperationHost[Operations]):
             their timeout.
         name: The client name reported to the broker. Defaults to ``tq-python/PID``.
         middleware: ``ClientMiddleware`` instances, outermost first.
-        pins: An initially empty dictionary. Clients that share it and have the same ``brokers`` stay with the cluster
-            that the first of them reached. By default, each client stays with the cluster that it reached first.
+        pins: A dictionary in which clients record the cluster that they first connected to. A client does not switch to
+            a different cluster later. Pass the same, initially empty, dictionary to several clients with the same
+            ``brokers`` to keep them all on one cluster. By default, each client keeps its own record.
 
     Example:
         ```python
@@ -296,8 +297,9 @@ class Client(ClientBase, OperationHost[Operations]):
     def session(self, id: TaskId) -> Session:
         """Attach to an existing worker session, possibly from another process, without contacting the broker.
 
-        The returned object starts without the session's state. Pass the held tasks to each ``heartbeat``, and number
-        each ``claim`` with ``seq``. Its ``name`` is empty, and ``lease`` and ``heartbeat_every`` are not available.
+        The returned object has no record of the session's tasks or earlier claims. You must therefore pass the leased
+        tasks to each ``heartbeat``, and a sequence number (``seq``) to each ``claim``. The object's ``name`` is empty,
+        and ``lease`` and ``heartbeat_every`` are not available.
 
         Args:
             id: The ``id`` of a session that ``register_worker`` opened.

@@ -44,8 +44,9 @@ class Retry:
     jitter.
 
     Attributes:
-        max_attempts: The maximum number of attempts, including the first. Defaults to 5. Use 1 to disable retries.
-            Snoozed, released and crashed attempts do not count.
+        max_attempts: The maximum number of attempts, including the first. Defaults to 5. Use 1 to disable retries. An
+            attempt does not count if the task snoozes itself, or if its worker crashes or returns the task to the
+            queue.
         backoff_base: Seconds to wait before the second attempt. Defaults to 5.
         factor: The multiplier applied to the backoff after each further failure. Defaults to 2.
         cap: The maximum backoff in seconds, before jitter. Defaults to 3600.
@@ -78,7 +79,7 @@ class Retry:
 
 @attrs.frozen
 class Unique:
-    """A deduplication key that prevents a second task from being created while another task holds the key.
+    """A deduplication key. While one task holds the key, submissions with the same key create no new task.
 
     Pass it as the ``unique`` option. A duplicate submission returns the ID of the task that holds the key, even if the
     payloads differ. Keys share one namespace across all queues and task types.
@@ -87,8 +88,8 @@ class Unique:
         key: The deduplication key, at most 256 characters.
         during: How long the task holds the key. With ``"running"`` (the default), it holds the key while it is queued
             or running. With ``"pending"``, it releases the key when it starts.
-        seconds: If set, the task instead holds the key for this many seconds after submission, even if it finishes
-            earlier. The maximum is one day.
+        seconds: A fixed time to hold the key, which replaces ``during``. The task holds the key for this many seconds
+            after submission, even if the task finishes earlier. The maximum is one day.
 
     Example:
         ```python
@@ -129,14 +130,17 @@ class Debounce:
 class After:
     """A dependency on the outcome of another task or group, for use in ``depends_on``.
 
-    If the other task finishes with an outcome that does not match ``on``, the dependent task is skipped.
+    The task that you submit (the dependent task) waits until ``task`` has finished. It then runs if the outcome of
+    ``task`` matches ``on``. Otherwise it is skipped.
 
     Attributes:
         task: The ID of the task or group to wait for.
-        on: The required outcome. ``"success"`` (the default) means that it completed, ``"failure"`` that it finished in
-            any other state, and ``"done"`` accepts both.
-        result_to: The name of the dependent task's parameter that receives the other task's result. The result or error
-            also appears in ``current().parents``. Use ``""`` to get it only there. By default, nothing is passed.
+        on: The outcome that ``task`` must have. ``"success"`` (the default) requires the state ``completed``.
+            ``"failure"`` requires any other final state. ``"done"`` accepts every final state.
+        result_to: How the dependent task receives the result of ``task``. With a parameter name, the result is passed
+            as that argument, and the result or error is also listed in ``current().parents``. With ``""``, the result
+            or error is listed in ``current().parents``, but no argument is passed. With None (the default), the
+            dependent task receives nothing.
 
     Example:
         ```python
@@ -179,8 +183,9 @@ class TaskSpec:
         content_type: The media type of the payload. Defaults to ``application/octet-stream``.
         result_ttl: Seconds to keep the result after the task completes. The broker's default is one day.
         id: The task's UUID. By default, the client generates one.
-        depends_on: Up to 1,000 tasks or groups to wait for. A plain ID must complete successfully. Use ``After`` for
-            other conditions. Each dependency must already exist or be in the same batch.
+        depends_on: Up to 1,000 tasks or groups to wait for. If you pass a plain ID, that task or group must complete
+            successfully. Use ``After`` for other conditions. Each dependency must already exist or be in the same
+            batch.
         order_key: Tasks in the queue that share this key run one at a time, in the order in which they became pending.
         concurrency_key: Tasks in the queue that share this key share a concurrency limit across all workers.
         concurrency: The maximum number of running tasks for ``concurrency_key``. The value also applies to other tasks
@@ -191,9 +196,10 @@ class TaskSpec:
         fair_key: Tasks of equal priority start round-robin across the values of this key, such as tenant IDs.
         promise: If true, the task is a promise (an approval or callback). No worker runs it. It waits until you call
             ``Client.complete`` or ``Client.fail``, and expires after ``expires_in``, which defaults to one year.
-        kept_for: The ID of another task. This task and its result are retained until that task finishes.
-        undo_after: Seconds for which a durable task can still be retried manually after its last attempt fails. After
-            that, its compensations (``undo``) run. Defaults to one day.
+        kept_for: The ID of another task that needs this task's result. The broker retains this task and its result
+            until the other task finishes.
+        undo_after: Seconds between the failure of a durable task's last attempt and the start of its compensations
+            (``undo``). During this time, you can still retry the task manually. Defaults to one day.
 
     Example:
         ```python
@@ -323,7 +329,9 @@ class Progress:
 
 @attrs.frozen
 class RunningStep:
-    """A step that had been running for at least two seconds at the worker's latest heartbeat.
+    """A durable task's step that is currently running, as listed in ``TaskInfo.running_steps``.
+
+    Workers report running steps with each heartbeat. A step is reported only after it has run for two seconds.
 
     Attributes:
         name: The step's name.
@@ -336,20 +344,24 @@ class RunningStep:
 
 @attrs.frozen
 class DivergenceInfo:
-    """Why a durable task is paused: the point at which its code stopped matching its step history.
+    """The reason why a durable task is paused: its code no longer matches its step history.
+
+    When a durable task resumes, tq runs the function again and matches each call with a record in the step history. If
+    the code has changed, a record can remain unmatched. tq then pauses the task. Use ``Client.resolve`` to continue it.
 
     Attributes:
         position: The position of the first unmatched record in the step history, counted from 0 over all records.
-        recorded: The name of that record.
-        held: The names of the calls that the history has no record of. tq did not start them.
+        recorded: The name of the call in the first unmatched record.
+        held: The names of the new calls, which the code made but the history has no record of. tq held these calls back
+            instead of starting them.
         cause: How the mismatch was detected. ``blocked`` means that the function kept waiting on new calls instead of
-            making the recorded one. ``returned`` and ``raised`` mean that the function finished without making it.
-            ``resembles`` means that a retry made a new call that may be a changed version of a step that has already
-            run.
+            making the recorded one. ``returned`` and ``raised`` mean that the function finished without making the
+            recorded call. ``resembles`` means that a retry made a new call that may be a changed version of a step that
+            has already run.
         unmatched: The number of unmatched records.
         detail: Further information, such as the type of the exception that the function raised.
         message: A human-readable description.
-        tries: The number of consecutive runs that have diverged.
+        tries: The number of consecutive runs in which the code did not match the history.
         since_at: When the task was first paused, as a Unix timestamp.
     """
 
@@ -377,7 +389,7 @@ class TaskInfo:
         state: ``waiting``, ``scheduled``, ``pending`` or ``running``, or one of the final states ``completed``,
             ``cancelled``, ``expired``, ``skipped`` and ``dead``.
         priority: The priority, from 0 to 255. Higher priorities start first.
-        attempt: The number of attempts that count toward the limit, including the running one.
+        attempt: The number of attempts so far that count toward ``attempts_max``, including the running one.
         attempts_max: The maximum number of attempts.
         crashes: How many times a worker lost its lease on the task, for example because the worker died.
         snoozes: How many times the task was snoozed.
@@ -409,13 +421,13 @@ class TaskInfo:
         depends_on: The dependencies as ``(id, on)`` pairs, where ``on`` is ``success``, ``failure`` or ``done``.
         replaced_by: The ID of the task that replaced this one through ``Debounce``.
         group: The ID of the group that contains the task.
-        step: True if the task is an earlier link of a chain in a group. Only the chain's last result is part of the
-            group's result.
+        step: True if the task's result is not part of its group's result. In a chain of tasks, this applies to every
+            task except the last.
         members: If this record describes a group, the number of members in each state. See ``Client.group``.
         arguments: The arguments formatted as in a function call, at most 200 characters.
         celery: Celery's metadata, if the task was sent through tq's Celery transport. ``result`` then contains the
             Celery result as JSON.
-        index: The log index at which the data was read.
+        index: The position in the cluster's replicated log at which the data was read.
         more: Fields from a newer broker that this client version does not recognize.
         durable_status: For an unfinished task that has a step history: ``running``, ``queued``, ``sleeping``,
             ``approval`` (waiting for a promise), ``waiting`` (for other tasks or a signal) or ``paused``.

@@ -120,7 +120,12 @@ class SyncDriver(Runner):
         self._wake_write.close()
 
     def begin_anew(self) -> None:
-        """Reset the driver in a forked child. It stays usable only if it was never used in the parent."""
+        """Reset the driver in a forked child process, which does not inherit the I/O thread.
+
+        A driver that the parent never used stays usable. Any other driver is marked as forked and rejects all calls,
+        because its connection belongs to the parent.
+        """
+        # No I/O thread has started and no work is queued, so only the shared wakeup sockets must be replaced.
         if self._thread_token and not self._commands:
             self.__del__()
             self._open_wakeup_sockets()
@@ -185,10 +190,13 @@ class SyncDriver(Runner):
         started_calls.append(call)
 
     def _try_fast_path(self, call: Call, left_ms: int | None) -> bool:
-        """Try to send a call and read its reply on the calling thread, which avoids two thread switches.
+        """Try to send a request and read its reply on the calling thread, which avoids two thread switches.
 
-        Return False if the I/O thread has not lent out the connection or another call is using it. Otherwise, return
-        True. If the reply does not arrive promptly, the I/O thread is woken to finish the call.
+        This is possible only while the I/O thread has made the idle socket available to callers (``_loan``), and no
+        other call is using it or is queued. Return whether this path was taken. True does not mean that the call is
+        done: if the reply does not arrive promptly, the I/O thread is woken to finish the call.
+
+        ``left_ms`` is the time until the call's deadline, or None if it has no deadline.
         """
         loan = self._loan
         trip = None if loan is None or self._commands else loan.begin(call)
@@ -210,18 +218,19 @@ class SyncDriver(Runner):
     def _block_for_reply(self, call: Call, left_ms: int | None) -> Any:
         """Block until a call is done, and return its reply or raise its error.
 
-        Raises ``BrokerUnavailable`` after ``left_ms``. The wait is split into short intervals. After each, this checks
-        that the client is still usable and that the coroutine on whose behalf it waits, if any, was not cancelled. It
-        also starts the I/O thread again if no thread has taken ``_thread_token`` yet.
+        Raises ``BrokerUnavailable`` if there is no reply within ``left_ms``. The wait is split into short intervals, so
+        that the caller notices if the client was closed or the I/O thread is missing.
         """
         while not call.done:
             poll_ms = CALLER_POLL_MS if left_ms is None or left_ms > CALLER_POLL_MS else max(0, left_ms)
             if call.waiter.acquire(timeout=poll_ms / 1000) or call.done:
                 break
             self._check_usable(call)
+            # If this thread waits on behalf of a coroutine, stop when that coroutine is cancelled.
             caller_cancelled = CALLER.cancelled
             if caller_cancelled is not None and caller_cancelled.is_set():
                 raise CallerGone
+            # A running I/O thread would have taken the token, so its start must have been interrupted.
             if self._thread_token:
                 self._start_thread()
             if left_ms is not None:
@@ -235,7 +244,9 @@ class SyncDriver(Runner):
         return call.reply
 
     def _give_up(self, calls: list[Call]) -> None:
-        """Have the I/O thread abandon calls that nobody waits for, including claims whose leased tasks must be
+        """Have the I/O thread clean up calls whose caller has stopped waiting.
+
+        A pending call must be dropped. A finished call needs cleanup only if its reply leased tasks, which must be
         released.
         """
         for call in calls:
@@ -243,6 +254,9 @@ class SyncDriver(Runner):
                 self._post_command(self._core.abandon, call)
 
     def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
+        """Open an event subscription and wait for the broker to confirm it. Unsubscribe if the wait fails or is
+        interrupted.
+        """
         call = self._core.prepare_subscription(subscription, deadline_ms, _new_waiter())
         try:
             self._await_reply(self._submit_call(call, []))
@@ -261,6 +275,7 @@ class SyncDriver(Runner):
     drop = unsubscribe
 
     def _pause(self, wait_ms: int) -> None:
+        """Sleep for ``wait_ms``, and then raise if the client has been closed or is otherwise unusable."""
         _new_waiter().acquire(timeout=wait_ms / 1000)
         self._check_usable()
 
@@ -310,12 +325,14 @@ class SyncDriver(Runner):
     # ---- The I/O thread ------------------------------------------------------------------------------
 
     def _start_thread(self) -> None:
-        """Start an I/O thread. A surplus thread finds the token taken and exits, so calling this twice is safe.
+        """Start the background I/O thread. Calling this more than once is safe.
 
-        That matters because an interrupted caller cannot know whether its thread has started. Up to Python 3.12, an
-        exception meant for the starting thread can also be raised in the new one. ``Thread.start`` would then hang, as
-        it does when a signal handler interrupts another start. This method therefore uses ``_thread``, and waiting
-        callers check whether the token was taken.
+        A caller that was interrupted by an exception cannot know whether the thread started, so it may start another.
+        Only the thread that takes ``_thread_token`` continues, and any other exits.
+
+        This uses ``_thread`` because ``Thread.start`` can hang in two cases. A signal handler may interrupt another
+        thread start. Or, up to Python 3.12, an exception meant for the starting thread may be raised in the new one.
+        Waiting callers check whether the token was taken, and call this again if it was not.
         """
         try:
             _thread.start_new_thread(self._run_io_thread, ())
@@ -385,12 +402,15 @@ class SyncDriver(Runner):
             finished.clear()
 
     def _wait_for_io(self, until_ms: int | None) -> None:
-        """Wake finished callers, then sleep until the socket is ready, a command is posted or ``until_ms`` is reached.
+        """Wake the callers whose calls have finished, sleep, and then read any incoming data.
 
-        An idle plaintext connection is lent to callers for the duration of the wait.
+        The I/O thread sleeps until the socket is ready, a caller queues work, or the monotonic time ``until_ms`` is
+        reached.
         """
         now_ms = self._core.stepped_ms
         wait_ms = POLL_MS_MAX if until_ms is None else max(0, min(until_ms - now_ms, POLL_MS_MAX))
+        # A call has just finished on an idle, unencrypted connection. Let callers use the socket directly, which is
+        # faster.
         if (
             self.is_fast_path_enabled
             and self._core.finished
@@ -402,6 +422,7 @@ class SyncDriver(Runner):
             self._lend_connection()
         elif self._stream.unsent or self._is_watching_writable or self._watched_descriptor is None:
             self._watch()
+        # Set the flag before checking for commands, so that a caller that posts one later wakes this thread.
         self._is_asleep = True
         if self._commands or self._is_closing:
             wait_ms = 0
@@ -448,11 +469,7 @@ class SyncDriver(Runner):
         return ready
 
     def _reclaim_connection(self, loan: ConnectionLoan) -> None:
-        """Take the socket back from the calling threads that were using it directly, and continue any unfinished call.
-
-        If it is unknown how much of that call was written or read, the connection is dropped and the call is resent.
-        The final byte on the wakeup socket releases a caller that is still polling for its reply.
-        """
+        """Take the socket back from the calling threads that were using it directly, and continue any unfinished call."""
         self._loan = None
         unfinished = loan.end()
         if unfinished is None:
@@ -460,6 +477,7 @@ class SyncDriver(Runner):
         self._next_loan_ms = (
             self._clock.monotonic_ms() + LOAN_COOLDOWN_MS
         )  # There are several callers, or replies are slow.
+        # It is unknown how much of the call was written or read, so drop the connection and resend the call.
         if unfinished.written is None:
             self._core.write(unfinished.call)
             self._stream.abandon()
@@ -468,6 +486,7 @@ class SyncDriver(Runner):
             self._stream.resume_write(unfinished.call, unfinished.written)
             if unfinished.data is not None:
                 self._receive(unfinished.data)
+        # Wake the caller, which may still be polling for its reply.
         self._wake_read.send(b"\0")
 
     # ---- The socket ----------------------------------------------------------------------------------
@@ -493,6 +512,7 @@ class SyncDriver(Runner):
             self._core.on_rejected(error)
 
     def _read(self) -> None:
+        """Read the available bytes from the socket and pass them to the protocol core, or report a lost connection."""
         sock = self._stream.socket
         assert sock is not None
         try:
@@ -535,9 +555,9 @@ class SyncDriver(Runner):
     # ---- Shutdown ------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Fail the calls in progress and stop the I/O thread.
+        """Fail the calls in progress, stop the I/O thread, and wait briefly for it to exit.
 
-        This is safe twice, on any thread, and in a forked child.
+        You can call this repeatedly, from any thread, and in a forked child.
         """
         if self._is_forked:
             if self._stream.socket is not None:
@@ -547,6 +567,7 @@ class SyncDriver(Runner):
         self._wake()
         thread_exited = _new_waiter()
         self._close_waiters.append(thread_exited)
+        # Wait only if the I/O thread is running (its ID is not 0) and is not the current thread.
         if self._io_thread_id not in (0, threading.get_ident()):
             thread_exited.acquire(timeout=CLOSE_TIMEOUT_S)
 

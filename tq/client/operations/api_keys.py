@@ -36,7 +36,8 @@ class KeyInfo:
         name: The key's human-readable name.
         permissions: The names of the key's permissions.
         queues: The queue name patterns that the key is restricted to. Empty means all queues.
-        rate: The limit on submitted tasks and other requests per second on each node, or None.
+        rate: The maximum number of requests per second, with each submitted task counted as one request. Each broker
+            node applies the limit separately. None means no limit.
         by: Who created the key.
         created_at: When the key was created.
         expires_at: When the key expires, or None if it does not.
@@ -136,9 +137,10 @@ class ApiKeyOperations(BaseOperations):
             queues: Restrict the key to queues that match these patterns, such as ``"mail"`` or ``"mail.*"``. Defaults
                 to all queues.
             expires_in: Seconds until the key expires. By default, it does not expire.
-            rate: The limit on submitted tasks and other requests per second on each node. Defaults to no limit.
-            key: A previously generated key to register, or ``NAME:SECRET`` for a secret that you chose. By default, the
-                client generates a new key.
+            rate: The maximum number of requests per second, with each submitted task counted as one request. Each
+                broker node applies the limit separately. Defaults to no limit.
+            key: The key to register. By default, the client generates a new one. You can pass a key that was generated
+                earlier. To choose your own secret, pass ``NAME:SECRET``, where ``NAME`` equals ``name``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
@@ -270,8 +272,8 @@ class ApiKeyOperations(BaseOperations):
 
         Args:
             by: Return only changes made with the API key of this name.
-            what: Return only this kind of change, such as ``"queue.set"``, or kinds with this prefix, such as
-                ``"queue"``.
+            what: Return only this kind of change, such as ``"queue.set"``. A prefix such as ``"queue"`` selects all
+                kinds that start with it.
             since: Return only changes made since this Unix timestamp.
             limit: The maximum number of entries. Defaults to 100.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.

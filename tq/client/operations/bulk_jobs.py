@@ -48,7 +48,8 @@ class BulkOperations(BaseOperations):
         Args:
             limit: The maximum number of tasks to change. By default, there is no limit.
             delay: Seconds to wait before the retried tasks can start. Defaults to 0.
-            as_of: Exclude tasks that finished after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            as_of: Exclude tasks that finished after this time. After a ``dry_run``, pass its ``as_of`` to exclude tasks
+                that are newer than the preview.
             progress: A callback that periodically receives the operation's status as a ``Job``.
             timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
             **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
@@ -83,7 +84,8 @@ class BulkOperations(BaseOperations):
 
         Args:
             limit: The maximum number of tasks to change. By default, there is no limit.
-            as_of: Exclude tasks that finished after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            as_of: Exclude tasks that finished after this time. After a ``dry_run``, pass its ``as_of`` to exclude tasks
+                that are newer than the preview.
             progress: A callback that periodically receives the operation's status as a ``Job``.
             timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
             **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
@@ -113,8 +115,10 @@ class BulkOperations(BaseOperations):
 
         Args:
             limit: The maximum number of tasks to change. By default, there is no limit.
-            grace: Seconds that running handlers have to stop before their fencing tokens are revoked. Defaults to 10.
-            as_of: Exclude tasks submitted after this time. Pass ``DryRun.as_of`` to stay within a preview.
+            grace: The grace period in which running tasks must stop, in seconds. After that, the broker rejects the
+                outcomes of their attempts. Defaults to 10.
+            as_of: Exclude tasks submitted after this time. After a ``dry_run``, pass its ``as_of`` to exclude tasks
+                that are newer than the preview.
             progress: A callback that periodically receives the operation's status as a ``Job``.
             timeout: The maximum number of seconds to wait for the operation. By default, there is no limit.
             **filter: The conditions that tasks must match, such as ``queue=`` or ``state=``. See ``Filters``.
@@ -139,7 +143,8 @@ class BulkOperations(BaseOperations):
     ) -> Operation[DryRun]:
         """Preview ``retry_where``, ``purge_where`` or ``cancel_where`` without changing anything.
 
-        The broker stops counting after less than a second. ``DryRun.at_least`` is then true.
+        The broker spends less than a second on counting. If it runs out of time, the count is a lower bound, and
+        ``DryRun.at_least`` is true.
 
         Args:
             verb: The operation to preview: ``"retry"``, ``"purge"`` or ``"cancel"``.

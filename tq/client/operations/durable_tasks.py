@@ -30,7 +30,7 @@ class DurablePage:
         tasks: The tasks, newest first. Each has a ``durable_status``.
         cursor: The value to pass as ``cursor`` to get the next page, or None on the last page.
         counts: The number of tasks with each status, if you requested it.
-        index: The log index at which the data was read.
+        index: The position in the cluster's replicated log at which the data was read.
     """
 
     tasks: list[TaskInfo]
@@ -45,7 +45,8 @@ class Resolved:
 
     Attributes:
         ids: The IDs of the tasks that were resolved, starting with the one that you named.
-        rejected: For each other task with the same divergence that could not be resolved, the reason, by task ID.
+        rejected: With ``all_alike``, the other tasks that could not be resolved. Maps each task ID to the error
+            message.
     """
 
     ids: list[str]
@@ -109,20 +110,24 @@ class DurableTaskOperations(BaseOperations):
     ) -> Operation[Resolved]:
         """Continue a durable task that is paused because its code no longer matches its step history.
 
-        ``TaskInfo.divergence`` shows the unmatched record and the held calls. The choice is stored in the task's step
-        history and in the audit log. An API key needs the ``operate`` and ``read`` permissions.
+        ``TaskInfo.divergence`` shows the mismatch. The *record* is the history entry for a call that the code no longer
+        makes. The *held calls* are new calls that the history has no record of, and that tq has not started.
+
+        Your choice is stored in the task's step history and in the audit log. An API key needs the ``operate`` and
+        ``read`` permissions.
 
         Args:
             id: The ID of the paused task.
-            action: ``"use-recorded"`` gives the held call the record's result, for changed arguments or a renamed step.
-                ``"run-new"`` runs the held call, for an inserted step. ``"skip"`` ignores the record, for a removed
-                step. ``"retry"`` tries the task again now, after you have deployed fixed code.
+            action: How to continue. If you renamed a step or changed its arguments, ``"use-recorded"`` returns the
+                recorded result from the held call. If you inserted a step, ``"run-new"`` runs the held call. If you
+                removed a step, ``"skip"`` ignores the record. If you have deployed fixed code, ``"retry"`` runs the
+                task again now.
             call: The name of the held call, for ``"use-recorded"`` and ``"run-new"``. Required if the choice is
                 ambiguous.
             position: The ``position`` of the divergence that you examined. If the task has since paused elsewhere,
                 nothing is changed. By default, the current divergence is resolved.
-            all_alike: If true, also resolve all paused tasks of the same type that have an unmatched record and held
-                calls with the same names.
+            all_alike: If true, also resolve all other tasks of this type that are paused in the same way. Their
+                unmatched record and their held calls must have the same names as this task's.
             timeout: Timeout for each request, in seconds. Defaults to the client's ``timeout``.
 
         Raises:

@@ -213,8 +213,9 @@ class GroupOperations(SubmitOperations):
 
         Args:
             id: The group ID.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
@@ -242,8 +243,8 @@ class GroupOperations(SubmitOperations):
         """Return one page of a group's members, in submission order.
 
         Each member is a ``TaskInfo``. Its ``step`` attribute is true if the member's result is not part of the group's
-        result, as for all but the last task of a chain. Its ``members`` attribute is None unless the member is itself
-        a group.
+        result, as for all but the last task of a chain. Its ``members`` attribute is None unless the member is itself a
+        group.
 
         Args:
             id: The group ID.
@@ -251,8 +252,9 @@ class GroupOperations(SubmitOperations):
                 history. Defaults to 2, which includes only the result.
             limit: The maximum page size, from 1 to 1,000. Defaults to 100. A page of large members can be shorter.
             cursor: The ``cursor`` of the previous page. Omit it for the first page.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:

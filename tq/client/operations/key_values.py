@@ -100,9 +100,10 @@ class KeyValueOperations(BaseOperations):
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One integer per change. It is 1 if the note already existed, 0 if it did not, and 2 if a note with a higher
-                rank was kept. For ``"count"``, it is the member's position starting at 1, or 0 if the key has since
-                been removed.
+            One integer per change. 1 means that the note already existed, and 0 that it did not. 2 means that the write
+            was ignored because the existing note has a higher rank. For ``"count"``, the integer is instead the
+            position of ``body`` among the counter's members, starting at 1. It is 0 if the counter has since been
+            removed.
 
         Example:
             ```python
@@ -141,7 +142,8 @@ class KeyValueOperations(BaseOperations):
 
         Args:
             keys: Up to 1,000 keys.
-            after: With ``wait``, return as soon as one of the keys has been written after this log index.
+            after: The log index that a previous call returned. With ``wait``, the call returns as soon as one of the
+                keys has a write that is newer than this index.
             wait: Seconds to wait for such a write, capped at 30. Defaults to 0.
             timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
 

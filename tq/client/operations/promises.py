@@ -20,12 +20,13 @@ from tq.protocol.outcomes import build_error
 
 @attrs.frozen
 class Settled:
-    """The response to completing or failing a promise with ``settle``.
+    """The result of ``Client.settle``, which completes or fails a promise (an approval or callback).
 
     Attributes:
-        is_new: True if this call settled the promise, or False if it already had the same outcome.
-        was_awaited: Whether an unfinished task, or a client, had requested the promise. If False, the outcome is early
-            or has the wrong name, key or queue. None if the brokers are too old to report this.
+        is_new: True if this call completed or failed the promise. False if the promise already had the same outcome.
+        was_awaited: True if an unfinished task or a client had already requested the promise. False means either that
+            the promise has not been requested yet, or that you used the wrong name, key or queue for it. None if the
+            brokers are too old to report this.
     """
 
     is_new: bool
@@ -49,7 +50,8 @@ class PromiseOperations(BaseOperations):
 
         Args:
             promise: The promise's ID. If the promise may not exist yet, pass its ``TaskSpec`` with ``id`` set. The
-                broker then keeps the result for 30 days.
+                broker then keeps the result for 30 days, so that a task that requests the promise later still receives
+                it.
             result: The result, at most 10 MiB.
             content_type: The media type of the result. Defaults to ``application/octet-stream``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
@@ -95,7 +97,8 @@ class PromiseOperations(BaseOperations):
     ) -> Operation[Settled]:
         """Complete or fail a promise, and report whether a task was waiting for it.
 
-        The exceptions are those of ``complete``.
+        A promise is a task that no worker runs, such as an approval or callback. This method completes the promise with
+        ``result``, or fails it if you pass ``error``. It raises the same exceptions as ``complete``.
 
         Args:
             promise: The promise's ID, or its ``TaskSpec`` with ``id`` set if the promise may not exist yet.

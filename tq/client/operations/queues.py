@@ -83,30 +83,34 @@ class QueueOperations(BaseOperations):
     ) -> Operation[QueueSettings]:
         """Change a queue's limits, retention periods and task defaults.
 
-        Settings that you omit keep their values. Pass None to reset a setting to its default. The task defaults
-        (``timeout``, ``expires_in``, ``result_ttl`` and ``retry``) apply to tasks that are submitted later and do not
-        set the option themselves.
+        Settings that you omit keep their values. Pass None to reset a setting to its default.
+
+        ``timeout``, ``expires_in``, ``result_ttl`` and ``retry`` are defaults for the task options with the same names.
+        They apply only to tasks that are submitted after this call. A task's own option takes precedence.
 
         Args:
             queue: The queue name. The queue does not have to exist yet.
             max_length: The maximum number of queued (waiting, scheduled or pending) tasks. Further submissions raise
                 ``QueueFull``.
             timeout: The default time limit for each attempt, in seconds. This is not the request timeout.
-            expires_in: The default number of seconds within which a task must start.
+            expires_in: The default number of seconds that a task may wait to start before it expires.
             result_ttl: The default number of seconds to keep a result.
             retry: The default retry policy.
-            finished_keep: Seconds to retain completed, cancelled and expired tasks that finish from now on.
-            dead_keep: Seconds to retain tasks that become dead from now on.
-            rate: The maximum rate of task starts across all workers, such as ``"100/s"``, ``"5/m"`` or ``"1/10s"``. The
-                allowance for 100 ms (at least one task) can start in a burst. To set the burst size, write
+            finished_keep: Seconds to retain completed, cancelled and expired tasks. Tasks that have already finished
+                are not affected.
+            dead_keep: Seconds to retain tasks in the dead-letter queue. Tasks that are already dead are not affected.
+            rate: The maximum rate of task starts across all workers, such as ``"100/s"``, ``"5/m"`` or ``"1/10s"``. A
+                burst of tasks can start together. By default, the burst size is the number of starts that the rate
+                allows in 100 ms, and at least 1. For example, it is 10 for ``"100/s"``. To set another size, write
                 ``"100/s burst 20"``.
             concurrency: The maximum number of running tasks across all workers. Lowering it does not stop running
                 tasks.
-            key_rate: The rate limit for each ``rate_key``, unless a submission has set one for that key.
-            key_concurrency: The concurrency limit for each ``concurrency_key``, unless a submission has set one for
-                that key.
-            wait_max: A threshold in seconds that prevents starvation. While any task has been ready for longer than
-                this, every tenth start goes to the longest-waiting task, regardless of priority.
+            key_rate: The default rate limit for tasks that share a ``rate_key``. Each key is limited separately. A
+                task's ``rate`` option overrides this default for its key.
+            key_concurrency: The default limit on running tasks that share a ``concurrency_key``. Each key is limited
+                separately. A task's ``concurrency`` option overrides this default for its key.
+            wait_max: Protects low-priority tasks from starvation. While any task has been ready for more than this many
+                seconds, every tenth task that starts is the one that has waited longest, regardless of its priority.
             by: The name to record as the author of the change. Defaults to ``user@host`` of this process.
             request_timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 

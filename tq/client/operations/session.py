@@ -188,10 +188,11 @@ class SessionOperations:
         Args:
             max_n: The maximum number of tasks, from 1 to 1,000. Defaults to 1.
             wait: Seconds to wait if no task is ready. Defaults to 0, which returns immediately.
-            queues: Claim only from these queues, in this order for equal priorities. Defaults to all of the session's
-                queues.
-            seq: The claim's sequence number. Set it only on a session from ``Client.session``, or in tests. By default,
-                claims are numbered automatically, and a failed claim's number is reused.
+            queues: Claim only from these queues. Among tasks of equal priority, queues that are listed earlier come
+                first. Defaults to all of the session's queues.
+            seq: The claim's sequence number, by which the broker recognizes a repeated claim. Set it only on a session
+                from ``Client.session``, or in tests. By default, claims are numbered automatically, and a failed
+                claim's number is reused.
             timeout: Request timeout in seconds, in addition to ``wait``. Defaults to the client's ``timeout``.
 
         Returns:

@@ -25,7 +25,7 @@ class Signalled:
     Attributes:
         id: The ID of the task whose mailbox received the signal.
         is_new: False if the same signal had already been sent with this idempotency key.
-        has_started: Whether the task was submitted together with the signal.
+        has_started: True if the receiving task did not exist yet and was submitted together with the signal.
     """
 
     id: str
@@ -55,11 +55,15 @@ class SignalOperations(BaseOperations):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Operation[Signalled]:
-        """Add a signal to an unfinished task's mailbox, and resume the task if it is waiting for one.
+        """Send a signal (a named message) to an unfinished task.
+
+        The broker stores the signal in the task's mailbox until the task reads it. If the task is waiting for the
+        signal, it resumes.
 
         Args:
-            to: The task's ID, or ``Unique(key)`` for the task that holds a unique key. With a ``TaskSpec`` that has a
-                unique key, the task is submitted first unless a task already holds that key.
+            to: The receiving task. Pass its ID, or ``Unique(key)`` for the task that holds that deduplication key. To
+                create the task if necessary, pass a ``TaskSpec`` with ``unique`` set. If no task holds that key, the
+                ``TaskSpec`` is submitted and receives the signal.
             name: The name under which the task receives the signal.
             data: The signal's value, at most 1 MiB.
             content_type: The media type of the value. Defaults to ``application/octet-stream``.
@@ -91,7 +95,8 @@ class SignalOperations(BaseOperations):
         reply = yield from self.request(
             lambda rid: m.Signal(rid, operation, receiver, name, content_type, data), m.SignalReply, timeout
         )
-        # Without a key, only this call can have sent the signal before, over a connection that was then lost.
+        # Without an idempotency key, a duplicate can only be this call's own resend after a lost connection. The signal
+        # therefore counts as new.
         return Signalled(to_text(reply.id), reply.is_new or idempotency_key is None, reply.has_started)
 
     def _encode_receiver(self, to: TaskId | Unique | TaskSpec) -> bytes | str:
@@ -112,8 +117,9 @@ class SignalOperations(BaseOperations):
     ) -> Operation[UnreadSignal | None]:
         """Wait up to ``wait_ms`` for a running task's next signal, without removing it from the mailbox.
 
-        Return the oldest signal whose number is above ``after``, or None. Once the log time ``until_ms`` has passed,
-        None means that no signal can still arrive before it.
+        Return the oldest signal whose number is above ``after``, or None if there is none. ``until_ms`` is the task's
+        deadline for the signal, on the replicated log's clock. After that deadline, a result of None is final: no
+        signal with an earlier time can still arrive.
         """
         # The entry that granted this attempt follows all entries in which earlier attempts received signals.
         min_index = self.read_index(fence // limits.FENCE_ORDINALS)

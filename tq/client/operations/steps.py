@@ -32,18 +32,18 @@ class StepInfo:
         kind: ``step``, ``sleep``, or ``task`` for tasks that were submitted or awaited.
         name: The name of the function.
         started_at: When the entry started, as a Unix timestamp. For a retried step, this is the latest start.
-        ended_at: A Unix timestamp. For a step, it is when the step finished, or None if it is unfinished or its result
-            was never stored. For a sleep, it is the wake-up time. For a ``task`` entry, it is when the wait times out,
-            if it has a timeout.
+        ended_at: A Unix timestamp whose meaning depends on ``kind``. For a step, it is the finish time. It is None if
+            the step is unfinished or its result was never stored. For a sleep, it is the wake-up time. For a ``task``
+            entry, it is the time at which the wait times out, or None without a timeout.
         outcome: How a finished step ended: ``completed``, ``failed`` or ``cut_off`` (interrupted by a timeout).
         result: The serialized return value of the step.
         result_content_type: The media type of the result.
-        error: The error of a failed step, or of the latest try of an unfinished one, as
-            ``(type, message, traceback)``.
+        error: The error of a failed step, as ``(type, message, traceback)``. For a step that is still being retried,
+            this is its latest error.
         tasks: The IDs of the tasks, groups and promises that were submitted or awaited.
         undo: The ID of the step's compensation task. The compensation task is created only if the durable task finishes
             without completing.
-        retries: How many tries of a step with a ``retry`` policy failed and were scheduled to be tried again.
+        retries: How many times the step failed and its ``retry`` policy scheduled another try.
     """
 
     key: str
@@ -60,7 +60,9 @@ class StepInfo:
     retries: int = 0
 
     def has_timed_out(self, until: float) -> bool:
-        """Return whether this entry is a wait that reached its timeout, with no outcome recorded after that.
+        """Return whether this entry is a wait for other tasks that has timed out.
+
+        This is true if the wait's timeout had passed at ``until`` and the entry has no recorded outcome.
 
         Args:
             until: The Unix timestamp to compare with: the current time, or the task's finish time if it has finished.
@@ -75,7 +77,7 @@ class StepPage:
     Attributes:
         steps: The entries, in the order in which they started. A step that spans two pages appears on both.
         cursor: The value to pass as ``cursor`` to get the next page, or None on the last page.
-        index: The log index at which the data was read.
+        index: The position in the cluster's replicated log at which the data was read.
     """
 
     steps: list[StepInfo]
@@ -94,8 +96,9 @@ class StepOperations(BaseOperations):
         Args:
             id: The task ID.
             cursor: The ``cursor`` of the previous page. Omit it for the first page.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Raises:
@@ -138,8 +141,8 @@ class StepOperations(BaseOperations):
     def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Operation[Submitted]:
         """Rerun a finished task as a new task, either from the beginning or from a given step.
 
-        The new task reuses the stored results of the steps before ``step``. It also takes over their compensations:
-        they run if the new task does not complete, and no longer run for the old task.
+        The new task reuses the stored results of the steps before ``step``. The compensations (``undo``) of those steps
+        move from the old task to the new one. They run only if the new task does not complete.
 
         Args:
             id: The ID of the finished task.
@@ -203,7 +206,11 @@ def _decode_without_result(row: bytes) -> StepRecord:
 
 
 def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
-    """Merge the entries that share a key, such as a step that starts on one page and finishes on the next."""
+    """Merge the step history entries that share a key into one entry each.
+
+    A step can have one entry for its start and a later one for its end, possibly on different pages. The merged entry
+    is the later one, completed with the details that only the earlier one has.
+    """
     merged: dict[str, StepInfo] = {}
     for step in steps:
         earlier = merged.get(step.key)

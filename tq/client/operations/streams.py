@@ -38,9 +38,11 @@ class Part:
         content_type: The media type of ``data``.
         offset: The position in the stream, from which a listener can resume. It is None for a gap, and if the broker
             is older than 0.4.0.
-        step_id: The ID of the step that sent the part or restarted, or None for the task function itself.
-        kind: ``part``, or a marker without data: ``restart`` supersedes the earlier parts with this ``step_id``, and
-            ``gap`` means that parts may have been lost.
+        step_id: The ID of the step that this part or marker belongs to. None if it belongs to the task function itself,
+            outside any step.
+        kind: ``part`` for a partial result. The other kinds are markers without data. ``restart`` means that the step
+            has started again, so you should discard the earlier parts with this ``step_id``. ``gap`` means that parts
+            may have been lost.
     """
 
     data: bytes

@@ -259,7 +259,9 @@ def raise_if_rejected(items: list[Submitted]) -> None:
 def find_rejection_cause(items: Sequence[Submitted]) -> int:
     """Return the position of the item that caused a batch to be rejected.
 
-    The other items are ``not_done``, except that older brokers also reject the items that depend on the cause.
+    Normally only that item is rejected, and all others have the outcome ``not_done``. Older brokers also reject the
+    items that depend on it, with a message that ends in "was refused". Such items are chosen only if there is no other
+    rejection.
     """
     failed = [position for position, item in enumerate(items) if item.error is not None]
     rejected = [position for position in failed if items[position].outcome != "not_done"]
@@ -284,7 +286,10 @@ def not_done(id: bytes) -> Submitted:
 
 
 def _split_batches(encoded_specs: list[bytes]) -> Generator[list[int], None, None]:
-    """Split the positions into batches that fit the count and size limits, skipping empty items."""
+    """Split encoded tasks into batches that each fit into one request, and yield each batch's list positions.
+
+    An empty item stands for a task that the client has already rejected, so it is left out.
+    """
     batch: list[int] = []
     size = 0
     for position, raw in enumerate(encoded_specs):

@@ -99,8 +99,9 @@ class Operations(
             id: The task ID.
             parts: A bit mask of the optional data to include: 1 for the payload, 2 for the result and 4 for the
                 history. Defaults to 7, which includes all three.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
@@ -161,8 +162,9 @@ class Operations(
         Args:
             id: The task or group ID.
             timeout: The maximum number of seconds to wait. By default, there is no limit.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
 
         Returns:
             The finished task with its result and history, but without its payload.
@@ -179,7 +181,8 @@ class Operations(
         """
         raw = to_bytes("id", id)
         end_ms = None if timeout is None else self.deadline_ms(timeout)
-        # On an event loop, first check whether the call would block at all.
+        # Blocking an event loop deserves a warning, but only if the task is unfinished. On an event loop, the first
+        # request therefore does not wait.
         should_probe = timeout != 0 and self.would_block_loop()
         while True:
             left_ms = limits.WAIT_MS_MAX if end_ms is None else max(0, end_ms - self.clock.monotonic_ms())
@@ -226,7 +229,8 @@ class Operations(
 
         Args:
             id: The task or group ID.
-            grace: Seconds that a running handler has to stop before its fencing token is revoked. Defaults to 10.
+            grace: The grace period in which a running task must stop, in seconds. After that, the broker rejects the
+                attempt's outcome. Defaults to 10.
             wait: Seconds to wait for the task to reach a final state. By default, the call does not wait.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
@@ -234,8 +238,8 @@ class Operations(
             The task's final state, or ``"cancelling"`` if it is still running.
 
         Raises:
-            NotFound: The brokers have no such task, so nothing was cancelled. A task that is still in an outbox will
-                run.
+            NotFound: The brokers have no such task, so nothing was cancelled. If the task is still in a transactional
+                outbox (a table in your database), it will be delivered later and run.
             WaitTimeout: The task did not finish within ``wait`` seconds.
         """
         changes = yield from self.cancel_many([id], grace=grace, timeout=timeout)
@@ -259,11 +263,13 @@ class Operations(
 
         Args:
             ids: The task or group IDs.
-            grace: Seconds that running handlers have to stop before their fencing tokens are revoked. Defaults to 10.
+            grace: The grace period in which running tasks must stop, in seconds. After that, the broker rejects the
+                outcomes of their attempts. Defaults to 10.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
+            One ``Changed`` record per ID, in order, with the task's new state or an error. Errors for individual tasks
+            are returned instead of raised.
         """
         grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
         changes: ListOf[Changed] = []
@@ -309,7 +315,8 @@ class Operations(
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One ``Changed`` record per ID, in order, with the new state or an error, which is not raised.
+            One ``Changed`` record per ID, in order, with the task's new state or an error. Errors for individual tasks
+            are returned instead of raised.
         """
         delay_ms = duration_ms("delay", delay)
         return (
@@ -321,7 +328,9 @@ class Operations(
         )
 
     def purge(self, id: TaskId, *, timeout: float | None = None) -> Operation[str]:
-        """Permanently delete a finished task. Its ID stays reserved for the deduplication window (one day by default).
+        """Permanently delete a finished task.
+
+        You cannot reuse the task's ID until the broker's deduplication window (one day by default) has passed.
 
         Args:
             id: The task or group ID.
@@ -344,7 +353,8 @@ class Operations(
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            One ``Changed`` record per ID, in order, with the last state or an error, which is not raised.
+            One ``Changed`` record per ID, in order, with the task's last state or an error. Errors for individual tasks
+            are returned instead of raised.
         """
         return (yield from self._change_by_id(ids, lambda rid, op, batch: m.PurgeTasks(rid, op, batch), timeout))
 
@@ -354,8 +364,10 @@ class Operations(
         make_request: Callable[[int, bytes, ListOf[bytes]], m.Message],
         timeout: float | None,
     ) -> Operation[ListOf[Changed]]:
-        """Send a retry or purge for the given IDs in batches, each with its own operation ID, and return
-        the outcomes.
+        """Retry or purge the given tasks in batches, and return one outcome per ID.
+
+        ``make_request`` builds a request from a request ID, an operation ID and a batch of task IDs. Each batch has its
+        own operation ID, which lets the broker recognize the batch if it is sent again.
         """
         changes: ListOf[Changed] = []
         for batch in _split_ids(_raw_ids(ids)):
@@ -376,13 +388,15 @@ class Operations(
     ) -> Operation[StreamPage]:
         """Return the next partial results that a task sends with ``current().stream``.
 
-        The first call returns promptly. Later calls wait a few seconds for new parts. The leader retains recent parts
-        in memory, and any part can be lost.
+        Call this method in a loop, and pass each returned page to the next call. The first call returns promptly. Later
+        calls wait a few seconds for new partial results (parts). Delivery is not guaranteed, because the leader retains
+        only recent parts, and only in memory.
 
         Args:
             id: The task ID.
-            after: The page returned by the previous call. On the first call, pass the ``offset`` of a part to resume
-                after it, or 0 for all retained parts. By default, you receive only future parts.
+            after: The page returned by the previous call. On the first call, omit it to receive only future parts, or
+                pass 0 to receive all retained parts too. To resume an earlier subscription, pass the ``offset`` of the
+                last part that you received.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
@@ -436,18 +450,20 @@ class Operations(
         """Return one page of the tasks that match a filter, without their payloads.
 
         Use ``list_all`` to iterate over all pages. Tasks are ordered by ID, which is submission order for generated
-        IDs. If the filter selects only finished tasks, they are ordered by finish time. A task that matches throughout
-        and keeps its position appears exactly once across the pages. Tasks that change during the listing may or may
-        not appear.
+        IDs. If the filter selects only finished tasks, they are ordered by finish time.
+
+        Tasks can change while you read the pages, and a task that changes may or may not appear. A task appears exactly
+        once if it matches the filter during the whole listing and keeps its place in the sort order.
 
         Args:
             limit: The maximum page size, from 1 to 1,000. Defaults to 100.
             cursor: The ``cursor`` of the previous page. Omit it for the first page.
             oldest_first: List the oldest tasks first. By default, the newest come first.
-            arguments: Fill in ``TaskInfo.arguments`` with the start of each task's arguments, if the broker supports
-                it.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            arguments: If true, include a preview of each task's arguments in ``TaskInfo.arguments``. Older brokers
+                return no preview.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             linearizable: Read from the leader, which first confirms its leadership, so that the data cannot be stale.
             timeout: Seconds to spend on this page. Defaults to the client's ``timeout``. When the time is nearly up,
                 the call returns a short page with a cursor.
@@ -493,8 +509,9 @@ class Operations(
         """Return the task counts and settings of every queue that has tasks or settings.
 
         Args:
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         reply = yield from self.request(lambda rid: m.Queues(rid, self.read_index(min_index)), m.QueuesReply, timeout)
@@ -573,9 +590,9 @@ class Operations(
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            A dictionary with the same keys as ``tq cluster-status --output json``. Each node's entry includes its
-                membership status in ``standing`` (such as ``votes``, ``joins``, ``spare`` or ``leaves``), and its
-                progress in ``copy`` while it is catching up.
+            A dictionary with the same keys as ``tq cluster-status --output json``. In each node's entry, ``standing``
+            is the membership status, such as ``votes`` (a voter), ``joins`` (being added), ``spare`` (a non-voting
+            standby) or ``leaves`` (being removed). While a node is catching up, ``copy`` reports its progress.
         """
         return (yield from self.request(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
 
@@ -616,7 +633,7 @@ class Operations(
     def replace_node(
         self, node: str, incarnation: bytes | None, *, timeout: float | None = None
     ) -> Operation[dict[str, Any]]:
-        """Admit a new data directory for a node that has lost its data. The node must be stopped.
+        """Let a node that has lost its data rejoin the cluster with a new data directory. The node must be stopped.
 
         This is a low-level step of node recovery. See docs/backup.md.
 
@@ -627,8 +644,8 @@ class Operations(
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            The ``cluster``, ``index`` and ``members`` for initializing the directory, or ``{}`` if ``incarnation`` is
-                None.
+            A dictionary with the keys ``cluster``, ``index`` and ``members``, which are needed to initialize the new
+            directory. The dictionary is empty if ``incarnation`` is None.
 
         Raises:
             InvalidRequest: The node cannot be replaced now. The message gives the reason.
@@ -653,7 +670,9 @@ class Operations(
         yield from self._change_cluster("add", {"node": check_text("node", node)}, timeout)
 
     def remove_node(self, node: str, *, timeout: float | None = None) -> Operation[None]:
-        """Start removing a node from the cluster. If the node has a replacement, that one becomes a voter first.
+        """Start removing a node from the cluster.
+
+        If another node is available to replace it, the replacement becomes a voter before the removal.
 
         The removal is complete when ``plan_nodes`` no longer lists the node. Stop the node's broker after that.
 
@@ -678,7 +697,8 @@ class Operations(
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
-            A dictionary with the current ``members`` and ``voters``, and the voters after each step in ``steps``.
+            A dictionary. ``members`` and ``voters`` describe the current cluster. ``steps`` lists the voters after each
+            step of the change.
 
         Raises:
             InvalidRequest: The change is not possible now. The message gives the reason.
@@ -704,8 +724,9 @@ class Operations(
             backup: The ``backup`` ID from an earlier chunk, or None to start a new backup. All chunks must be read from
                 the same broker node.
             offset: The byte offset to read from.
-            min_index: Return data at least as recent as this log index. Even without it, the data is at least as
-                recent as ``last_index``, the highest log index that this client has seen.
+            min_index: Return data at least as recent as this position in the cluster's replicated log. To see another
+                client's writes, pass that client's ``last_index``. The data is never older than this client's own
+                ``last_index``.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
 
         Returns:
