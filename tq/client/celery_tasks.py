@@ -85,12 +85,16 @@ def parse_headers(prefix: bytes) -> dict[str, Any] | None:
 
 
 def parse_task(payload: bytes, id: str) -> CeleryTask | None:
-    """Decode the payload of the tq task ``id``. Returns None if it is not a Celery message."""
+    """Decode the Celery metadata in the payload of the tq task ``id``. Return None if it is not a Celery message.
+
+    The payload is untrusted, so malformed fields get their defaults and long values are truncated.
+    """
     headers = parse_headers(payload[:READ_BYTES_MAX])
     if headers is None:
         return None
     _args, _kwargs, embedded = _parse_body(payload) or ([], {}, {})
     retries, chain = headers.get("retries"), embedded.get("chain")
+    # Celery stores the remaining tasks of a chain in reverse order.
     signatures = chain[::-1][:CHAIN_LENGTH_MAX] if isinstance(chain, list) else []
     return CeleryTask(
         _sanitize_text(headers.get("id")) or id,  # A scheduled message has no ID of its own.

@@ -36,10 +36,11 @@ class Match(enum.Enum):
 
 
 def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
-    """Return how ``brokers`` relate to the cluster of ``client``.
+    """Return whether the addresses ``brokers`` belong to the same cluster as ``client``.
 
-    They match if one of them is, or resolves to, an address that the client was given or that its cluster advertises.
-    Otherwise a broker at these addresses is asked for its cluster. It never receives the client's API key.
+    The addresses are compared first as text, and then as IP addresses. If none matches an address of the client's
+    cluster, a broker at those addresses is asked which cluster it belongs to. That broker never receives the client's
+    API key.
 
     Raises:
         TqError: the client's own cluster did not respond within ``timeout`` seconds.
@@ -50,13 +51,16 @@ def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
         return Match.UNKNOWN
     if not set(addresses).isdisjoint(client.known_addresses):
         return Match.SAME
+    # Connect, so that the client learns its cluster's ID and advertised addresses.
     _applied_index(client, timeout)
     if not _resolve_addresses(addresses).isdisjoint(_resolve_addresses(client.known_addresses)):
         return Match.SAME
     tls = client.tls_settings
     identity = _identify(addresses, tls)
+    # The other brokers are unreachable, or did not identify their cluster.
     if isinstance(identity, Match):
         return identity
+    # Old brokers identify themselves only to clients with an API key. Check whether ours do the same.
     if identity == _KEY_REQUIRED:
         return Match.ALIKE if _identify(client.known_addresses, tls) == _KEY_REQUIRED else Match.UNKNOWN
     return Match.SAME if identity == _fingerprint_of(client) else Match.OTHER

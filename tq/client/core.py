@@ -519,7 +519,7 @@ class ClientCore:
         self._fail_connection(f"{self.address}: {error.message}", has_responded=True)
 
     def on_data(self, data: bytes) -> None:
-        """Decode and handle bytes received from the broker. Empty ``data`` means that the broker closed the connection."""
+        """Handle bytes received from the broker. Empty ``data`` means that the broker closed the connection."""
         connection = self._connection
         if connection is None:
             return
@@ -738,7 +738,7 @@ class ClientCore:
             self._resubscribe(subscription)
 
     def _resubscribe(self, subscription: Subscription) -> None:
-        """Reopen an event subscription after its last received event, unless a request to open it is already pending."""
+        """Reopen an event subscription after its last received event, unless that request is already pending."""
         subscription.rid = None
         if subscription.call is None or subscription.call.done:
             self.subscribe(subscription, None)
@@ -746,7 +746,7 @@ class ClientCore:
     # ---- Sending -------------------------------------------------------------------------------------
 
     def write(self, call: Call) -> None:
-        """Add a call's encoded request to the bytes that the driver will send, and record that the call awaits a reply.
+        """Add an encoded request to the bytes that the driver will send, and record that the call awaits a reply.
 
         If the request cannot be encoded, the call fails instead.
         """

@@ -84,6 +84,7 @@ def task_info(row: dict[str, Any], index: int) -> TaskInfo:
     _decode_durable_fields(values)
     values["index"] = index
     payload = values.get("payload")
+    # A listing contains only the start of the payload, which is enough to preview the arguments.
     payload_prefix = values["more"].pop("payload_start", payload)
     if payload_prefix is not None:
         values["arguments"] = preview_arguments(payload_prefix, values["headers"].get(PROMISE_KEY_HEADER))
@@ -162,6 +163,7 @@ def queue_settings(row: dict[str, Any]) -> QueueSettings:
     if pause is not None:
         values["paused"] = QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
     if retry is not None:
+        # Durations are sent in milliseconds, and the factor and jitter in thousandths.
         attempts, *backoff_thousandths = retry[:5]
         values["retry"] = Retry(attempts, *[value / 1000 for value in backoff_thousandths])
     return QueueSettings(**values)
@@ -202,7 +204,10 @@ def history(row: dict[str, Any]) -> History:
 
 
 def _run_times(row: dict[str, Any]) -> RunTimes:
-    """Decode a task type's run time statistics, converting milliseconds to seconds. ``slow_ms`` is the p95."""
+    """Decode a task type's run time statistics, converting milliseconds to seconds.
+
+    ``slow_ms`` is the 95th percentile.
+    """
     trend = tuple(None if value is None else value / 1000 for value in row["trend_ms"])
     return RunTimes(row["queue"], row["type"], row["median_ms"] / 1000, row["slow_ms"] / 1000, trend)
 

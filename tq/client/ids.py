@@ -48,13 +48,17 @@ class IdGenerator:
         self._counters = {}
 
     def take(self, count: int) -> Sequence[int]:
-        """Return ``count`` increasing IDs as integers. ``n.to_bytes(16, "big")`` gives an ID's bytes."""
+        """Return ``count`` new, increasing task IDs as integers. ``n.to_bytes(16, "big")`` gives an ID's bytes.
+
+        Each millisecond has its own counter of IDs. If the clock moves backwards, the latest millisecond stays in use.
+        """
         ms = max(self._clock.wall_ms(), self._latest_ms)
         ids = self._counters.get(ms)
         while ids is None:
             ids = self._start_counter(ms)
             if ms < self._latest_ms:
-                # This caller was delayed, so the counter may be a second one for its millisecond, with lower IDs.
+                # Another thread has moved on to a later millisecond. The original counter for `ms` may have been
+                # discarded, and a recreated one could yield lower IDs, so use the later millisecond.
                 ms = self._latest_ms
                 ids = self._counters.get(ms)
         return list(islice(ids, count))

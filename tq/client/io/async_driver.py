@@ -144,12 +144,17 @@ class AsyncDriver(AsyncRunner):
         self._wake_callers()
 
     async def _await_reply(self, call: Call) -> Any:
-        """Wait for a call, and return its reply or raise its error. A cancelled wait abandons the call."""
+        """Wait for a request's reply, and return it or raise its error.
+
+        If the waiting coroutine is cancelled, the request is dropped. The broker is notified if it must end a long poll
+        or release leased tasks.
+        """
         try:
             if call.done:
                 await anyio.lowlevel.checkpoint()
             else:
                 self._awaited_calls.add(call)
+                # The background task enforces deadlines. Wake it if it would sleep past this one.
                 if call.deadline_ms is not None and call.deadline_ms < self._next_wakeup_ms:
                     self._wakeup.set()
                 await call.waiter.wait()
@@ -175,9 +180,10 @@ class AsyncDriver(AsyncRunner):
     # ---- The supervisor ------------------------------------------------------------------------------
 
     async def supervise(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
-        """Run the core until ``close``.
+        """Run the client's background task, which opens connections and enforces deadlines, until ``close`` is called.
 
-        This task is shielded from cancellation, because cancelled callers may still need to close their sessions.
+        This task is shielded from cancellation, because cancelled callers may still need the connection to close their
+        worker sessions.
         """
         self._closed = anyio.Event()
         self._owner_thread = threading.get_ident()
@@ -187,7 +193,11 @@ class AsyncDriver(AsyncRunner):
             self.close()  # The event loop is shutting down without a call to `close`.
 
     async def _supervise(self, task_status: anyio.abc.TaskStatus[None]) -> None:
-        """Perform the core's actions and expire calls until the client is closed."""
+        """Run the background task's loop until the client is closed.
+
+        Each iteration fails the calls that are past their deadline. It then does what the protocol state machine
+        requests: connect, disconnect or wait.
+        """
         with anyio.CancelScope(shield=True):
             async with anyio.create_task_group() as self._tasks:
                 self._wakeup = anyio.Event()
@@ -212,7 +222,10 @@ class AsyncDriver(AsyncRunner):
                             await self._wait(wakeup_ms if until_ms is None else min(wakeup_ms, until_ms))
 
     def _expire_calls(self) -> float:
-        """Give up the calls whose deadline has passed, and return the earliest remaining deadline, or infinity."""
+        """Fail the awaited calls whose deadline has passed, and wake their callers.
+
+        Return the earliest deadline of the remaining calls, or infinity if none has a deadline.
+        """
         earliest_ms = math.inf
         now_ms = self._clock.monotonic_ms()
         for call in self._awaited_calls:
@@ -265,9 +278,10 @@ class AsyncDriver(AsyncRunner):
     # ---- One connection ------------------------------------------------------------------------------
 
     async def _run_connection(self, sock: socket.socket) -> None:
-        """Read from a socket until the connection ends or is dropped, and then close it."""
+        """Read from a socket until the connection ends or is dropped, and then close the socket."""
         try:
             async with anyio.create_task_group() as tasks:
+                # The connection may have been dropped before this task started.
                 if self._stream.socket is sock:
                     self._connection_tasks = tasks
                     self._flush()
@@ -319,7 +333,11 @@ class AsyncDriver(AsyncRunner):
         self._flush()
 
     async def _write_backlog(self, sock: socket.socket) -> None:
-        """Write the bytes that the socket could not take immediately."""
+        """Write the buffered bytes that the socket could not accept earlier, as it becomes writable.
+
+        This stops when the buffer is empty or another connection has replaced ``sock``. If a write fails, the
+        background task is woken so that it reconnects.
+        """
         while self._stream.socket is sock and self._stream.unsent:
             await anyio.wait_writable(sock)
             if not self._stream.flush():
@@ -328,8 +346,13 @@ class AsyncDriver(AsyncRunner):
             self._blocked_socket = None
 
     def _flush(self) -> None:
-        """Write the core's output, and start a writer task if the socket does not accept all of it."""
+        """Write the pending requests to the socket without blocking.
+
+        If the socket does not accept all of the bytes, a task is started to write the rest, unless one is already
+        running for this socket.
+        """
         stream = self._stream
+        # If the write fails, wake the background task so that it reconnects.
         if not stream.flush():
             self._wakeup.set()
         elif (

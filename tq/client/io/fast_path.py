@@ -141,21 +141,26 @@ class ConnectionLoan:
     # ---- The I/O thread ------------------------------------------------------------------------------
 
     def end(self) -> UnfinishedTrip | None:
-        """Take the connection back for the I/O thread, and return how far the last call got, or None if it is done.
+        """Take the connection back from the calling threads, so that the I/O thread can continue their last call.
 
-        A caller needs a single-use permit for its write and another for its read. If this method gets a permit, that
-        action has not happened and never will. Otherwise, it waits briefly for the caller to record the result. If no
-        result appears, the number of written bytes is reported as unknown.
+        Return None if that call is done. Otherwise return how far it got, with ``written=None`` if that is unknown.
+
+        A caller must take a single-use permit before its write, and another before its read. If this method takes a
+        permit first, the caller can no longer perform that action.
         """
         trip = self._end_chain()
         if trip.call.done:
             return None
+        # The caller has not written the request.
         if next(trip.write_permit, None) is not None:
             return UnfinishedTrip(trip.call, 0)
+        # The caller started the write, but may have been interrupted before recording its result.
         if not _wait_until_recorded(trip.written):
             return UnfinishedTrip(trip.call, None)
+        # The caller has written, but has not read the reply.
         if next(trip.read_permit, None) is not None:
             return UnfinishedTrip(trip.call, trip.written[0])
+        # The caller started the read. Without its result, part of the reply may be lost.
         if not _wait_until_recorded(trip.read):
             return UnfinishedTrip(trip.call, None)
         return UnfinishedTrip(trip.call, trip.written[0], trip.read[0])

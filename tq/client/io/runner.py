@@ -18,7 +18,11 @@ class Runner(ABC):
     """A base class that runs client operations (generators that yield I/O requests, called effects) by blocking."""
 
     def run(self, operation: Operation[T]) -> T:
-        """Perform an operation's effects and return its result. Calls that it leaves unfinished are given up."""
+        """Run a client operation (a generator that yields I/O requests), and return its result.
+
+        The result of each I/O request is sent back into the generator, and a ``TqError`` is raised inside it. Broker
+        requests that are still pending at the end are dropped.
+        """
         started_calls: list[Call] = []
         try:
             effect = next(operation)
@@ -39,7 +43,11 @@ class Runner(ABC):
                 self._give_up(started_calls)
 
     def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Perform one effect and return its result. A call that is only started is added to ``started_calls``."""
+        """Perform one I/O request (effect) that a client operation yielded, and return its result.
+
+        ``StartRequest`` does not wait for the reply. Its call is added to ``started_calls``, so that ``run`` can drop
+        it if the operation ends early.
+        """
         match effect:
             case SendRequest(make_request, deadline_ms):
                 return self._await_reply(self._start_call(make_request, deadline_ms))
@@ -89,7 +97,11 @@ class AsyncRunner(ABC):
     """A base class that runs client operations (generators that yield I/O requests, called effects) with ``await``."""
 
     async def run(self, operation: Operation[T]) -> T:
-        """Perform an operation's effects and return its result. Calls that it leaves unfinished are given up."""
+        """Run a client operation (a generator that yields I/O requests), and return its result.
+
+        The result of each I/O request is sent back into the generator, and a ``TqError`` is raised inside it. Broker
+        requests that are still pending at the end are dropped.
+        """
         started_calls: list[Call] = []
         try:
             effect = next(operation)
@@ -109,7 +121,11 @@ class AsyncRunner(ABC):
                 self._give_up(started_calls)
 
     async def _perform(self, effect: Effect, started_calls: list[Call]) -> Any:
-        """Perform one effect and return its result. A call that is only started is added to ``started_calls``."""
+        """Perform one I/O request (effect) that a client operation yielded, and return its result.
+
+        ``StartRequest`` does not wait for the reply. Its call is added to ``started_calls``, so that ``run`` can drop
+        it if the operation ends early.
+        """
         match effect:
             case SendRequest(make_request, deadline_ms):
                 return await self._await_reply(self._start_call(make_request, deadline_ms))

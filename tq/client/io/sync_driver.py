@@ -469,7 +469,7 @@ class SyncDriver(Runner):
         return ready
 
     def _reclaim_connection(self, loan: ConnectionLoan) -> None:
-        """Take the socket back from the calling threads that were using it directly, and continue any unfinished call."""
+        """Take the socket back from the callers that were using it directly, and continue any unfinished call."""
         self._loan = None
         unfinished = loan.end()
         if unfinished is None:

@@ -119,7 +119,10 @@ def can_await() -> bool:
 
 
 def write_to_outbox(operation: Operation[T], outbox: Outbox, operations: object) -> Operation[T]:
-    """Run one of the ``SUBMIT_METHODS`` against ``outbox`` instead of a broker.
+    """Run a client's submit operation, but store its requests in the transactional ``outbox`` instead of sending them.
+
+    The operation returns as if a broker had created every task. If ``operations`` (the client's methods) has configured
+    broker addresses, each outbox entry records them as its destination.
 
     Raises:
         InvalidRequest, PayloadTooLarge: no broker would accept the request.
@@ -163,7 +166,12 @@ def all_or_nothing() -> Iterator[None]:
 
 
 def _write(outbox: Outbox, entries: list[OutboxEntry]) -> None:
-    """Write entries to an outbox. An asynchronous write is left for ``call_and_await_writes`` to await."""
+    """Write entries to a transactional outbox.
+
+    An outbox with an asynchronous database connection returns an awaitable. This function cannot await it, so it queues
+    the awaitable for the enclosing ``call_and_await_writes``. If there is none, the caller is not a coroutine, and
+    ``InvalidState`` is raised.
+    """
     pending = outbox.write(entries) if entries else None
     if pending is None:
         return
@@ -201,7 +209,12 @@ def _capture_requests(operation: Operation[T], requests: list[m.SubmitTask]) -> 
 
 
 def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> Iterator[OutboxEntry]:
-    """Yield one entry for an atomic batch, or one entry per task for any other request."""
+    """Convert a submit request to rows for the transactional outbox.
+
+    An atomic batch becomes one row, so that it is also delivered atomically. The row is labelled with the batch's first
+    task, or with its first group if it has no tasks. Any other request becomes one row per task.
+    """
+    # `by` identifies a running task that is adding members to its own group.
     if request.by is not None:
         raise InvalidRequest(
             "cannot add a task to the running task's group through the outbox, because the group may finish before "
@@ -267,7 +280,10 @@ def send(operations: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeou
 
 
 def memory_window_ms(operations: SubmitOperations, timeout: float) -> Operation[int]:
-    """Ask a broker for the minimum time for which it deduplicates task IDs."""
+    """Return the cluster's deduplication window: the minimum time for which it recognizes a resubmitted task ID.
+
+    The broker reports the value in the connection handshake. The request only ensures that the client has connected.
+    """
     yield from operations.request(m.WhoAmI, m.WhoAmIReply, timeout)
     hello = operations.core.hello
     assert hello is not None, "a response implies a completed handshake"

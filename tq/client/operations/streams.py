@@ -126,9 +126,7 @@ def next_page(
 ) -> Operation[StreamPage]:
     """Wait for a task's next partial results, and check whether it has finished. This implements ``Client.streamed``.
 
-    ``after`` is the previous page, an offset to resume from, or None for only future parts. If the previous page
-    suggested that the task is ending (``ends_within``), this first waits that long for its final state. Brokers before
-    0.4.0 retain no parts, so they are read by publish/subscribe, and resuming from an offset starts with a gap marker.
+    ``after`` is the previous page, an offset to resume from, or None to receive only future parts.
     """
     raw, final_state, wait = to_bytes("id", id), None, 0.0
     if isinstance(after, StreamPage):
@@ -144,16 +142,19 @@ def next_page(
         final_state = task.state if task.ended else None
     else:
         raise InvalidRequest.of("after", after, "must be an offset, or the page that the previous call returned")
+    # The previous page suggested that the task may be finishing, so wait for its final state.
     if listener.ends_within is not None:
         try:
             final_state = (yield from operations.wait(raw, listener.ends_within)).state
         except WaitTimeout:
             pass  # The task will run again.
+    # Parts can arrive after the task has finished. A resumed listener waits briefly for the end marker.
     if final_state is not None:
         wait = LATE_PARTS_WAIT_S if listener.is_resumed and not listener.is_closed else 0
     try:
         return (yield from _read_retained(operations, listener, final_state, wait, timeout))
     except Unsupported:
+        # Brokers before 0.4.0 retain no parts, so use publish/subscribe. Resuming then starts with a gap.
         if listener.is_resumed and not isinstance(after, StreamPage):
             page = yield from _read_published(operations, listener, final_state, 0, timeout)
             return attrs.evolve(page, entries=[GAP, *page.entries])
