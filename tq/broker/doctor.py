@@ -182,9 +182,10 @@ def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding
 
 
 def _try_lock(disk: RealDisk) -> bool:
-    """Return whether no broker is using the directory.
+    """Try to lock the data directory, so that no broker can start during the checks. Return False if a broker is using
+    it.
 
-    If so, keep one from starting, provided that a lock file exists.
+    A directory without a lock file is not in use, and is left unlocked.
     """
     if not disk.exists(LOCK_NAME):
         return True  # Do not create the file: it might get an owner other than the broker's user.
@@ -196,7 +197,11 @@ def _try_lock(disk: RealDisk) -> bool:
 
 
 def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
-    """Verify the checksums of all log segments. Unless ``is_stopped``, the last segment may end in a partial write."""
+    """Verify the checksums of all Raft log segments, and report the first corrupt one.
+
+    Invalid data at the end of the last segment can be an unfinished write. It counts as corruption only if the broker
+    is stopped and the file shows that later entries had been synced.
+    """
     names = [name for name in disk.list(JOURNAL_DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
     size, last_entry_text = 0, ""
     for name in names:
@@ -209,16 +214,16 @@ def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
             scan = scan_segment(file)
             size += scan.end
             last_entry_text = f". The last entry is {scan.last_index} in term {scan.last_term}"
-            is_torn = scan.end < scan.size and (
+            is_corrupt = scan.end < scan.size and (
                 not is_last or (is_stopped and scan.last_index < find_synced_index_after(file, scan))
             )
         except BadHeader:
-            is_torn = True
+            is_corrupt = True
         except OSError as error:
             return Finding("log", f"cannot read {path}: {error.strerror}. {CORRUPTION_ADVICE}", is_problem=True)
         finally:
             file.close()
-        if is_torn:
+        if is_corrupt:
             return Finding("log", f"{path} is corrupt. {CORRUPTION_ADVICE}", is_problem=True)
     return Finding("log", f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match{last_entry_text}")
 

@@ -109,7 +109,11 @@ class Authenticator:
     def authenticate(
         self, requester: Requester, rid: int, auth: list[Any] | None, on_success: Callable[[], object]
     ) -> None:
-        """Authenticate the credential of a HELLO, now or after catching up, and then call ``on_success``.
+        """Authenticate a new connection from the credential in its HELLO message, and then call ``on_success``.
+
+        The credential is an API key, a login token, a name with a password, or nothing. This node's copy of the keys
+        may be out of date. Before it rejects a credential that it does not recognize, it therefore catches up with the
+        leader and checks again. Such a late rejection is sent to the client instead of being raised.
 
         Raises:
             Unauthenticated: A required key is missing, or the key is malformed.
@@ -128,6 +132,9 @@ class Authenticator:
             return
 
         def enter(principal: Principal) -> None:
+            """Give the connection its identity, track its login token so that it is closed on expiry, and report
+            success.
+            """
             self._register(requester, principal)
             if isinstance(key, Login) and not requester.is_closed:
                 self._logins[requester] = key
@@ -158,9 +165,14 @@ class Authenticator:
         *,
         is_caught_up: bool = False,
     ) -> None:
-        """Authenticate a name and password. After a failure, catch up with the leader and try once more.
+        """Check a name and password in the background, and call ``enter`` with the client's identity if they are
+        correct.
 
-        ``failed_hash`` is a hash that the password did not match. The key may have another hash after catching up.
+        This node's copy of the keys may be out of date. If the name is unknown or the password is wrong, it therefore
+        catches up with the leader, and calls this method again with ``is_caught_up``. Only then is the client rejected.
+
+        ``failed_hash`` is the stored hash that the password has already failed to match. The slow check is repeated
+        only if the stored hash has changed.
         """
         stored_key = self._keyring.active.get(key.name)
         secret_hash = (
@@ -207,10 +219,10 @@ class Authenticator:
             return UNAUTHENTICATED
 
     def create_login(self, requester: Requester) -> Login | None:
-        """Create a login token for a connection that used an API key.
+        """Create a temporary login token for a connection that authenticated with an API key.
 
-        Returns None if the connection has no key or used a login token itself, because renewing a token would let it
-        last forever.
+        Return None if the connection has no key. Also return None if it authenticated with a login token, because a
+        token that can renew itself would last forever.
         """
         principal, admin_key = requester.principal, self._admin_key_users.get(requester)
         if requester in self._logins:
@@ -228,7 +240,13 @@ class Authenticator:
                 requester.close_with_error(Unauthenticated(LOGIN_EXPIRED_MESSAGE))
 
     def _resolve_after_catch_up(self, requester: Requester, key: ApiKey | Login, error: TqError | None) -> Principal:
-        """Return the principal for ``key`` after an attempt to catch up, which failed if ``error`` is set."""
+        """Check a credential again after this node has tried to catch up with the leader, and return the client's
+        identity.
+
+        Raises:
+            BrokerUnavailable: Catching up failed with ``error``, so the credential may still be valid.
+            Unauthenticated: The credential is invalid.
+        """
         if error is not None:
             raise _cannot_validate_error(key.id, error)
         principal = self._resolve(key)

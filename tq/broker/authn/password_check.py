@@ -73,6 +73,7 @@ class PasswordChecker:
             if self._was_correct:
                 self._verified[secret_hash] = self._fingerprint(secret)
             else:
+                # Pause after a wrong password, so that password guessing gets at most a tenth of a CPU.
                 self._paused_until_ms = now_ms + FAILURE_DELAY_FACTOR * (now_ms - started_ms)
             done(self._was_correct)
         while self._pending and now_ms - self._pending[0].since_ms >= QUEUE_TIMEOUT_MS:

@@ -42,8 +42,12 @@ class Auditor:
     def propose(
         self, requester: Requester, command: Command, operations: int, size: int, done: Callable[[object, int], None]
     ) -> None:
-        """Propose a command as ``Proposer.propose`` does, and record it in the audit log."""
+        """Propose a command as ``Proposer.propose`` does, and wrap it in an audit record if auditing is enabled.
+
+        Older tq versions cannot read audit records. A command that those versions cannot read anyway is always audited.
+        """
         if command.format >= Audited.SINCE or self._is_enabled():
+            # These commands can reject individual tasks. Such rejections get a second audit record.
             if isinstance(command, Retry | RetryAlone | Purge | Resolve):
                 done = partial(self._record_rejected_items, requester, command, done)
             command, size = (

@@ -38,7 +38,7 @@ class Authorizer:
         self._leases = leases
 
     def authorize(self, requester: Requester, message: m.Message) -> None:
-        """Return if the request is allowed.
+        """Check a request against the permissions, allowed queues and rate limit of the client's API key.
 
         Raises:
             Unauthenticated: The client has no valid API key.
@@ -52,6 +52,7 @@ class Authorizer:
         if isinstance(message, m.GiveUp) and message.claim is not None:
             required = Permission.WORK  # Abandoning a claim releases its tasks.
         uses_own_keys = _uses_only_own_keys(principal, message)
+        # Any one permission in ``required`` suffices. Operators may also use their private part of the key-value store.
         if uses_own_keys:
             required |= Permission.OPERATE
         if required and not principal.permissions & required:
@@ -69,6 +70,7 @@ class Authorizer:
             )
         if principal.key is None:
             return
+        # Worker requests are not rate limited. A forwarded request was already counted by the node that received it.
         if required is Permission.WORK:
             self._check_session_owner(requester, principal.key, message)
         elif required and principal.rate is not None and not requester.is_relayed:
@@ -89,7 +91,7 @@ class Authorizer:
 
 
 def _uses_only_own_keys(principal: Principal, message: m.Message) -> bool:
-    """Return whether this is a key-value request that uses only the principal's private key prefix."""
+    """Return whether this request accesses the key-value store, and only entries under the client's private prefix."""
     if not isinstance(message, (m.ChangeNotes, m.ReadNotes)):
         return False
     prefix = note_prefix(principal.name)

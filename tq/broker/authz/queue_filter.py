@@ -154,10 +154,12 @@ def _not_found(id: bytes) -> NotFound:
 
 
 def check_new_id(requester: Requester, id: bytes, promise: task_spec.Spec | None = None) -> None:
-    """Raise InvalidRequest if a restricted caller tries to create something with the ID of a keyed promise.
+    """Raise InvalidRequest if an API key that is restricted to some queues tries to use a reserved ID for something
+    new.
 
-    Such IDs are derived from the promise's queue, type and key, so the caller could otherwise occupy an ID that belongs
-    to a hidden queue. The ID is allowed if ``promise`` is the promise from which it is derived.
+    A promise (an approval or callback) that has a key gets a reserved ID, which is derived from its queue, type and
+    key. Without this check, the caller could occupy the ID of a promise in a queue that it may not see. A reserved ID
+    is allowed only if it is derived from ``promise``, the task that is being created.
     """
     if requester.principal.queues.is_unrestricted or not id.startswith(task_spec.PROMISE_ID_PREFIX):
         return
@@ -206,6 +208,7 @@ def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> 
             return [id, fence, FAIL, [[*delegation.missing_target_error(target_id), ""], True, None]]
     if outcome == WAIT:
         awaited, wake_ms, made_progress, *more = body
+        # The last two fields are optional, so each is kept as a list of zero or one items.
         owned_lists, signal_lists = more[:1], more[1:]
         visible = [[other if is_task_visible(txn, requester, other) else NO_ID, is_own] for other, is_own in awaited]
         visible_owned = [[other for other in ids if is_task_visible(txn, requester, other)] for ids in owned_lists]

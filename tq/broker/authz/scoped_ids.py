@@ -1,4 +1,4 @@
-"""Ids, idempotency keys and unique keys, as seen by an API key that is bound to queues.
+"""Handles collisions of task IDs, idempotency keys and unique keys for API keys that are restricted to some queues.
 
 These names are shared by all queues, so a request can collide with a task in a hidden queue. The caller then learns
 only that the name is taken. The state machine does not know the caller, so this module rejects requests that would
@@ -57,9 +57,11 @@ def find_conflicting_specs(
 def find_orphans(
     txn: ReadTxn, requester: Requester, specs: Sequence[bytes], rejected: Collection[int]
 ) -> dict[int, TqError]:
-    """Return errors, by position, for the tasks that depend directly or indirectly on a rejected task of the request.
+    """Return errors, by position, for the submitted tasks that depend directly or indirectly on a rejected task.
 
-    Rejected tasks do not enter the log, so the state machine would look up their ids among the tasks of all queues.
+    ``rejected`` holds the positions of the rejected tasks, which never enter the log. The state machine would look up
+    such a dependency's ID in all queues, and could find a task that the caller's API key may not see. A dependency is
+    allowed only if its ID belongs to an existing task that the caller may see.
     """
     tasks = dict(_parse_valid(specs))
     dependents: dict[bytes, list[int]] = {}
@@ -86,6 +88,11 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         return frozenset([content_hash(task) for _place, task in _parse_valid(specs)])
 
     def filter_item(item: Any) -> Any:
+        """Return one task's submission result, or a generic conflict if the result would reveal a task in a hidden
+        queue.
+
+        A result is ``[outcome, state, id, error]``, or the short form 0, which contains nothing to hide.
+        """
         if item == 0:
             return item
         outcome, _state, id, error = item
@@ -97,7 +104,8 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
             is_hidden = False
         elif outcome == SubmitOutcome.DUPLICATE and (content := queries.purged_content(txn, id)) is not None:
-            # The purged task may be the caller's own, so the submission must remain a duplicate.
+            # The duplicate was purged, so its queue is unknown. It may be the caller's own task, so the outcome stays.
+            # Its details are shown only if its content matches a submitted task, which proves that it was.
             return item if content in content_hashes() else [outcome, None, None, None]
         else:
             is_hidden = True
@@ -109,9 +117,9 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
 def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.Spec, error: TqError) -> TqError:
     """Return the error to send after an attempt to complete a promise has failed.
 
-    If the promise's ID belongs to a queue that the caller's API key may not see, Conflict and NotFound become a generic
-    conflict that reveals nothing about that task. NotFound is kept if a purged task had exactly the content of
-    ``promise``.
+    The promise's ID may belong to a task in a queue that the caller's API key may not see. Conflict and NotFound errors
+    then become a generic conflict that reveals nothing about that task. The exception is a purged task with exactly the
+    content of ``promise``: it was in the caller's own queue, so NotFound is kept.
     """
     if requester.principal.queues.is_unrestricted or is_task_visible(txn, requester, promise.id):
         return error

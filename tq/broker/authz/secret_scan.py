@@ -75,7 +75,12 @@ def check_text(value: Any) -> None:
 
 
 def _scan_spec(raw: bytes) -> TqError | None:
-    """Return the error for an encoded task that contains a secret outside its payload, or None."""
+    """Return an error if an encoded task contains a tq secret, such as an API key, outside its payload. Otherwise,
+    return None.
+
+    The payload belongs to the user, so it is cut out before the search. A malformed task that seems to contain a secret
+    yields its parsing error.
+    """
     if not _SECRET_CANDIDATE.search(raw):
         return None
     try:

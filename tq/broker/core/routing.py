@@ -119,6 +119,7 @@ class Router:
             return LeaderState.SERVING
         if self.is_removed:
             return LeaderState.LOST  # A removed node no longer receives the leader's heartbeats.
+        # This node has won an election, but has not applied the entries of earlier terms yet.
         if self._node.leader_term:
             return LeaderState.STARTING
         leader = self._node.leader_id

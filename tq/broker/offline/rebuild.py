@@ -46,14 +46,18 @@ def is_rebuilt(disk: Disk, node_id: str) -> bool:
 
 
 def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> tuple[bytes, str | None]:
-    """Move the old files aside and write a new identity. Raise OSError if the disk fails.
+    """Reset a data directory so that its node can join a cluster again: write a new identity and move the old files
+    aside.
 
-    With a ``cluster_id``, a broker can start on the directory and waits to be added to that cluster.
+    The files move to a ``lost-N`` subdirectory. Calling this again after an interruption completes the work. With a
+    ``cluster_id``, a broker can start on the directory and waits to be added to that cluster. Raises OSError if the
+    disk fails.
 
     Returns:
-        The new incarnation, and the subdirectory with the old files, or None if there were none.
+        The directory's new ID (incarnation), and the subdirectory with the old files, or None if there were none.
     """
     record = bootstrap.read_identity(disk)
+    # A joining node's identity that was never admitted means that an earlier call has already written it.
     is_resuming = record is not None and record.is_joiner and not record.is_formed
     numbers = [int(match[1]) for name in disk.list() if (match := SET_ASIDE_PATTERN.fullmatch(name))]
     number = max(numbers, default=0) + (0 if is_resuming and numbers else 1)
@@ -65,6 +69,7 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
         if not is_resuming:
             _copy_file(disk, bootstrap.FILE_NAME, f"{lost_directory}/{bootstrap.FILE_NAME}")
             disk.sync_directory(lost_directory)
+    # Replace the identity before moving anything. The old identity without its log would forget its Raft votes.
     incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id)
     for name in to_move:
         destination = f"{lost_directory}/{name}"
@@ -102,10 +107,11 @@ def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_in
 
 
 def _files_to_move(disk: Disk, *, is_resuming: bool) -> list[str]:
-    """Return the files and directories to move aside.
+    """Return the names of the files and directories that a rebuild moves into a ``lost-N`` subdirectory.
 
-    With ``is_resuming``, the directory already has its new identity, and its rollback tokens stay. Peers may have seen
-    them, and would otherwise mistake the directory for an older copy.
+    ``is_resuming`` means that an interrupted rebuild has already written the new identity. The file of rollback tokens
+    then stays in place. Peers may have seen those tokens, and without them would mistake the directory for an older
+    copy.
     """
     excluded = {LOCK_NAME, LOST_AND_FOUND, bootstrap.FILE_NAME, bootstrap.TEMPORARY_NAME}
     if is_resuming:

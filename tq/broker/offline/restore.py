@@ -60,11 +60,14 @@ class RestoreResult:
 
 
 def begin(disk: Disk, random: Random, node_id: str) -> None:
-    """Mark the directory as being restored. Its ``lost-N`` directories stay.
+    """Mark a data directory as being restored, so that no broker starts on it until the restore has finished.
+
+    The remains of an interrupted restore are deleted first. Otherwise, the directory must have no data. The identity of
+    a node that was never admitted to a cluster does not count as data, and neither do ``lost-N`` subdirectories.
 
     Raises:
-        ConfigError: the directory holds data.
-        OSError: the disk failed.
+        ConfigError: The directory holds data.
+        OSError: The disk failed.
     """
     record = bootstrap.read_identity(disk)
     is_unadmitted = record is not None and record.is_joiner and not record.is_formed
@@ -161,7 +164,12 @@ def move_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
 
 
 def _move_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -> None:
-    """Undo ``rebuild.begin`` in a directory that held ``names``. The identity comes last, so no broker starts early."""
+    """Move a node's files back from the ``lost-N`` subdirectory into which ``rebuild.begin`` moved them, after a failed
+    restore.
+
+    ``names`` lists the directory's original entries. ``old_identity`` is the original content of its identity file.
+    That file is restored after the data, so that no broker can start on an incomplete directory.
+    """
     if _is_interrupted(bootstrap.read_identity(disk)):
         return  # The partial restore could not be removed, and the next one would delete whatever is moved back.
     created = [name for name in disk.list() if SET_ASIDE_PATTERN.fullmatch(name) and name not in names]
@@ -255,11 +263,16 @@ def _data_files(disk: Disk) -> list[str]:
 
 
 def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> int:
-    """Close all sessions, forget the old cluster's ID, and checkpoint at the new index. May raise StoreFull."""
+    """Turn a restored state into that of a new cluster, and return the log index at which it is checkpointed.
+
+    This closes all worker sessions and deletes the old cluster's ID. Without ``with_keys``, it also deletes the API
+    keys. Raises StoreFull if the store must grow first.
+    """
     txn = store.txn
     if not with_keys:
         Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
+    # Fencing tokens derive from log indexes. The time in microseconds exceeds any index of the old cluster.
     last_index = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
     machine = StateMachine(txn)
     for index, session in enumerate(sessions, last_index - len(sessions)):

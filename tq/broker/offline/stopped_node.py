@@ -100,7 +100,10 @@ class StoppedNode:
 
 @contextmanager
 def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
-    """Lock and open the data directory ``root``.
+    """Lock and open the data directory ``root`` of a stopped node, and determine how much of its data is intact.
+
+    The data consists of the store, or a newer snapshot that was not installed yet, and the Raft log entries after it.
+    If there is a gap before the log, the log is unusable, and the data ends with the store or snapshot.
 
     Raises:
         ConfigError: ``root`` is not a data directory, or a broker is using it.

@@ -65,6 +65,7 @@ class CertificateMonitor:
         except (ConfigError, OSError) as error:  # OSError: a file was replaced while it was being read.
             self._warn_once(f"keeping the previous certificates because the new ones are unusable: {error}")
             return
+        # Do not replace certificates that work and have not expired with ones that peers or clients may reject.
         if (
             problems
             and not self._problems

@@ -63,7 +63,11 @@ def raise_open_file_limit() -> None:
 
 
 def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> ConnectionBudget:
-    """Divide ``descriptors`` among the kinds of connections, for a node with ``peer_count`` peers.
+    """Divide the process's file descriptors among client connections, unfinished handshakes and health check
+    connections.
+
+    Descriptors for the broker's own files and for its ``peer_count`` peers are reserved first. Health checks get up to
+    an eighth of the rest, and handshakes up to a quarter. Clients get what remains, but at most ``clients_max``.
 
     Raises:
         ConfigError: There are too few descriptors to run a broker.

@@ -128,7 +128,11 @@ async def _serve_connection(
 async def _handle_request(
     transport: SocketTransport, endpoints: HealthEndpoints, connections: HealthConnections, scope: trio.CancelScope
 ) -> None:
-    """Read one request and send its response. The request, and each part of the response, has ``IO_TIMEOUT_S``."""
+    """Read one HTTP request, with or without TLS, and send its response.
+
+    A tq client that has connected to this port by mistake gets an error in its own protocol. Reading the request, and
+    sending each part of the response, may take ``IO_TIMEOUT_S``. Computing the response has no time limit.
+    """
     http = h11.Connection(h11.SERVER, max_incomplete_event_size=READ_BYTES)
     await trio.lowlevel.wait_readable(transport.socket)
     context = None if endpoints.tls is None else endpoints.tls.context
@@ -181,7 +185,11 @@ async def _run_chunks(chunks: Generator[None, None, HttpResponse]) -> HttpRespon
 def _route_request(
     request: h11.Request, endpoints: HealthEndpoints
 ) -> HttpResponse | Generator[None, None, HttpResponse]:
-    """Authorize a request and call its route. Without access, a health route returns only its status as a boolean."""
+    """Authorize an HTTP request and call the handler for its path.
+
+    A caller without a valid API key gets 401, except on ``/health`` paths. Probes often have no key, so there they get
+    the status code and a boolean, without any details.
+    """
     if request.method not in (b"GET", b"HEAD"):
         return json_response(405, {"error": "method not allowed. Use GET or HEAD"})
     path = request.target.decode("latin-1").partition("?")[0]

@@ -143,7 +143,8 @@ class _Listener:
     def _open(self, sock: socket.socket, peer: str) -> bool:
         """Start serving an accepted socket. Return False if it was closed instead, because of a connection flood."""
         self._count += 1
-        # Each counts as its own address, because they act for different clients.
+        # Connections to the Unix socket have no address. They come from the web UI and act for different clients, so
+        # each gets a unique address for the per-address limit.
         peer = peer or f"page {self._count}:0"
         if self.connection_limits.is_flooded_by(peer):
             sock.close()
@@ -151,8 +152,8 @@ class _Listener:
                 peer, "connection rejected", "too many connections from this address (limits.connections_address_max)"
             )
             return False
-        visit = self.throttle.admit(peer.rpartition(":")[0], trio.current_time())
-        if visit is None:
+        preauth_ticket = self.throttle.admit(peer.rpartition(":")[0], trio.current_time())
+        if preauth_ticket is None:
             sock.close()
             self._log_warning(peer, "connection rejected", "too many connections are arriving that do not authenticate")
             return False
@@ -167,7 +168,7 @@ class _Listener:
         connection.before_close = partial(trio.lowlevel.notify_closing, sock)
         self.connection_limits.add(connection)
         self.owner.connections[connection] = None
-        self._nursery.start_soon(_serve_connection, self, connection, transport, writer, visit)
+        self._nursery.start_soon(_serve_connection, self, connection, transport, writer, preauth_ticket)
         return True
 
 
@@ -261,18 +262,21 @@ async def _read_requests(
             if connection.is_closed:
                 return  # The connection was evicted in the meantime.
             context = None if server.tls is None else server.tls.context
-            early = await transport.negotiate(context, limits.SOCKET_READ_BYTES, visit.spend)
+            early_data = await transport.negotiate(context, limits.SOCKET_READ_BYTES, visit.spend)
             connection.is_handshaking = False
             while not connection.is_closed:
+                # Reading is paused: requests are still buffered, or the client must first read its responses.
                 if connection.has_buffered_requests or connection.unsent_bytes > framing.READ_PAUSE_BYTES:
                     await (trio.lowlevel.checkpoint() if connection.has_buffered_requests else writer.idle.wait())
                     if not framing.handle_buffered_requests(handler, connection):
                         break
                     continue
-                data, early = early or await transport.receive(uploads.next_read_size(connection)), b""
+                data, early_data = early_data or await transport.receive(uploads.next_read_size(connection)), b""
                 if not receive(connection, data):
                     break
                 received_bytes, frame_bytes = connection.protocol.partial_frame_bytes
+                # A large request is arriving. It may have to wait for memory, so stall detection replaces the idle
+                # timeout.
                 if frame_bytes > SMALL_BYTES and connection.protocol.state is State.OPEN:
                     deadline.deadline = math.inf
                     turn = uploads.record_progress(connection, received_bytes, frame_bytes, abort_stalled_upload)
@@ -284,6 +288,7 @@ async def _read_requests(
                 elif connection in uploads:
                     uploads.release(connection)
                 now_s = trio.current_time()
+                # The client has completed HELLO. Extend its idle timeout, and pass its requests directly to the owner.
                 if now_s >= next_update_s and connection.protocol.state is State.OPEN:
                     next_update_s = now_s + DEADLINE_UPDATE_S
                     deadline.deadline = now_s + limits.IDLE_TIMEOUT_MS / 1000

@@ -42,7 +42,10 @@ STARTUP_CONTACT_S = 2.0
 
 
 class PeerNetwork:
-    """Owns the peer transport, and passes its messages to the join client or, once attached, to the member."""
+    """This node's TCP connections to the other nodes.
+
+    Messages go to the join client until ``attach`` is called, and afterwards to the Raft node and the broker.
+    """
 
     def __init__(self, config: Config, identity: Identity, secret: bytes, clock: Clock, random: Random) -> None:
         """Create the transport. Raise ConfigError if the files in the ``[tls]`` section are unusable."""
@@ -95,10 +98,11 @@ class PeerNetwork:
             await trio.sleep(JOIN_INTERVAL_MS / 1000)
 
     async def _rotate_rollback_tokens(self) -> None:
-        """Periodically replace the token with which peers detect that this data directory was reverted to an older
-        copy.
+        """Periodically create a new rollback token, with which peers detect that this data directory was reverted to an
+        older copy.
 
-        The token stays while the log has not grown, because an unchanged directory can safely be copied back.
+        The token is replaced only if the Raft log has changed, because a copy of an unchanged directory is not
+        outdated.
         """
         last_index = 0
         while True:
@@ -117,10 +121,11 @@ class PeerNetwork:
             await self._identity_event.wait()
 
     async def was_removed(self, logged_members: Iterable[PeerEntry]) -> bool:
-        """Ask the peers whether this node was removed from the cluster.
+        """Connect to the peers, and return whether one of them reports that this node was removed from the cluster.
 
-        This stops waiting when one peer accepts the connection or all attempts have failed. It also contacts
-        ``logged_members``, because the configured peers may all have been replaced.
+        The wait ends when one peer accepts the connection, all attempts have failed, or ``STARTUP_CONTACT_S`` has
+        passed. ``logged_members``, the members in the Raft log, are contacted too, because all configured peers may
+        have been replaced.
         """
         self._connect([*self._configured, *logged_members])
         with trio.move_on_after(STARTUP_CONTACT_S):
@@ -215,8 +220,9 @@ class PeerNetwork:
             node.run_now()
 
     def _on_change(self, peer: str, is_reachable: bool) -> None:
-        """Tell the broker whether a peer is reachable. A node without a cluster instead sends a join request on
-        connecting.
+        """Log that a peer has connected or disconnected, and notify the broker.
+
+        A node that does not belong to a cluster yet has no broker. It sends a join request when a peer connects.
         """
         self._log.info("peer connected" if is_reachable else "peer disconnected", peer=peer)
         if self._member is not None:

@@ -23,6 +23,8 @@ CHECKS_PER_PERIOD = 4  # With several checks per period, one slow sync costs a k
 
 
 class SystemdNotifier:
+    """The sender of readiness and watchdog notifications to systemd."""
+
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
         is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
@@ -61,15 +63,20 @@ class SystemdNotifier:
         self._node = None
 
     def _has_progressed(self) -> bool:
-        """Return whether Raft has taken a turn since the last check, and is not still in the same disk sync."""
+        """Return whether the Raft node has made progress since the previous check, so that systemd should get a
+        keepalive.
+
+        Its loop must have run at least once, and it must not be stuck in the same disk sync. While there is no Raft
+        node, the process always counts as healthy.
+        """
         if self._node is None:
             return True
-        turns, self._turns_seen = self._turns_seen, self._turns
-        sync, self._sync_seen = (
+        previous_turns, self._turns_seen = self._turns_seen, self._turns
+        previous_sync, self._sync_seen = (
             self._sync_seen,
             self._node.statistics().syncs if self._node.journal.is_syncing else None,
         )
-        return turns != self._turns and (sync is None or sync != self._sync_seen)
+        return previous_turns != self._turns and (previous_sync is None or previous_sync != self._sync_seen)
 
     def _notify(self, state: str) -> None:
         """Send a state such as ``READY=1`` to systemd's socket, and log a failure. A leading "@" means an abstract

@@ -166,8 +166,10 @@ class ClientTls:
 def client_context(
     config: Config, warn: Warn | None = None, *, prefer_fast_curve: bool = ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE
 ) -> ssl.SSLContext:
-    """Return the context for client connections. Raise ConfigError if its files are unusable.
+    """Return the TLS context with which the broker accepts client connections. Raise ConfigError if its files are
+    unusable.
 
+    The certificate is tested with in-memory handshakes, and ``warn`` receives any reason why clients may reject it.
     With ``prefer_fast_curve``, the key exchange is restricted to ``CURVE`` if this machine supports it.
     """
     tls = config.tls
@@ -203,9 +205,10 @@ def describe_handshake_error(error: ssl.SSLError) -> str:
 
 
 def _test_client_context(files: CertificateFiles) -> ssl.SSLContext:
-    """Return a client context that trusts the CA.
+    """Return a client-side TLS context for testing this node's certificate in an in-memory handshake.
 
-    The CA of a separate client-facing certificate is known only to the clients, so that certificate itself is trusted.
+    The context trusts the configured CA. A separate certificate for clients has no configured CA, so the context then
+    trusts that certificate directly.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if not files.ca:
@@ -278,6 +281,7 @@ def certificate_expiry_s(files: CertificateFiles) -> float | None:
         ConfigError: The files are unusable.
     """
     files = attrs.evolve(files, ca="")
+    # The ssl module has no public certificate parser, so get the certificate from a handshake that ignores expiry.
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _load_files(server, files)
     client = _test_client_context(files)

@@ -83,6 +83,7 @@ class Statistics:
 
     def run_once(self) -> None:
         """Run one chunk of the periodic refresh, or start a new refresh when it is due."""
+        # Advance the running refresh by one step. The loop body is skipped if the refresh has finished.
         for _ in self._refresh_job:
             return
         now_ms = self._clock.monotonic_ms()
@@ -91,15 +92,17 @@ class Statistics:
             self._refresh_job = self._refresh()
 
     def _refresh(self) -> Iterator[None]:
-        """Measure run times and the age of the oldest ready task, in chunks, because that reads every changed queue.
+        """Measure task run times and the age of the oldest ready task for the charts.
 
-        Paused queues are excluded, because their tasks are waiting for an operator and not for workers.
+        This reads every changed queue, so it yields regularly. The age excludes paused queues, because their tasks are
+        waiting for an operator and not for workers.
         """
         yield from self.run_times.measure_samples(lambda: self._applier.txn)
         summary = yield from self.queue_summary.get()
         ages_ms = (row["oldest_ready_age_ms"] for row in summary.rows if row["settings"]["paused"] is None)
         self.timeseries.oldest_ms = max(ages_ms, default=0)
-        self.advance_time()  # Otherwise, all steps without entries would get the latest value.
+        # Store the values now, or an idle period would later be filled with only the newest ones.
+        self.advance_time()
 
     def now_ms(self) -> int:
         """Return the current log time."""

@@ -98,9 +98,11 @@ class StatusReporter:
         )
 
     def _version_gated_features(self) -> list[str]:
-        """Return the features that need support from all nodes.
+        """Return the optional features to announce to clients, omitting those that need a log format that some node
+        cannot read.
 
-        A node that has not reported yet is assumed to support them.
+        A feature is also omitted if a node's version is unknown and that node is unreachable. A reachable node that has
+        not reported its version yet is assumed to support it.
         """
         format_error = self._remote_nodes.format_gate.format_error
         formats = {"steps": Remember.SINCE, "durable": DURABLE_FORMAT}
@@ -270,6 +272,7 @@ def cluster_view(
     progress_by_node = {} if leader is None else leader.get("copies") or {}
     healthy_voters = 0
     for node in nodes:
+        # A node that is connected but did not respond in time may only be busy receiving the data that it lacks.
         is_disconnected = not node["reachable"] and node["reason"] != NO_RESPONSE
         node["copy"] = None if is_disconnected else progress_by_node.get(node["id"])
         if node["copy"] and not node["reachable"]:

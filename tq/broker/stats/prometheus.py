@@ -43,9 +43,10 @@ def render_metrics(
 def _count_problems(
     cluster: ClusterStatus | None, leadership: Leadership, summary: QueueSummary, visible: QueueScope
 ) -> Generator[None, None, Mapping[str, int]]:
-    """Count the current problems by code, or return no counts if the cluster's status is not known yet.
+    """Run the cluster diagnostics, and return the number of current problems for each problem code.
 
-    Only the leader can detect problems with workers.
+    The result is empty if the cluster's status is not known yet. Only the leader tracks workers, so other nodes skip
+    the worker checks. The generator yields regularly, so that other clients are served.
     """
     if cluster is None:
         return {}
@@ -64,6 +65,7 @@ def _count_problems(
     ):
         if problem is not None:
             counts[problem.code] += 1
+        # None means that the scan has checked something without finding a problem.
         elif (checked := checked + 1) % QUEUES_PER_CHUNK == 0:
             yield
     return counts

@@ -55,6 +55,8 @@ class QueueSummary:
 
 
 class QueueSummaryCache:
+    """A cache of the state of all queues, which rereads only the queues that have changed."""
+
     def __init__(self, replica: Replica, clock: Clock) -> None:
         self._applier = replica.applier
         self._log_time = replica.log_time
@@ -68,11 +70,13 @@ class QueueSummaryCache:
         self._refresh_job: Iterator[None] | None = None
 
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
-        """Return a sufficiently fresh summary, yielding after each chunk of work.
+        """Return a recent summary of all queues that includes the log entry ``min_index``, which must already be
+        applied.
 
-        ``min_index`` must already be applied.
+        A stale summary is refreshed first. All waiting callers advance the same refresh, and yield after each step.
         """
         generation_at_start = self._generation
+        # Accept any refresh that started during this call, or a busy cluster could keep the caller here forever.
         while self._refresh_job is not None or (
             self._summary.generation <= generation_at_start and self._is_stale(min_index)
         ):

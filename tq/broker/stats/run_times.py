@@ -40,6 +40,8 @@ StepHistograms = dict[int, dict[int, int]]
 
 
 class RunTimes:
+    """Histograms of sampled task run times over the last hour, for each queue and task type."""
+
     def __init__(self) -> None:
         self._sampled_ids: dict[QueueAndType, list[bytes]] = {}
         self._steps: dict[QueueAndType, StepHistograms] = {}
@@ -68,7 +70,11 @@ class RunTimes:
             yield
 
     def _add(self, kind: QueueAndType, step: int, duration_ms: int) -> None:
-        """Count a duration. At the limits, evict the least recently active type and the oldest step."""
+        """Add a run time to the histogram of one queue and task type (``kind``) for the five-minute period ``step``.
+
+        If too many kinds are tracked, the least recently active one is dropped. Only the newest ``STEPS`` periods are
+        kept.
+        """
         steps = self._steps.get(kind)
         if steps is None:
             if len(self._steps) == TYPES_MAX:
@@ -97,17 +103,23 @@ class RunTimes:
 
 
 def merge_run_times(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dict[str, Any]]:
-    """Merge several nodes' histograms into one summary row per queue and type. Older nodes report none."""
+    """Merge the run time histograms of several nodes into one summary row for each queue and task type.
+
+    All nodes sample the same tasks, so their counts are not added. For each five-minute period of the last hour, the
+    histogram with the most samples is used. Nodes that run an older version report no histograms.
+    """
     merged: dict[tuple[str, str], StepHistograms] = {}
-    last = now_ms // STEP_MS
+    current_step = now_ms // STEP_MS
     for node in nodes:
         for queue, type_, steps in node.get("run_times", ()):
             histograms = merged.setdefault((queue, type_), {})
             for step, pairs in steps:
                 counts = dict(pairs)
-                if last - STEPS < step <= last and sum(counts.values()) > sum(histograms.get(step, {}).values()):
+                if current_step - STEPS < step <= current_step and sum(counts.values()) > sum(
+                    histograms.get(step, {}).values()
+                ):
                     histograms[step] = counts
-    return [_summarize(*kind, merged[kind], last) for kind in sorted(merged) if merged[kind]]
+    return [_summarize(*kind, merged[kind], current_step) for kind in sorted(merged) if merged[kind]]
 
 
 def _summarize(queue: str, type_: str, steps: StepHistograms, last: int) -> dict[str, Any]:

@@ -77,7 +77,12 @@ class _Resolution:
         self.last: int | None = None  # The current step, or None before the first entry.
 
     def advance_to(self, step: int, gauges: array[int]) -> None:
-        """Advance to ``step``. The skipped steps get zero counts and the given gauge values."""
+        """Make ``step`` the current time step, and reset the ring buffer slots of all steps since the previous current
+        one.
+
+        ``gauges`` holds the number of pending tasks and the age of the oldest ready task. These values are stored for
+        the previous step and for all new steps.
+        """
         if self.last is None:
             self.last = step
             self.rings[TOTAL] = _Ring(step, self.steps)
@@ -232,9 +237,11 @@ class TimeSeries:
         }
 
     def _replace_least_active(self, step: int) -> None:
-        """Halve the activity counts, and track the busiest untracked queue instead of a quieter one.
+        """Give the busiest queue without its own time series the place of the quietest queue that has one, if it is
+        busier.
 
-        Runs once per minute.
+        Only ``QUEUES_MAX`` queues have their own series. This runs once per minute, and ``step`` is the current minute.
+        It first halves the activity counts, so that recent events weigh more.
         """
         self._activity = {queue: count // 2 for queue, count in self._activity.items() if count > 1}
         tracked = self._levels[DAY].rings.keys() - {TOTAL}
@@ -249,9 +256,10 @@ class TimeSeries:
             self._track_queue(busiest, step)
 
     def _track_queue(self, queue: int, minute: int) -> None:
-        """Start tracking a queue from the minute after ``minute``.
+        """Create the ring buffers for a queue's own time series, at both resolutions.
 
-        For a new queue, pass 0, because no data is missing.
+        The queue's earlier events were not counted, so its data is valid only from the minute after ``minute``. Pass 0
+        for a new queue, which has no earlier events.
         """
         for level in self._levels:
             first = 0 if minute == 0 else (minute + 1) * LEVELS[DAY][0] // level.step_ms
