@@ -30,6 +30,8 @@ def test_http_api_never_echoes_a_key(shop: Shop, key: str) -> None:
     for name, arguments in ROWS.items():
         path, fields = arguments(shop, "shop")
         for field in OPERATIONS_BY_NAME[name].validators:
+            if (name, field) == ("send_signal", "value"):
+                continue  # Like a payload, a signal's value belongs to the user and is stored unscanned.
             if field in path:
                 response = shop.request(shop.key, name, {**path, field: key}, fields)
             else:

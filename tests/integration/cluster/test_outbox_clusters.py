@@ -24,6 +24,13 @@ from tq.system import RealRandom
 KEY = api_keys.new(RealRandom()).text
 
 
+@pytest.fixture(autouse=True)
+def relay_warnings(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Capture the relay's warnings, however earlier tests in this process have configured logging."""
+    caplog.set_level(logging.WARNING, logger="tq.outbox")
+    monkeypatch.setattr(logging.getLogger("tq.outbox"), "disabled", False)
+
+
 @pytest.fixture(scope="module")
 def clusters() -> Iterator[list[Broker]]:
     """Two separate clusters that require the same API key."""

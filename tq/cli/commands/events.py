@@ -178,7 +178,7 @@ def _parse_position(text: str | None) -> tuple[int, int] | None:
     if text is None:
         return None
     index, _dot, ordinal = text.partition(".")
-    if not index.isdigit() or not ordinal.isdigit():
+    if not index.isdecimal() or not ordinal.isdecimal():
         raise typer.BadParameter(
             f"{text!r} is not an event position. Use INDEX.ORDINAL, such as 8412.0", param_hint="--after"
         )
