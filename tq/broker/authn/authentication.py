@@ -185,6 +185,9 @@ class Authenticator:
             assert stored_key is not None
             if isinstance(result, TqError):
                 requester.send_error(rid, result)
+            elif result and self._keyring.active.get(key.name) != stored_key:
+                # The key was revoked or changed during the check.
+                self._authenticate_password(requester, rid, key, enter, is_caught_up=is_caught_up)
             elif result:
                 principal = _principal_for(stored_key, secret_hash)
                 run_or_send_error(requester, rid, lambda: enter(principal))
@@ -197,7 +200,7 @@ class Authenticator:
             else:
                 requester.send_error(rid, _cannot_validate_error(key.name, error))
 
-        if secret_hash != failed_hash:
+        if secret_hash and secret_hash != failed_hash:
             self.password_checker.check(key.secret, secret_hash, on_checked)
         elif not is_caught_up:
             self._follower_read.catch_up(caught_up)

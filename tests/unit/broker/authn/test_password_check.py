@@ -92,3 +92,23 @@ def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyP
     assert isinstance(ana.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
         come("ana:correct horse")
+
+
+@pytest.mark.parametrize("password", ["correct horse", "correct house"])
+def test_key_that_is_revoked_during_the_check_is_rejected(monkeypatch: pytest.MonkeyPatch, password: str) -> None:
+    monkeypatch.setattr(passwords, "ROUNDS", 4)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    secret = ["bcrypt", passwords.hash_password("correct horse")]
+    admin.call(m.Keys, "create", {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]})
+    checks = []
+    monkeypatch.setattr(PasswordChecker, "check", lambda _self, _secret, _hash, done: checks.append(done))
+    peer = Peer(rig)
+    rid = peer.ask(m.Hello, 1, 1, "test", [], ["key", f"ana:{password}"])
+    rig.settle()
+    admin.call(m.Keys, "revoke", {"key": "ana"})
+    checks.pop()(password == "correct horse")
+    rig.advance_ms(100)
+    assert not checks
+    with pytest.raises(Unauthenticated):
+        peer.reply(rid)
