@@ -281,6 +281,8 @@ def test_durable_task_methods(kind: ClientKind, broker: Broker, queue: str) -> N
             assert (await client.export_history(id))["rows"] == []
             with pytest.raises(InvalidState):
                 await client.resolve(id, "skip")
+            sent = [await client.signal(id, "stop", b"1", idempotency_key="once") for _ in range(2)]
+            assert [(item.id, item.is_new) for item in sent] == [(id, True), (id, False)]
 
     kind.run(scenario)
 

@@ -96,15 +96,15 @@ _REJECTIONS: Final = frozenset(
 
 
 def submit(ctx: ApplyContext, command: Submit) -> list[SubmitItem]:
-    """Create a batch of tasks, and return one response item for each. The item 0 means created and pending.
+    """Create a batch of tasks, and return one response item for each. A value of 0 means created and pending.
 
-    # The quick parser accepts only the simplest specs. Parse fully, and check whether any option affects the broker.
     If all tasks are new and have no special options, they are written in bulk. Otherwise ``_submit_general`` validates
     them one by one. A task's *kind* is its ``(type, queue, priority)``.
     """
     raws = command.specs
     plain = parse_plain(raws) if raws else None
     if plain is None:
+        # The quick parser accepts only the simplest specs. Parse fully, and check for options that affect the broker.
         parsed = [_parse_or_reject(ctx, raw) for raw in raws]
         if not raws or not all(
             isinstance(spec, Spec) and _significant_options(spec) == _DEFAULT_OPTIONS for spec in parsed
