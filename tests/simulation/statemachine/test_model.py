@@ -44,7 +44,10 @@ CRONS = ["nightly", "report"]
 TYPES = ["echo", "mail", "t3", "t4", "t5"]
 
 OUTCOMES = [
-    outcome for outcome in Outcome if outcome is not Outcome.FOLLOW
+    # The model does not implement paused tasks or continue-as-new. Unit tests cover those outcomes.
+    outcome
+    for outcome in Outcome
+    if outcome not in (Outcome.FOLLOW, Outcome.PAUSE, Outcome.CONTINUE)
 ]  # which tests/unit/statemachine/workflows/test_delegation.py has
 UNDOS = [(b"undo-%d" % n).ljust(16, b"\0") for n in range(4)]
 PROMISES = [name.ljust(16, b"\0") for name in (b"x", b"y", b"z")]
