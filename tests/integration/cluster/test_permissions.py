@@ -261,8 +261,10 @@ def test_rejected_http_request_changes_nothing(shop: Shop, name: str) -> None:
         is_allowed = (
             bool(OPERATIONS_BY_NAME[name].permissions & (NAMES[permission])) or NAMES[permission] is Permission.ADMIN
         )
-        # `resolve_task` reads the task first, so a key that may read it learns that it is not paused.
-        is_rejected = response.status == 403 or (name == "resolve_task" and not is_allowed and response.status == 409)
+        is_rejected = response.status == 403
+        if name == "resolve_task" and NAMES[permission] is not Permission.ADMIN:
+            # It reads the task first, so it needs two permissions. A key that may read learns that it is not paused.
+            is_allowed, is_rejected = False, response.status in (403, 409)
         assert is_rejected != is_allowed, (permission, response)
         assert is_allowed or shop.snapshot() == before
 
