@@ -149,8 +149,8 @@ MUTANTS = (
         "a follower without a leader never responds",
         (
             "broker/handlers/dispatch.py",
-            "                raise self._router.not_leader_error()\n",
-            "                pass\n",
+            "            else:\n                raise self._router.not_leader_error()\n",
+            "            else:\n                pass\n",
         ),
     ),
     _broker(

@@ -44,7 +44,10 @@ MUTANTS = (
             (
                 "tq/broker/handlers/writes.py",
                 "self._leadership.propose(\n"
-                "            commands.Submit(specs, message.atomic), len(specs), size, make_responder(requester, rid, reply)\n"
+                "            self._restrict(requester, commands.Submit(specs, message.atomic)),\n"
+                "            len(specs),\n"
+                "            size,\n"
+                "            make_responder(requester, rid, reply),\n"
                 "        )\n",
                 "self._leadership.propose(commands.Submit(specs, message.atomic), len(specs), size, lambda result, index: None)\n"
                 "        requester.send(reply([0] * len(specs), 1))\n",
