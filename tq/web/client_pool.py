@@ -37,8 +37,8 @@ class ResponseCache:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._entries: dict[str, tuple[float, Any]] = {}
-        self._locks: dict[str, anyio.Lock] = {}
+        self._entries: dict[str, tuple[float, Any]] = {}  # (monotonic time of the fetch, response), by name.
+        self._locks: dict[str, anyio.Lock] = {}  # Held while the response with this name is being fetched.
 
     async def get_or_fetch(self, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
         """Return the cached value for ``name``, or fetch it. Concurrent callers share a single fetch."""
@@ -94,7 +94,8 @@ class ClientPool:
         if entry is None:
             self._evict_idle()
             cache = next(
-                (other_entry.cache for other_key, other_entry in self._entries.items() if other_key[0] == key), None
+                (other.cache for (other_key, _address, _long_poll), other in self._entries.items() if other_key == key),
+                None,
             )
             entry = self._entries[pool_key] = PooledClient(
                 self._create_client(key, address), cache or ResponseCache(self._clock), self._clock.monotonic_s()

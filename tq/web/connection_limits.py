@@ -69,8 +69,10 @@ class LimitedHttpProtocol(H11Protocol):
     def on_response_complete(self) -> None:
         """Count the connection as idle until its next request. If too many are idle, close the oldest of them."""
         super().on_response_complete()
-        if self.timeout_keep_alive_task is None or self.conn.trailing_data[0]:
-            return  # The next request has already started.
+        # The next request has already started if Uvicorn has set no keep-alive timer, or has bytes left to parse.
+        unparsed_bytes, _is_closed = self.conn.trailing_data
+        if self.timeout_keep_alive_task is None or unparsed_bytes:
+            return
         if len(self._idle_connections) >= limits.HANDSHAKES_MAX:
             oldest = next(iter(self._idle_connections))
             del self._idle_connections[oldest]
@@ -107,4 +109,4 @@ class LimitedHttpProtocol(H11Protocol):
 
 def create_protocol_factory() -> Any:
     """Return the factory that one Uvicorn server calls for each connection, in place of its protocol class."""
-    return partial(LimitedHttpProtocol, {}, {})
+    return partial(LimitedHttpProtocol, {}, {})  # The sets of new and of idle connections, which all connections share.

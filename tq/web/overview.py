@@ -50,7 +50,7 @@ async def fetch_overview(context: RequestContext) -> Overview:
         )
         return Overview(*results)
 
-    return await context.cache.get_or_fetch("look", fetch)
+    return await context.cache.get_or_fetch("overview", fetch)
 
 
 async def fetch_or_none(request: Awaitable[T]) -> T | None:

@@ -63,7 +63,7 @@ class Settings:
         hosts: The names under which callers reach this server, in addition to localhost and IP addresses.
         visitor_key: The API key for callers that send none.
         idle_s: The server exits after this many seconds without a request. None disables that.
-        parent: The descriptor of a pipe whose other end the parent process holds. The server exits when it closes.
+        parent_pipe: The descriptor of a pipe that the parent process holds open. The server exits when it closes.
         grpc: The gRPC address, and its certificate and key files or None for plaintext.
         path_prefix: See ``http.path_prefix`` in the configuration.
         log_url: See ``http.log_url`` in the configuration.
@@ -80,7 +80,7 @@ class Settings:
     cert_file: str | None = None
     key_file: str | None = None
     insecure: bool = False
-    parent: int | None = None
+    parent_pipe: int | None = None
     grpc: tuple[str, tuple[str, str] | None] | None = None
     path_prefix: str = ""
     log_url: str = ""
@@ -131,7 +131,7 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
             app.state.pages = pages
             app.state.uploads = uploads = ReceiveBudget(anyio.Event, anyio.current_time)
             tasks.start_soon(uploads.watch, anyio.sleep)
-            app.state.end = tasks.cancel_scope.cancel
+            app.state.cancel_background_tasks = tasks.cancel_scope.cancel
             yield
             tasks.cancel_scope.cancel()
 
@@ -236,13 +236,13 @@ def _has_route(routes: Sequence[BaseRoute], path: str) -> bool:
 class Server(uvicorn.Server):
     """A Uvicorn server that cancels event streams and long polls first, because they would delay the shutdown."""
 
-    def __init__(self, config: uvicorn.Config, inner: Starlette) -> None:
+    def __init__(self, config: uvicorn.Config, starlette_app: Starlette) -> None:
         super().__init__(config)
-        self._app = inner
+        self._app = starlette_app
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Cancel the application's background tasks, such as event subscriptions, and then shut Uvicorn down."""
-        self._app.state.end()
+        self._app.state.cancel_background_tasks()
         await super().shutdown(sockets)
 
 
@@ -275,13 +275,15 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
 
     Raises ConfigError if gRPC or TLS cannot be set up.
     """
+    # A broker client without a key reads these variables. Anonymous HTTP requests would then run with the API key of
+    # the user who started the server.
     for name in API_KEY_VARIABLES:
-        os.environ.pop(name, None)  # Callers must not inherit the API key of the user who started the server.
+        os.environ.pop(name, None)
     clock = RealClock()
     port = listeners[0].getsockname()[1] if listeners else None
     proxies = TrustedProxies(settings.proxies, os.environ.get(ALLOW_IPS_VARIABLE))
-    inner = create_app(settings, clock, port)
-    app = IdleTracker(ForwardedHeadersMiddleware(inner, proxies), clock)
+    starlette_app = create_app(settings, clock, port)
+    app = IdleTracker(ForwardedHeadersMiddleware(starlette_app, proxies), clock)
     config = uvicorn.Config(
         app, log_config=None, access_log=False, server_header=False, ws="none", http=create_protocol_factory(), loop="asyncio",
         timeout_graceful_shutdown=SHUTDOWN_GRACE_S, timeout_keep_alive=KEEP_ALIVE_S, proxy_headers=False,
@@ -289,25 +291,25 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
     config.load()
     if settings.cert_file is not None and settings.key_file is not None:
         config.ssl = create_reloading_context(settings.cert_file, settings.key_file)
-    server = Server(config, inner)
+    server = Server(config, starlette_app)
 
     async def serve() -> None:
-        grpc_server = (
-            None
-            if settings.grpc is None
-            else _create_grpc_server(*settings.grpc, create_client_factory(settings), proxies, clock)
-        )
+        grpc_server = None
+        if settings.grpc is not None:
+            address, tls_files = settings.grpc
+            grpc_server = _create_grpc_server(address, tls_files, create_client_factory(settings), proxies, clock)
         async with anyio.create_task_group() as tasks:
             if settings.idle_s is not None:
                 tasks.start_soon(_exit_when_idle, server, app, settings.idle_s)
-            if settings.parent is not None:
-                tasks.start_soon(_exit_with_parent, server, settings.parent)
+            if settings.parent_pipe is not None:
+                tasks.start_soon(_exit_with_parent, server, settings.parent_pipe)
             if grpc_server is not None:
                 tasks.start_soon(grpc_server.run)
             await server.serve(list(listeners))
             tasks.cancel_scope.cancel()
 
-    structlog.get_logger("tq.web").info("web server started", port=port, grpc=settings.grpc and settings.grpc[0])
+    grpc_address = None if settings.grpc is None else settings.grpc[0]
+    structlog.get_logger("tq.web").info("web server started", port=port, grpc=grpc_address)
     anyio.run(serve)
     return 0
 

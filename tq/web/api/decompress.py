@@ -22,6 +22,8 @@ ZLIB_WBITS: Final = {"gzip": 31, "x-gzip": 31, "deflate": 15}
 
 
 class WrongMediaType(InvalidRequest):
+    """The request has a ``Content-Type`` or ``Content-Encoding`` that the API does not support."""
+
     status = 415
 
 
@@ -66,11 +68,11 @@ async def _read_chunks(request: Request, uploads: ReceiveBudget, abort: Callable
                 if size > BODY_BYTES_MAX:
                     raise PayloadTooLarge.of("body", size, BODY_BYTES_MAX)
                 chunks.append(chunk)
-            if (
-                size > SMALL_BYTES
-                and (admitted := uploads.record_progress(request, size, BODY_BYTES_MAX, abort)) is not None
-            ):
-                await admitted.wait()
+            if size > SMALL_BYTES:
+                # The budget returns an event only if this upload must pause until memory is free.
+                resume_event = uploads.record_progress(request, size, BODY_BYTES_MAX, abort)
+                if resume_event is not None:
+                    await resume_event.wait()
     except ClientDisconnect:
         raise InvalidRequest("the client disconnected before it had sent the whole request body") from None
     if decompressor is not None:
@@ -84,7 +86,7 @@ class _Decompressor:
     def __init__(self, encoding: str) -> None:
         self._encoding = encoding
         self._zlib = zlib.decompressobj(ZLIB_WBITS[encoding])
-        self._has_started = False
+        self._has_received_data = False  # An empty body does not count as a truncated stream.
 
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Decompress received data, and yield chunks of at most ``CHUNK_BYTES_MAX``.
@@ -95,7 +97,7 @@ class _Decompressor:
         while data or (len(chunk) == CHUNK_BYTES_MAX and not self._zlib.eof):
             if self._zlib.eof:  # A gzip file may consist of several members.
                 self._zlib = zlib.decompressobj(ZLIB_WBITS[self._encoding])
-            self._has_started = True
+            self._has_received_data = True
             try:
                 chunk = self._zlib.decompress(data, CHUNK_BYTES_MAX)
             except zlib.error as error:
@@ -105,7 +107,7 @@ class _Decompressor:
 
     def finish(self) -> None:
         """Raise InvalidRequest if the compressed stream is incomplete."""
-        if self._has_started and not self._zlib.eof:
+        if self._has_received_data and not self._zlib.eof:
             raise self._build_error("the data is truncated")
 
     def _build_error(self, reason: str) -> InvalidRequest:

@@ -35,11 +35,11 @@ class Feed:
     def __init__(self) -> None:
         self.buffer: deque[TaskEvent] = deque(maxlen=BUFFERED_EVENTS_MAX)
         self.total_count = 0  # All events received, including those no longer in the buffer.
-        self.changed = anyio.Event()
-        self.error: TqError | None = None
-        self.has_gap = False
-        self.readers = 0
-        self.scope = anyio.CancelScope()
+        self.changed = anyio.Event()  # Set, and then replaced, when an event arrives or the subscription ends.
+        self.error: TqError | None = None  # Why the subscription failed.
+        self.has_gap = False  # Whether the broker has reported that the subscription missed events.
+        self.readers = 0  # The number of HTTP responses that are streaming from this feed.
+        self.scope = anyio.CancelScope()  # Cancelling it ends the subscription.
 
     async def run(
         self, clients: ClientPool, feed_key: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
@@ -103,9 +103,9 @@ class FeedRegistry:
                 raise feed.error
             next_index = 0
         else:
-            next_index = feed.total_count - sum(
-                1 for event in feed.buffer if after is not None and event.position > after
-            )
+            # Start at the end of the feed, less the buffered events that the reconnecting caller has missed.
+            missed_count = 0 if after is None else sum(1 for event in feed.buffer if event.position > after)
+            next_index = feed.total_count - missed_count
         feed.readers += 1
         return self._read(feed, next_index)
 

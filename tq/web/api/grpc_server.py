@@ -37,7 +37,7 @@ from tq.util import user_files
 from tq.web import certificates
 from tq.web.api import protobuf
 from tq.web.api.operations import BODY, Operation
-from tq.web.api.promises import parse_result
+from tq.web.api.promises import parse_content
 from tq.web.api.responses import build_problem, get_retry_after_s
 from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.api.schemas import Nullable, validate_fields
@@ -140,9 +140,8 @@ class GrpcServer:
 
 def _load_credentials(cert_file: str, key_file: str) -> grpc.ServerCredentials:
     """Return credentials that are read again for each connection, so that renewals apply. Raises ConfigError."""
-    certificates.load_context(
-        cert_file, key_file, "gRPC"
-    )  # grpcio would report an invalid pair as a port that is in use.
+    # Validate the files first, because grpcio would report an invalid pair as a port that is in use.
+    certificates.load_context(cert_file, key_file, "gRPC")
 
     def read() -> grpc.ServerCertificateConfiguration:
         pair = user_files.normalize_pem(user_files.read(key_file)), user_files.normalize_pem(user_files.read(cert_file))
@@ -174,15 +173,11 @@ def _build_handlers(methods: Sequence[MethodDescriptor], contexts: ContextFactor
         operation = find_operation(method.name)
         reply_class = GetMessageClass(method.output_type)
         if method.server_streaming:
-            make_handler, handle_call = (
-                grpc.unary_stream_rpc_method_handler,
-                _build_stream_handler(operation, reply_class, contexts),
-            )
+            make_handler = grpc.unary_stream_rpc_method_handler
+            handle_call = _build_stream_handler(operation, reply_class, contexts)
         else:
-            make_handler, handle_call = (
-                grpc.unary_unary_rpc_method_handler,
-                _build_unary_handler(operation, reply_class, contexts),
-            )
+            make_handler = grpc.unary_unary_rpc_method_handler
+            handle_call = _build_unary_handler(operation, reply_class, contexts)
         handlers[method.name] = make_handler(
             handle_call, GetMessageClass(method.input_type).FromString, reply_class.SerializeToString
         )
@@ -276,7 +271,13 @@ async def _open_context(
 
             if operation.method != "GET":
                 stack.callback(pooled.cache.clear)
-            yield RequestContext(pooled.client, get_long_poll_client, None, anyio.sleep_forever, pooled.cache)
+            yield RequestContext(
+                pooled.client,
+                get_long_poll_client,
+                idempotency_key=None,
+                wait_for_disconnect=anyio.sleep_forever,  # grpcio itself cancels the handler when the caller leaves.
+                cache=pooled.cache,
+            )
     except TqError as error:
         await _abort(servicer_context, error)
     except Exception:
@@ -292,17 +293,19 @@ def read_arguments(operation: Operation, request: Message) -> dict[str, Any]:
     fields that are absent, become None.
     """
     fields = protobuf.to_dict(request)
+    # A submission takes the whole body as one argument: a batch's list of tasks, or else the message as a single task.
     if BODY in operation.validators:
         fields = {BODY: fields.get("tasks", fields)}
+    # Data that HTTP sends as the raw body, such as a promise's result, arrives as a bytes field and a content type.
     if operation.raw_body_parameter is not None:
         data = fields.pop(f"{operation.raw_body_parameter}_base64", b"")
-        fields[operation.raw_body_parameter] = parse_result(data, fields.pop("content_type", ""))
+        fields[operation.raw_body_parameter] = parse_content(data, fields.pop("content_type", ""))
     for group in operation.groups:
         fields |= fields.pop(group, {})
     fields |= dict.fromkeys(fields.pop("reset", ()))
     for name in operation.required:
         if isinstance(operation.validators[name], Nullable):
-            fields.setdefault(name)
+            fields.setdefault(name, None)
     return operation.group_arguments(validate_fields(operation.validators, operation.required, fields, ""))
 
 

@@ -26,7 +26,7 @@ from tq.web.api.event_stream import FeedRegistry
 from tq.web.api.idempotency import apply_idempotency_key
 from tq.web.api.openapi import IDEMPOTENCY_KEY_CHARS_MAX, JSON_TYPE, PROBLEM_TYPE, STREAM_TYPE, build_document
 from tq.web.api.operations import Operation
-from tq.web.api.promises import parse_result
+from tq.web.api.promises import parse_content
 from tq.web.api.responses import build_problem, dumps, get_retry_after_s, loads, to_json_value
 from tq.web.api.routes import API_PREFIX, OPERATIONS
 from tq.web.api.schemas import String, Validator, check_names
@@ -88,7 +88,9 @@ class HttpApi:
                 raise HTTPException(405, headers={"Allow": ", ".join(all_paths[request.url.path])})
             return await self._handle(operations["GET" if request.method == "HEAD" else request.method], request)
 
-        if path.endswith(PROMISE_PATH):  # The key is the last segment of the path, so it may contain slashes.
+        # A promise's key may contain slashes. Starlette's ``{key:path}`` syntax lets it match the whole rest of the
+        # path.
+        if path.endswith(PROMISE_PATH):
             path = f"{path.removesuffix('}')}:path}}"
         return Route(path, endpoint, methods=list(operations))
 
@@ -99,13 +101,13 @@ class HttpApi:
         """Run an API operation for a request, and return its result or error as a response.
 
         This checks for cross-site requests, validates the arguments and applies the ``Idempotency-Key`` header. A
-        subscription to events or partial results becomes a stream of server-sent events, which resumes from
-        ``Last-Event-ID``.
+        subscription to task events or partial results becomes a stream of server-sent events.
         """
         try:
             self._csrf_guard.check(request.method, request.headers)
             credential = self.get_credential(request)
             arguments = await read_arguments(operation, request)
+            # A client that reconnects to a stream of partial results sends the offset to resume after in this header.
             if operation.handler is task_stream.stream_parts and (offset := request.headers.get("last-event-id")):
                 arguments["after"] = int(task_stream.LAST_EVENT_ID.validate("Last-Event-ID", offset))
             async with AsyncExitStack() as stack:
@@ -113,21 +115,27 @@ class HttpApi:
                 context, is_repeat = await apply_idempotency_key(context, credential, operation, arguments)
                 result = await operation.handler(context, **arguments)
             if isinstance(result, EventSubscription):
-                # A client sends this header when it reconnects, so it is more recent than the query's position.
-                last_event_id = request.headers.get("last-event-id")
-                after = (
-                    result.after
-                    if last_event_id is None
-                    else parse_event_id(EVENT_ID.validate("Last-Event-ID", last_event_id))
-                )
-                return build_stream_response(
-                    await self._feeds.open((credential, attrs.evolve(result, after=None)), after)
-                )
+                return await self._stream_task_events(result, credential, request)
             if isinstance(result, task_stream.PartStream):
                 return build_stream_response(task_stream.stream_events(result, self._clients, credential))
             return build_response(operation, result, is_repeat=is_repeat)
         except TqError as error:
             return build_error_response(error)
+
+    async def _stream_task_events(
+        self, subscription: EventSubscription, credential: str | None, request: Request
+    ) -> Response:
+        """Return a response that streams the task events of ``subscription`` as server-sent events.
+
+        A client that reconnects repeats its original URL and adds the ``Last-Event-ID`` header. The header therefore
+        takes precedence over the starting position in the URL.
+        """
+        after = subscription.after
+        if (last_event_id := request.headers.get("last-event-id")) is not None:
+            after = parse_event_id(EVENT_ID.validate("Last-Event-ID", last_event_id))
+        # Callers with the same credential and filters share one broker subscription, wherever they start reading.
+        feed_key = (credential, attrs.evolve(subscription, after=None))
+        return build_stream_response(await self._feeds.open(feed_key, after))
 
     def check_page_request(self, request: Request) -> None:
         """Reject a cross-site request to the web UI, even from an origin that may call the API.
@@ -149,9 +157,7 @@ class HttpApi:
         is_other_origin = self._csrf_guard.is_allowed_origin(request.headers) and not self._csrf_guard.is_same_origin(
             request.headers
         )
-        login = (
-            None if is_other_origin else self.logins.find_login(request.cookies)
-        )  # The login cookie does not authorize the scripts of other origins.
+        login = None if is_other_origin else self.logins.find_login(request.cookies)
         key = api_keys.parse_bearer(request.headers.get("authorization", "").encode("latin-1"))
         if key is not None and (login is None or key.startswith(api_keys.PREFIX)):
             return key
@@ -159,7 +165,11 @@ class HttpApi:
         return login
 
     async def open_context(self, stack: AsyncExitStack, credential: str | None, request: Request) -> RequestContext:
-        """Borrow a client for the caller until ``stack`` closes, and return the context that operations receive."""
+        """Return the context that API operations receive, with a broker client that is borrowed until ``stack`` closes.
+
+        The client authenticates with the caller's ``credential``. The context also carries the request's validated
+        ``Idempotency-Key`` header, and can borrow a second client for requests that wait a long time.
+        """
         address = request.client.host if request.client else ""
         pooled = await stack.enter_async_context(self._clients.borrow(credential, address))
 
@@ -174,6 +184,8 @@ class HttpApi:
         if idempotency_key is not None:
             idempotency_key = IDEMPOTENCY_KEY.validate("Idempotency-Key", unquote_header(idempotency_key))
         if request.method not in SAFE_METHODS:
+            # The request may change data. Discard the cached broker responses afterwards, so that the caller
+            # sees the change.
             stack.callback(pooled.cache.clear)
         return RequestContext(pooled.client, get_long_poll_client, idempotency_key, wait_for_disconnect, pooled.cache)
 
@@ -256,17 +268,17 @@ async def read_arguments(operation: Operation, request: Request) -> dict[str, An
     if operation.raw_body_parameter is not None:
         return {
             **operation.parse_request(path, query, None),
-            operation.raw_body_parameter: _parse_result_body(body, request),
+            operation.raw_body_parameter: _parse_raw_body(body, request),
         }
     return operation.parse_request(path, query, _parse_json_body(body, request))
 
 
-def _parse_result_body(body: bytes, request: Request) -> RawContent:
-    """Parse a body that is the result of a promise. Raises InvalidRequest if it should be JSON and is not."""
+def _parse_raw_body(body: bytes, request: Request) -> RawContent:
+    """Parse a body that is a promise's result or a signal's value. Raises InvalidRequest for malformed JSON."""
     media_type = request.headers.get("content-type", "")
     # curl sends this type by default, whatever the data is.
     is_form = media_type.partition(";")[0].strip().lower() == FORM_TYPE
-    return parse_result(body, "" if is_form else media_type)
+    return parse_content(body, "" if is_form else media_type)
 
 
 def _parse_json_body(body: bytes, request: Request) -> Any:
@@ -289,8 +301,9 @@ def _parse_json_body(body: bytes, request: Request) -> Any:
 
 def _parse_raw_task(query: Mapping[str, Sequence[str]], body: bytes, content_type: str | None) -> Any:
     """Build a task spec from a submission whose body is the raw payload and whose other fields are in the query."""
+    # The payload and its content type come from the body and its header, so the query must not set them.
     validators: dict[str, Validator] = {
-        n: validator for n, validator in TASK.validators.items() if not n.startswith(("payload", "content"))
+        name: validator for name, validator in TASK.validators.items() if not name.startswith(("payload", "content"))
     }
     check_names(validators, ["type"], query)
     fields = {name: validators[name].parse(name, texts) for name, texts in query.items()}

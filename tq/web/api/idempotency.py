@@ -26,7 +26,7 @@ from tq.web.api.tasks import IdempotencyKeyReused
 from tq.web.request_context import RequestContext
 
 KEY_TTL_S: Final = limits.TOMBSTONE_KEEP_MS_DEFAULT / 1000
-CREATED: Final = 201
+STATUS_CREATED: Final = 201
 
 
 async def apply_idempotency_key(
@@ -50,36 +50,40 @@ async def apply_idempotency_key(
     request_hash = _hash(_serialize_request(operation.name, arguments))
     is_repeat = False
     try:
-        name = await _get_key_prefix(context) + key_hash
-        if CREATED in operation.statuses:
-            _index, (previous,) = await context.client.notes([name])
-            is_repeat = previous is not None
-        (request_number,) = await context.client.change_notes([("count", name, request_hash, KEY_TTL_S)])
+        entry_name = await _get_key_prefix(context) + key_hash
+        # A repeat must get status 200 instead of 201, so only operations that return 201 need to detect one.
+        if STATUS_CREATED in operation.statuses:
+            _index, (stored_entry,) = await context.client.notes([entry_name])
+            is_repeat = stored_entry is not None
+        (request_number,) = await context.client.change_notes([("count", entry_name, request_hash, KEY_TTL_S)])
     except (PermissionDenied, Unsupported):  # The API key is read-only, or the brokers are too old.
         request_number = 1
     if request_number > 1:
         raise IdempotencyKeyReused(
             "this Idempotency-Key was already used for a different request. Use a new key for each request"
         )
-    return attrs.evolve(context, client=context.client.once(key_hash + request_hash)), is_repeat
+    deduplicating_client = context.client.once(key_hash + request_hash)
+    return attrs.evolve(context, client=deduplicating_client), is_repeat
 
 
 async def _get_key_prefix(context: RequestContext) -> str:
-    """Return the prefix under which the caller may write to the key-value store.
+    """Return the prefix of the key-value store entries in which this caller's ``Idempotency-Key`` headers are recorded.
 
-    API keys that may write any entry use no prefix, so that they find the entries that earlier releases have written.
+    An API key may write any entry if it has the submit or work permission and is not restricted to some queues. Such a
+    key uses no prefix, so that it finds the entries that earlier releases have written. Any other key uses the prefix
+    that is reserved for its name.
     """
     identity = await context.client.who_am_i()
-    can_write_any = QueueScope(identity.queues).is_unrestricted and not {"submit", "work"}.isdisjoint(
-        identity.permissions
-    )
+    can_write = "submit" in identity.permissions or "work" in identity.permissions
+    can_write_any = can_write and QueueScope(identity.queues).is_unrestricted
     return "" if can_write_any else note_prefix(identity.name)
 
 
-def apply_form_token(client: AsyncClient, form_token: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:
+def deduplicate_form(client: AsyncClient, form_token: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:
     """Return a client that applies a form's request only once, even after a double click.
 
-    The same form with different content counts as a new request.
+    ``form_token`` is a unique value that was embedded in the form when its page was rendered. ``name`` and
+    ``arguments`` describe the action, so the same form with different content counts as a new request.
     """
     return client.once(_hash(form_token + _serialize_request(name, arguments))) if form_token else client
 

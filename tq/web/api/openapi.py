@@ -66,6 +66,7 @@ def _describe_operation(operation: Operation, schemas: SchemaRegistry) -> dict[s
         validators = operation.get_body_parameters()
         required = [name for name in operation.required if name in validators]
         schema = validators[BODY].schema if BODY in validators else build_object_schema(validators, required)
+        # A required group of parameters, such as a filter, needs at least one of its members.
         alternatives = [name for group in operation.groups.values() if group.is_required for name in group]
         if alternatives:
             schema["anyOf"] = [{"required": [name]} for name in alternatives]
@@ -121,8 +122,9 @@ def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]
 
     This variant exists because proxies split a path at a slash inside a name. ``name`` is the first parameter.
     """
-    first, *others = described["parameters"]
-    schema = {name: value for name, value in first["schema"].items() if name != "not"}
+    name_parameter, *others = described["parameters"]
+    # In the path, the schema's "not" clause excludes the placeholder "~". In the query, "~" is an ordinary name.
+    schema = {keyword: value for keyword, value in name_parameter["schema"].items() if keyword != "not"}
     return {
         **described,
         "operationId": f"{described['operationId']}_by_query",

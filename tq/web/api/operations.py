@@ -39,7 +39,7 @@ class Operation:
     handler: Callable[..., Awaitable[Any]]
     permissions: Permission
     command: str = ""
-    get_status: Callable[[Any], int] = lambda _answer: 200
+    get_status: Callable[[Any], int] = lambda _result: 200
     statuses: Sequence[int] = (200,)
     validators: dict[str, Validator] = attrs.field(init=False)
     required: list[str] = attrs.field(init=False)
@@ -92,13 +92,13 @@ class Operation:
         return (
             {}
             if self.has_json_body
-            else {n: validator for n, validator in self.validators.items() if n not in excluded}
+            else {name: validator for name, validator in self.validators.items() if name not in excluded}
         )
 
     def get_body_parameters(self) -> dict[str, Validator]:
         """Return the validators of the parameters in the JSON body, which are all that are not in the path."""
         return (
-            {n: validator for n, validator in self.validators.items() if n not in self.path_parameters}
+            {name: validator for name, validator in self.validators.items() if name not in self.path_parameters}
             if self.has_json_body
             else {}
         )

@@ -73,8 +73,11 @@ async def _settle(
     return PromiseState(id, "completed" if error is None else "dead", settled.was_awaited)
 
 
-def parse_result(data: bytes, content_type: str) -> RawContent:
-    """Parse a promise's result, which is JSON unless it has another content type. Raises InvalidRequest."""
+def parse_content(data: bytes, content_type: str) -> RawContent:
+    """Parse a promise's result or a signal's value, which is JSON unless it has another content type.
+
+    Raises InvalidRequest if the JSON is malformed.
+    """
     if not data:
         return RawContent(b"", "")
     if content_type and content_type.partition(";")[0].strip().lower() != JSON:

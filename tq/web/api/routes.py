@@ -42,7 +42,7 @@ def _get_job_status(result: object) -> int:
 OPERATIONS: Final = (
     Operation(
         "POST", "/tasks", tasks.submit_tasks, SUBMIT, "tq submit --type {type}",
-        lambda answer: 201 if tasks.was_created(answer) else 200, (200, 201),
+        lambda result: 201 if tasks.was_created(result) else 200, (200, 201),
     ),
     Operation("GET", "/tasks", tasks.list_tasks, READ, "tq list"),
     Operation("POST", "/tasks/cancel", jobs.cancel_tasks, OPERATE, "tq cancel", _get_job_status, (200, 201)),

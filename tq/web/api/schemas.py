@@ -49,6 +49,8 @@ def get_single_value(field: str, texts: Sequence[str]) -> str:
 
 @attrs.frozen
 class String:
+    """A validator for a string with a limited length that may also have to match a regular expression."""
+
     min_length: int = 1
     max_length: int = limits.NAME_CHARS_MAX
     pattern: str | None = None
@@ -101,11 +103,14 @@ class Number:
 
 
 def Integer(minimum: int = 0, maximum: int = 1 << 53) -> Number:
+    """Return a validator for an integer. The default maximum is the largest that JavaScript represents exactly."""
     return Number(minimum, maximum, is_integer=True)
 
 
 @attrs.frozen
 class Boolean:
+    """A validator for true or false."""
+
     schema: Schema = attrs.field(factory=lambda: {"type": "boolean"}, init=False)
 
     def validate(self, field: str, value: Any) -> bool:
@@ -152,6 +157,8 @@ class RawBody(AnyJson):
 
 @attrs.frozen
 class Base64:
+    """A validator for binary data that is sent as a Base64 string."""
+
     max_bytes: int = limits.PAYLOAD_BYTES_MAX
 
     @property
@@ -369,8 +376,12 @@ class Record:
     def schema(self) -> Schema:
         """The object's JSON Schema. It forbids exclusive pairs, and fields that lack the field that they require."""
         schema = build_object_schema(self.validators, self.required)
-        forbidden: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
-        forbidden += [{"required": [name], "properties": {other: False}} for name, other in self.requires.items()]
+        has_both_of_pair: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
+        # The schema False accepts no value, so these match an object that has ``name`` and lacks ``companion``.
+        lacks_companion: list[Schema] = [
+            {"required": [name], "properties": {companion: False}} for name, companion in self.requires.items()
+        ]
+        forbidden = has_both_of_pair + lacks_companion
         return {**schema, "not": {"anyOf": forbidden}} if forbidden else schema
 
     def validate(self, field: str, value: Any) -> Any:
@@ -405,6 +416,7 @@ class ParameterGroup(dict[str, Validator]):
 
 
 def build_object_schema(validators: Mapping[str, Validator], required: Sequence[str]) -> Schema:
+    """Return the JSON Schema of an object that has these fields and no others."""
     schema: Schema = {
         "type": "object",
         "properties": {name: validator.schema for name, validator in validators.items()},

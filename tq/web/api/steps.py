@@ -127,11 +127,15 @@ async def load_step_table(context: RequestContext, task: TaskInfo, now: float) -
     if not steps:
         return None
     shown = steps[-SHOWN_MAX:]
-    ids = [step.tasks[0] for step in shown if len(step.tasks) == 1] + [step.undo for step in shown if step.undo]
+    # A row shows the state of an awaited task only if its step waits for exactly one.
+    awaited_ids = [step.tasks[0] for step in shown if len(step.tasks) == 1]
+    ids = awaited_ids + [step.undo for step in shown if step.undo]
     related = await gather(*[partial(_fetch_task, client, id) for id in ids[-TASKS_MAX:]])
     tasks = {other.id: other for other in related if other is not None}
     rows = build_rows(shown, tasks, task.ended_at or now)
-    return StepTable(rows, len(steps) - len(shown), cursor is not None, task.state == "running")
+    return StepTable(
+        rows, omitted_count=len(steps) - len(shown), is_truncated=cursor is not None, is_running=task.state == "running"
+    )
 
 
 def add_running_steps(recorded: Sequence[StepInfo], running: Sequence[RunningStep], now: float) -> list[StepInfo]:
@@ -190,8 +194,9 @@ def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: fl
 def _build_timeline_row(row: StepRow, is_task_running: bool) -> Row:
     """Convert a row of the step table to a timeline bar with a caption, such as ``ran for 3 s``.
 
-    An unfinished step of a task that is no longer running has an unknown outcome. Rows that are not completed are
-    pinned, so that they are drawn even if there are too many.
+    A bar takes its colour from a task state. An unfinished step of a task that is no longer running has an unknown
+    outcome, and is drawn in the colour of a cancelled task. Rows that are not completed are pinned, so that they are
+    drawn even if there are too many.
     """
     step, state = row.step, row.state
     duration = format_rough_duration(row.duration_s)
@@ -230,7 +235,8 @@ def _get_display_state(step: StepInfo, task: TaskInfo | None, now: float) -> str
     ``task`` is the task that the entry waits for, if there is exactly one. A wait that timed out before that task
     finished is ``expired``.
     """
-    if step.has_timed_out(now) and not (task and task.ended_at and task.ended_at <= (step.ended_at or 0)):
+    has_task_finished_in_time = task and task.ended_at and task.ended_at <= (step.ended_at or 0)
+    if step.has_timed_out(now) and not has_task_finished_in_time:
         return "expired"
     if task is not None:
         return task.state

@@ -51,7 +51,7 @@ async def stream_parts(
     the last event that you received as ``after``, or 0 for all retained partial results. A ``restart`` event supersedes
     the earlier parts of its step, and a ``gap`` event means that parts may have been lost.
     """
-    return PartStream(id, await context.client.streamed(id, after), after is not None)
+    return PartStream(id, first_page=await context.client.streamed(id, after), is_resumed=after is not None)
 
 
 async def stream_events(stream: PartStream, clients: ClientPool, key: str | None) -> AsyncIterator[bytes]:

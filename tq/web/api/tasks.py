@@ -68,6 +68,8 @@ Wait = Annotated[float, Number(0, limits.WAIT_MS_MAX / 1000)]
 SCAN_TIMEOUT_S: Final = 1.0
 """How long a list request searches for matching tasks, and how long a request waits for a task's progress."""
 HEADERS_MAX: Final = 64
+NO_PARTS: Final = 0
+"""The ``parts`` value that fetches a task without its payload, result and attempts."""
 PART_RESULT: Final = 2
 """The ``parts`` flag that selects a task's result and last error."""
 
@@ -323,10 +325,11 @@ async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
         except WaitTimeout:
             pass  # Return the task in its current state.
     info = await context.client.get(id)
+    # Only the leader has progress reports. If a follower responded, a linearizable read asks the leader.
     if info.state == "running" and not info.progress_known:
         try:
             return await context.client.get(id, linearizable=True, timeout=SCAN_TIMEOUT_S)
-        except TqError:  # Only the leader has progress reports, and it may be unavailable.
+        except TqError:  # The leader is unavailable, so return the task without its progress.
             return info
     return info
 

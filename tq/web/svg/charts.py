@@ -42,8 +42,9 @@ def build_path(values: Values, y_max: float, *, is_area: bool = False) -> str:
     step = WIDTH / max(1, len(values) - 1)
     subpaths: list[str] = []
     points: list[str] = []
-    for index, value in enumerate([*values, None]):
+    for index, value in enumerate([*values, None]):  # The final None ends the last segment.
         if value is not None:
+            # SVG's y-axis points down. A margin of one unit at the top and bottom keeps the line from being clipped.
             points.append(f"{index * step:.0f} {HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1:.1f}")
         elif points:
             line = "M" + "L".join(points)
@@ -133,7 +134,7 @@ def build_chart(history: History) -> Chart:
     """
     history = trim_history(history)
     interval_count = len(history.submitted)
-    group_size = max(1, -(-interval_count // POINTS_MAX))
+    group_size = max(1, math.ceil(interval_count / POINTS_MAX))
     series = {"submitted": history.submitted, "completed": history.completed, "failed": history.failed}
     values = {
         name: [None if v is None else v / history.step for v in downsample(counts, group_size)]
@@ -160,6 +161,7 @@ def round_up(value: float) -> float:
     if value <= 0:
         return 1.0
     unit = 10.0 ** math.floor(math.log10(value))
+    # The factor 0.999 keeps a value that is only just above a round number from being rounded up to the next one.
     return next(factor * unit for factor in (1, 2, 4, 6, 8, 10) if factor * unit >= value * 0.999)
 
 
@@ -182,6 +184,6 @@ EDGE_MARGIN_PERCENT: Final = 4
 
 def build_sparkline(values: Values) -> Line:
     """Build a small line that is scaled to its own maximum."""
-    points = downsample(values, max(1, -(-len(values) // (POINTS_MAX // 2))))
+    points = downsample(values, max(1, math.ceil(len(values) / (POINTS_MAX // 2))))
     y_max = max([value for value in points if value is not None], default=0.0) or 1.0
     return Line("", build_path(points, y_max), build_path(points, y_max, is_area=True), points)

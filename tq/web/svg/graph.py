@@ -9,6 +9,7 @@ of separate edges would hide the structure.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from graphlib import TopologicalSorter
 from typing import Final
@@ -119,7 +120,8 @@ def build_graph(members: Sequence[TaskInfo]) -> Graph:
         if left and left + component.columns > COLUMNS_MAX:
             left, top, line_height = 0, top + line_height, 0
         frames = [
-            _build_box(left + a, top + b, left + c, top + d).expand(FRAME_PADDING) for a, b, c, d in component.frames
+            _build_box(left + first_column, top + first_row, left + last_column, top + last_row).expand(FRAME_PADDING)
+            for first_column, first_row, last_column, last_row in component.frames
         ]
         graph.frames.extend(frames)
         for id, (column, row) in component.positions.items():
@@ -175,7 +177,7 @@ def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]])
         component.positions.update(
             {id: (column + index // height, top + index % height) for index, id in enumerate(layer)}
         )
-        columns = -(-len(layer) // height)
+        columns = math.ceil(len(layer) / height)
         if columns > 1:
             component.frame_indexes.update(dict.fromkeys(layer, len(component.frames)))
             component.frames.append((column, top, column + columns - 1, top + height - 1))
@@ -190,7 +192,9 @@ def _choose_row_count(layers: Sequence[Sequence[str]]) -> int:
     """
     tallest = max(map(len, layers))
     candidates = (
-        rows for rows in range(ROWS_MIN, tallest) if sum(-(-len(layer) // rows) for layer in layers) <= COLUMNS_MAX
+        rows
+        for rows in range(ROWS_MIN, tallest)
+        if sum(math.ceil(len(layer) / rows) for layer in layers) <= COLUMNS_MAX
     )
     return next(candidates, tallest)
 

@@ -46,8 +46,9 @@ class Span:
     waited_for: str = ""
 
     def __str__(self) -> str:
+        """Describe the span for a caption, such as ``queued for 3 s`` or ``waited 2 min for resize``."""
         duration = format_rough_duration(max(0.0, self.end - self.start))
-        if self.kind == "after":
+        if self.kind == "after":  # The span is a wait for other tasks.
             return f"waited {duration} for {self.waited_for}"
         return f"{'queued' if self.kind == 'waited' else self.kind} for {duration}"
 
@@ -146,10 +147,13 @@ def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row
     parents = [by_id[id] for id, _on in task.depends_on if id in by_id]
     ready = min(end, max([created, *[parent.ended_at or now for parent in parents]]))
     is_group = task.members is not None
-    started = ready if is_group else None if task.state in NOT_STARTED_STATES else task.started_at
+    started = None if task.state in NOT_STARTED_STATES else task.started_at
+    if is_group:
+        started = ready
     has_waited = ready > created or any(parent.ended_at is None for parent in parents)
     spans = [Span("after", created, ready, _list_dependency_names(parents))] if has_waited else []
     if started is None:
+        # An empty queued span is added only if the row would otherwise have no span at all.
         spans += [Span("waited", ready, end)] if end > ready or not spans else []
     else:
         started = min(end, max(ready, started))

@@ -74,7 +74,7 @@ async def load_page(
     }
 
 
-async def count_alike(client: AsyncClient, task: TaskInfo) -> tuple[int, bool]:
+async def count_same_divergence(client: AsyncClient, task: TaskInfo) -> tuple[int, bool]:
     """Count the durable tasks that are paused by the same mismatch between code and step history as this task.
 
     Return the count, which includes this task, and whether it is only a lower bound. The count is 0 if the task is not
@@ -83,8 +83,8 @@ async def count_alike(client: AsyncClient, task: TaskInfo) -> tuple[int, bool]:
     if task.divergence is None:
         return 0, False
     divergences = await _load_divergences(client, None, task.type)
-    alike = next((group for group in divergences.groups if divergence_key(group[0]) == divergence_key(task)), [])
-    return len({task.id, *[other.id for other in alike]}), divergences.is_partial
+    same_group = next((group for group in divergences.groups if divergence_key(group[0]) == divergence_key(task)), [])
+    return len({task.id, *[other.id for other in same_group]}), divergences.is_partial
 
 
 def group_by_divergence(tasks: Sequence[TaskInfo]) -> list[list[TaskInfo]]:

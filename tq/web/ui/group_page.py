@@ -15,7 +15,7 @@ from tq.client.async_client import AsyncClient
 from tq.client.models import TaskInfo
 from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
 from tq.model.explain_facts import ExplainFacts
-from tq.web.api.tasks import PART_RESULT, decode_cursor, encode_cursor, translate_cursor_errors
+from tq.web.api.tasks import NO_PARTS, PART_RESULT, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.overview import fetch_or_none, gather
 from tq.web.request_context import RequestContext
 from tq.web.svg import graph, timeline
@@ -37,9 +37,9 @@ async def load_page(
 ) -> dict[str, Any]:
     """Return the template variables for a task group's page.
 
-    A group whose members fit on one page gets a dependency graph and a timeline. A larger group gets member counts by
-    task type instead. An automatic refresh (``is_refresh``) does not count them again, because members are only ever
-    added.
+    A group whose members fit on one page gets a dependency graph and a timeline. The first page of a larger group gets
+    member counts by task type instead. Counting takes many requests, so an automatic refresh (``is_refresh``) skips it,
+    and the browser keeps showing the earlier counts.
 
     Raises:
         NotFound: The group does not exist.
@@ -50,20 +50,21 @@ async def load_page(
         group, explanation, page = await gather(
             lambda: client.group(id),
             lambda: client.explain(id),
-            lambda: client.group_members(id, parts=0, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
+            lambda: client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
         )
     fits_on_one_page = cursor is None and page.cursor is None
     facts = cast(ExplainFacts, explanation.facts)
+    # The blockers are the unfinished members, or else the members that failed.
     blockers = facts.get("waits_for") or facts.get("failed_members") or []
     ids = [id for id, _state in blockers[:BLOCKERS_MAX]]
+    unfinished_count = sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES)
     return {
         "group": group,
         "explanation": strip_state(group.state, explanation.why),
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
         "dependents": await _find_dependents(client, id, facts),
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
-        "finished_count": group.total
-        - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES),
+        "finished_count": group.total - unfinished_count,
         "graph": graph.build_graph(page.tasks) if fits_on_one_page and page.tasks else None,
         "timeline": timeline.build_group_timeline(page.tasks, now) if fits_on_one_page else None,
         "types": None if fits_on_one_page or is_refresh or cursor else await _count_types(client, id),
@@ -96,7 +97,7 @@ async def _count_types(client: AsyncClient, id: str) -> tuple[list[tuple[str, in
     cursor = None
     with anyio.move_on_after(COUNT_TIMEOUT_S):
         while True:
-            page = await client.group_members(id, parts=0, limit=GRAPH_MEMBERS_MAX, cursor=cursor)
+            page = await client.group_members(id, parts=NO_PARTS, limit=GRAPH_MEMBERS_MAX, cursor=cursor)
             counts.update(member.type for member in page.tasks)
             cursor = page.cursor
             if cursor is None or counts.total() >= COUNTED_MAX:

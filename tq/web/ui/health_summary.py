@@ -51,10 +51,11 @@ class HealthSummary:
 
 
 def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
-    """Summarize the cluster's health. An outage comes first, then nodes that are down, then other problems.
+    """Return the overview page's headline about the cluster's health, with details and a severity.
 
-    A problem with the urgency ``now`` is urgent. For the other problems, the first clause of the text becomes the
-    headline, and the rest becomes the details.
+    The severity is ``well`` without problems, ``later`` if all problems can wait, and ``now`` if one is urgent. Among
+    urgent problems, an outage is reported first, and then nodes that are down. Otherwise the first problem's text is
+    split: its first clause becomes the headline, and the rest becomes the details.
     """
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
@@ -76,7 +77,8 @@ def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
         )
     more_urgent = sum(1 for problem in urgent if problem is not first)
     others = f" {pluralize(more_urgent, 'more urgent problem')}." if more_urgent else ""
-    headline, details, *_ = *re.split(r"\. |, and ", _format_problem(first), maxsplit=1), ""
+    headline, *remainder = re.split(r"\. |, and ", _format_problem(first), maxsplit=1)
+    details = remainder[0] if remainder else ""
     return HealthSummary(
         "now",
         headline if headline.endswith(".") else f"{headline}.",
@@ -99,7 +101,8 @@ def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem
     counts_by_code: Counter[str] = Counter()
     ranked = []
     for index, problem in enumerate(problems):
-        ranked.append((counts_by_code[problem.code] >= PROBLEMS_PER_CODE_MAX, index))
+        is_repeat = counts_by_code[problem.code] >= PROBLEMS_PER_CODE_MAX
+        ranked.append((is_repeat, index))  # Repeats sort last.
         counts_by_code[problem.code] += 1
     return [problems[index] for index in sorted(index for _is_repeat, index in sorted(ranked)[:limit])]
 
@@ -127,6 +130,7 @@ def _describe_activity(overview: Overview, metrics: Metrics) -> str:
 
 
 def _format_throughput(rate: float) -> str:
+    """Format a rate of tasks per second, as tasks per minute if it is low."""
     if rate >= PER_SECOND_RATE_MIN:
         return f"{rate:,.{0 if rate >= 10 else 1}f} tasks/s"
     return f"{rate * 60:.0f} task{'' if round(rate * 60) == 1 else 's'}/min"
@@ -163,17 +167,32 @@ def compute_metrics(overview: Overview) -> Metrics:
     pending = sum(queue.pending_total for queue in overview.queues)
     history = overview.history
     if history is None:
-        return Metrics(_get_oldest_age_s(oldest), _get_queue_name(oldest), pending, None, None, None, "")
-    completed, submitted = (
-        _sum_recent(history.completed, RATE_INTERVALS),
-        _sum_recent(history.submitted, RATE_INTERVALS),
-    )
+        return Metrics(
+            _get_oldest_age_s(oldest),
+            _get_queue_name(oldest),
+            pending,
+            submitted_per_s=None,
+            completed_per_s=None,
+            failed_percent=None,
+            trend="",
+        )
+    completed = _sum_recent(history.completed, RATE_INTERVALS)
+    submitted = _sum_recent(history.submitted, RATE_INTERVALS)
     trimmed = trim_history(history)
     window_s = history.step * RATE_INTERVALS
     return Metrics(
-        _get_oldest_age_s(oldest), _get_queue_name(oldest), pending, submitted / window_s, completed / window_s, _compute_failed_percent(history), _describe_trend(history, pending),
-        build_sparkline(trimmed.waiting), build_sparkline(trimmed.completed), build_sparkline(trimmed.failed), build_sparkline(trimmed.oldest),
-    )  # fmt: skip
+        _get_oldest_age_s(oldest),
+        _get_queue_name(oldest),
+        pending,
+        submitted_per_s=submitted / window_s,
+        completed_per_s=completed / window_s,
+        failed_percent=_compute_failed_percent(history),
+        trend=_describe_trend(history, pending),
+        pending_line=build_sparkline(trimmed.waiting),
+        completed_line=build_sparkline(trimmed.completed),
+        failed_line=build_sparkline(trimmed.failed),
+        oldest_line=build_sparkline(trimmed.oldest),
+    )
 
 
 def _get_oldest_age_s(queue: QueueInfo | None) -> float:

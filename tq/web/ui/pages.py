@@ -39,9 +39,10 @@ from tq.util.quantities import pluralize
 from tq.util.redact import mask_secrets
 from tq.web.api import crons, jobs, queues, steps, tasks
 from tq.web.api.http import HttpApi, read_form
-from tq.web.api.idempotency import apply_form_token
+from tq.web.api.idempotency import deduplicate_form
 from tq.web.api.responses import loads
 from tq.web.api.routes import API_PREFIX, OPERATIONS_BY_NAME
+from tq.web.api.schemas import Number
 from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
 from tq.web.request_context import RequestContext
 from tq.web.svg import charts
@@ -62,9 +63,8 @@ from tq.web.ui.truncate import LINE_END, to_editable_text
 PAGE_HEADERS: Final = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": (
-        "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action "
-        "'self'; "
-        "frame-ancestors 'none'; base-uri 'none'"
+        "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
     ),
     "Referrer-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
@@ -94,7 +94,8 @@ PROBLEMS_SHOWN: Final = 5
 FORM_TOKEN_FIELD: Final = "once"
 """A hidden form field with a new value each time a page is rendered. It lets the brokers ignore a double click."""
 FLASH_COOKIE: Final = "tq_said"
-"""The cookie that passes the outcome of an action to the next page. A leading ``!`` marks an error."""
+"""The cookie that passes the outcome of an action to the next page. ``FLASH_ERROR_PREFIX`` marks an error."""
+FLASH_ERROR_PREFIX: Final = "!"
 FLASH_BYTES_MAX: Final = 600
 """The longest flash message. nginx accepts 4 KiB of headers, and percent-encoding can triple the size."""
 SEE_OTHER: Final = 303
@@ -221,9 +222,13 @@ class Pages:
     def _render(
         self, request: Request, page: PageRequest | None, template: str, status: int = 200, **values: Any
     ) -> Response:
-        """Render a template with ``values`` and the variables that every page needs, and consume the flash message.
+        """Render a template with ``values`` and the variables that every page needs.
 
         ``page`` is None for the sign-in page and for error pages, which are rendered without a broker connection.
+
+        A flash message is the outcome of the user's last action, which a cookie carries across the redirect. It is
+        shown once and its cookie is then deleted. An automatic refresh in the background leaves it for the next page
+        that the user opens.
         """
         permissions = ALL if page is None else from_names(page.visitor.permissions)
 
@@ -232,7 +237,7 @@ class Pages:
             return bool(OPERATIONS_BY_NAME[operation].permissions & permissions)
 
         flash = unquote(request.cookies.get(FLASH_COOKIE, ""))
-        is_refresh = "x-refresh" in request.headers
+        is_refresh = _is_automatic_refresh(request)
         credential = None if page is None else page.credential
         common_values = {
             "section": _get_nav_section(request.url.path),
@@ -241,10 +246,12 @@ class Pages:
             "has_nav": template != "login.html",
             "nav": [(path, label) for path, label in NAV if path not in ADMIN_PATHS or can("list_keys")],
             "has_login": credential is not None and credential == self._api.logins.find_login(request.cookies),
+            # The page header shows the cluster and the node from which the data came.
             "source": {"name": self._cluster_name, "node": ""} if page is not None or self._cluster_name else None,
+            # Forms send this unique value back, so that a double click applies their action only once.
             "form_token": "" if page is None else page.context.client.new_ids(1)[0],
-            "flash": "" if is_refresh else flash.removeprefix("!"),
-            "is_flash_error": flash.startswith("!"),
+            "flash": "" if is_refresh else flash.removeprefix(FLASH_ERROR_PREFIX),
+            "is_flash_error": flash.startswith(FLASH_ERROR_PREFIX),
             "severity": None,
         }
         html = self._renderer.render(template, **(common_values | values))
@@ -266,11 +273,16 @@ class Pages:
         )
         return response
 
+    def _redirect_with_error(self, path: str, message: str) -> Response:
+        """Redirect to a path, and show ``message`` once on that page as an error."""
+        return self._redirect_with_flash(path, FLASH_ERROR_PREFIX + message)
+
     async def _serve_static(self, request: Request) -> Response:
         file = self._renderer.static_files.get(request.path_params["name"])
         if file is None:
             return Response(status_code=404)
-        return Response(file[1], headers=STATIC_HEADERS, media_type=file[0])
+        media_type, content = file
+        return Response(content, headers=STATIC_HEADERS, media_type=media_type)
 
     def _record_cluster_info(self, status: ClusterStatus) -> dict[str, Any]:
         """Store the cluster's name for later pages, and return the name and the responding node for the page header."""
@@ -377,8 +389,7 @@ class Pages:
         parameters = {name: value for name, value in request.query_params.multi_items() if value}
         within = parameters.pop("within", "")
         if within:
-            seconds = tasks.FILTER["older_than"].parse("within", [within])
-            parameters["created_since"] = str(self._api.now_s() - seconds)
+            parameters["created_since"] = self._convert_age_to_timestamp(within)
         arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
             {"limit": [str(TASKS_SHOWN)], **_expand_repeated_parameters(request, parameters)}
         )
@@ -407,24 +418,30 @@ class Pages:
             query_next=urlencode({**link_parameters, "cursor": task_page.next or ""}),
         )
 
+    def _convert_age_to_timestamp(self, within: str) -> str:
+        """Convert the ``within`` parameter, a task's maximum age in seconds, to the earliest submission time."""
+        age_s = Number().parse("within", [within])
+        return str(self._api.now_s() - age_s)
+
     async def _show_task(self, page: PageRequest) -> Response:
         """Render a task's page, with its state, suggested actions and step history. A group's ID redirects to its page.
 
         Workers are listed only if none accepts the task, so that the advice can point out a misspelled type or queue.
-        ``alike`` counts the tasks that are paused for the same reason.
+        For a paused durable task, the page also counts the tasks that are paused for the same reason. For a task whose
+        steps were compensated ("undone"), it lists the compensations that failed or were rejected.
         """
         id = tasks.UUID.validate("id", page.request.path_params["id"])
         client = page.context.client
         task, explanation = await gather(lambda: tasks.get_task(page.context, id), lambda: client.explain(id))
         if task.members is not None:
             return self._redirect(f"/groups/{id}")
-        step_table, alike = await gather(
+        step_table, same_divergence = await gather(
             lambda: steps.load_step_table(page.context, task, self._api.now_s()),
-            lambda: durable_page.count_alike(client, task),
+            lambda: durable_page.count_same_divergence(client, task),
         )
         facts = cast(ExplainFacts, explanation.facts)
-        has_worker = facts.get("has_worker")
-        workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if has_worker is False else None
+        lacks_worker = facts.get("has_worker") is False  # A missing value does not mean that there is no worker.
+        workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if lacks_worker else None
         return self._render(
             page.request,
             page,
@@ -438,7 +455,7 @@ class Pages:
             is_undone=facts.get("is_undone", False),
             failed_undos=facts.get("failed_undos", ()),
             rejected_undos=facts.get("refused_undos", ()),
-            alike=alike,
+            alike=same_divergence,
             awaited_signals=facts.get("signals", ()),
         )
 
@@ -456,7 +473,7 @@ class Pages:
             id,
             request.query_params.get("cursor"),
             self._api.now_s(),
-            is_refresh="x-refresh" in request.headers,
+            is_refresh=_is_automatic_refresh(request),
         )
         return self._render(request, page, "group.html", **values)
 
@@ -557,7 +574,11 @@ class Pages:
     # ---- actions -------------------------------------------------------------------------------------
 
     async def _preview_bulk_action(self, page: PageRequest) -> Response:
-        """Render the confirmation page for a bulk operation, with the tasks that a dry run has matched."""
+        """Render the confirmation page for a bulk operation, with the tasks that a dry run has matched.
+
+        The query holds the filters of the task list from which the user came. The page also shows the equivalent CLI
+        command.
+        """
         request = page.request
         name = request.path_params["operation"]
         if name not in BULK_ACTIONS:
@@ -565,8 +586,8 @@ class Pages:
         parameters = {key: value for key, value in request.query_params.multi_items() if value}
         within = parameters.pop("within", "")
         if within:
-            parameters["created_since"] = str(self._api.now_s() - tasks.FILTER["older_than"].parse("within", [within]))
-        parameters.pop("oldest_first", None)
+            parameters["created_since"] = self._convert_age_to_timestamp(within)
+        parameters.pop("oldest_first", None)  # The task list's sort order is not a filter.
         operation = OPERATIONS_BY_NAME[name]
         preview = await operation.handler(
             page.context,
@@ -590,11 +611,10 @@ class Pages:
         )
 
     async def _run_action(self, page: PageRequest) -> Response:
-        """Run the API operation that a form names, and redirect back with its outcome as a flash message.
+        """Run the API operation that a form names, and redirect back to a page that shows the outcome.
 
         A bulk operation that is still running redirects to its progress page instead. The form's ``back`` field is the
-        page to return to, and ``of`` is the number of tasks that a bulk operation's preview counted. A flash message
-        that starts with ``!`` is shown as an error.
+        page to return to, and ``of`` is the number of tasks that a bulk operation's preview counted.
         """
         form = await read_form(page.request)
         operation = OPERATIONS_BY_NAME.get(page.request.path_params["operation"])
@@ -605,51 +625,36 @@ class Pages:
         form_token = form.pop(FORM_TOKEN_FIELD, [""])[0]
         try:
             arguments = operation.parse_form(form)
-            client = apply_form_token(page.context.client, form_token, operation.name, arguments)
+            client = deduplicate_form(page.context.client, form_token, operation.name, arguments)
             result = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
             flash = _describe_outcome(operation.name, form, result)
+            # Older brokers report no start time, and cannot show an operation's progress.
             if isinstance(result, Job) and not result.finished and result.started_at is not None:
                 return self._redirect(f"/jobs/{result.operation}?{urlencode({'of': expected_count})}")
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
-            flash = f"!{capitalize_first(error.message)}"
-        if operation.name == "purge_task" and not flash.startswith("!"):
+            return self._redirect_with_error(back, capitalize_first(error.message))
+        if operation.name == "purge_task":  # The purged task's page no longer exists.
             back = "/tasks"
-        if operation.name == "run_task_again" and not flash.startswith("!"):
+        if operation.name == "run_task_again":
             back = f"/tasks/{result.id}"
         return self._redirect_with_flash(back, flash)
 
     async def _resubmit_task(self, page: PageRequest) -> Response:
         """Submit a copy of a task with the payload that the user edited, and redirect to the new task.
 
-        An unedited payload is submitted byte for byte, and an edited one keeps its original line endings. For a Celery
-        task, the form contains only the arguments, from which the message is rebuilt. A flash message that starts with
-        ``!`` is shown as an error.
+        The copy is an independent task, so it omits the headers that mark the original as a rerun or a continued task.
         """
         form = await read_form(page.request)
         original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
-        payload = original.payload or b""
-        editable = _get_editable_payload(original)
-        if original.celery is not None and editable is not None:
-            try:
-                payload = celery_tasks.build_resubmission(payload, form.get("payload", [editable])[0].encode())
-            except ValueError as error:
-                return self._redirect_with_flash(
-                    f"/tasks/{original.id}", f"!The task was not submitted, because the arguments are invalid: {error}."
-                )
-        elif "payload" in form and editable is not None:
-            text = form["payload"][0].replace("\r\n", "\n")  # Browsers submit all line endings as CRLF.
-            if text != LINE_END.sub("\n", editable):
-                try:
-                    if original.content_type == JSON:
-                        json.loads(text)
-                except ValueError as error:
-                    return self._redirect_with_flash(
-                        f"/tasks/{original.id}",
-                        f"!The task was not submitted, because the payload is not valid JSON: {error}.",
-                    )
-                payload = text.replace("\n", next(iter(LINE_END.findall(editable)), "\n")).encode()
+        try:
+            payload = _read_edited_payload(original, form)
+        except ValueError as error:
+            problem = "the payload is not valid JSON" if original.celery is None else "the arguments are invalid"
+            return self._redirect_with_error(
+                f"/tasks/{original.id}", f"The task was not submitted, because {problem}: {error}."
+            )
         headers = {name: text for name, text in original.headers.items() if name not in (RUN_AGAIN_HEADER, RUN_HEADER)}
         spec = TaskSpec(
             original.type,
@@ -662,15 +667,15 @@ class Pages:
             retry=None if original.attempts_max is None else Retry(original.attempts_max),
             content_type=original.content_type or CONTENT_TYPE_DEFAULT,
         )
-        submitted = await apply_form_token(
-            page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "again", {"spec": spec}
-        ).submit_spec(spec)
+        form_token = form.get(FORM_TOKEN_FIELD, [""])[0]
+        client = deduplicate_form(page.context.client, form_token, "again", {"spec": spec})
+        submitted = await client.submit_spec(spec)
         return self._redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
 
     async def _complete_promise(self, page: PageRequest) -> Response:
         """Complete a promise with the result that the user entered in its form."""
         client = page.context.client
-        promise: TaskInfo = await client.get(page.request.path_params["id"], parts=0)
+        promise: TaskInfo = await client.get(page.request.path_params["id"], parts=tasks.NO_PARTS)
         back = f"/tasks/{promise.id}"
         try:
             result = promise_form.parse_form(
@@ -678,7 +683,7 @@ class Pages:
             )
             is_new = await client.complete(promise.id, tasks.encode_json(result), content_type=JSON)
         except TqError as error:
-            return self._redirect_with_flash(back, f"!{capitalize_first(error.message)}")
+            return self._redirect_with_error(back, capitalize_first(error.message))
         return self._redirect_with_flash(
             back, "Promise completed." if is_new else "The promise was already completed with this result."
         )
@@ -691,17 +696,17 @@ class Pages:
         try:
             data = tasks.encode_json(loads(form.get("value", [""])[0].strip() or "null"))
         except (ValueError, RecursionError) as error:
-            return self._redirect_with_flash(
-                back, f"!The signal was not sent, because its value is not valid JSON: {error}."
+            return self._redirect_with_error(
+                back, f"The signal was not sent, because its value is not valid JSON: {error}."
             )
         arguments = {"id": id, "name": name, "data": data}
-        client = apply_form_token(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "signal", arguments)
+        client = deduplicate_form(page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "signal", arguments)
         try:
             await client.signal(id, name, data, content_type=JSON)
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
-            return self._redirect_with_flash(back, f"!{capitalize_first(error.message)}")
+            return self._redirect_with_error(back, capitalize_first(error.message))
         return self._redirect_with_flash(back, f"Sent the signal {name}.")
 
     # ---- keys ----------------------------------------------------------------------------------------
@@ -776,6 +781,11 @@ def _is_secure(request: Request) -> bool:
     return request.url.scheme == "https" or request.headers.get("origin", "").startswith("https:")
 
 
+def _is_automatic_refresh(request: Request) -> bool:
+    """Return whether the page's own script sent this request to update the page, rather than the user navigating."""
+    return "x-refresh" in request.headers
+
+
 def is_page_request(request: Request) -> bool:
     """Return whether a request expects an HTML page rather than a response from the API."""
     return not request.url.path.startswith(f"{API_PREFIX}/") and "text/html" in request.headers.get("accept", "")
@@ -834,6 +844,32 @@ def _get_editable_payload(task: TaskInfo) -> str | None:
     return None if arguments is None else to_editable_text(arguments, JSON)
 
 
+def _read_edited_payload(original: TaskInfo, form: Mapping[str, Sequence[str]]) -> bytes:
+    """Return the payload for a copy of the task ``original``, from the form in which the user could edit it.
+
+    An unedited payload is returned byte for byte, and an edited one keeps its original line endings. For a Celery task,
+    the form contains only the arguments, from which the message is rebuilt.
+
+    Raises:
+        ValueError: The Celery arguments are invalid, or a JSON payload is no longer valid JSON.
+    """
+    payload = original.payload or b""
+    original_text = _get_editable_payload(original)
+    if original_text is None:
+        return payload
+    if original.celery is not None:
+        return celery_tasks.build_resubmission(payload, form.get("payload", [original_text])[0].encode())
+    if "payload" not in form:
+        return payload
+    edited_text = form["payload"][0].replace("\r\n", "\n")  # Browsers submit all line endings as CRLF.
+    if edited_text == LINE_END.sub("\n", original_text):
+        return payload
+    if original.content_type == JSON:
+        json.loads(edited_text)
+    line_end = next(iter(LINE_END.findall(original_text)), "\n")
+    return edited_text.replace("\n", line_end).encode()
+
+
 def _shorten_explanation(task: TaskInfo, text: str) -> str:
     """Remove the state and the last error from an explanation, because the page shows them separately."""
     return strip_state(task.state, text).partition("; last error: ")[0]
@@ -878,12 +914,15 @@ def _summarize_cluster(status: ClusterStatus, problems: Sequence[Problem]) -> st
     """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
     for problem in problems:
         if problem.code in OUTAGES:
-            return f"Unavailable. {OUTAGES[problem.code][0]}"
-    health = "Degraded" if any(problem.urgency == "now" for problem in problems) else "Healthy"
+            headline, _details = OUTAGES[problem.code]
+            return f"Unavailable. {headline}"
+    has_urgent_problem = any(problem.urgency == "now" for problem in problems)
+    health = "Degraded" if has_urgent_problem else "Healthy"
     leader = status["cluster"]["leader"]
     if len(status["nodes"]) == 1:
         return f"{health}. {leader} is the only node."
-    return f"{health}. Leader: {leader}. {describe_fault_tolerance(status['may_lose'])}"
+    tolerated_failures = status["may_lose"]
+    return f"{health}. Leader: {leader}. {describe_fault_tolerance(tolerated_failures)}"
 
 
 def _paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
@@ -955,13 +994,14 @@ def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any
 
 
 def _describe_resolution(action: str, resolved: Resolved) -> str:
-    """Return the flash message after paused durable tasks were resolved. A leading ``!`` marks it as an error."""
+    """Return the message to show after paused durable tasks were resolved. It is marked as an error if any failed."""
     count = pluralize(len(resolved.ids), "task")
     summary = f"Trying {count} again now." if action == "retry" else f"Resolved {count}."
     if not resolved.rejected:
         return summary
     reason = next(iter(resolved.rejected.values()))
-    return f"!{summary} {pluralize(len(resolved.rejected), 'other task')} could not be resolved: {reason}"
+    rejected_count = pluralize(len(resolved.rejected), "other task")
+    return f"{FLASH_ERROR_PREFIX}{summary} {rejected_count} could not be resolved: {reason}"
 
 
 RESUBMITTED: Final = "Submitted a new task, which is shown below."

@@ -50,9 +50,10 @@ class Field:
             value = loads(text)
         except (ValueError, RecursionError):
             raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind]) from None
-        is_valid = (
-            text in self.choices if self.choices else self.kind == "json" or type(value) in _PYTHON_TYPES[self.kind]
-        )
+        if self.choices:  # The choices are stored as JSON text, which the form submits unchanged.
+            is_valid = text in self.choices
+        else:
+            is_valid = self.kind == "json" or type(value) in _PYTHON_TYPES[self.kind]
         if not is_valid:
             raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind])
         return value
@@ -134,7 +135,9 @@ def _build_field(name: str, label: str, schema: Any, *, is_required: bool) -> Fi
         if encoded_choices
         else _KINDS_BY_SCHEMA.get((str(schema.get("type")), str(schema.get("format", ""))), "json")
     )
-    return Field(name, label, kind, encoded_choices, not is_required or is_nullable, is_nullable)
+    return Field(
+        name, label, kind, encoded_choices, is_optional=not is_required or is_nullable, is_nullable=is_nullable
+    )
 
 
 _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {

@@ -170,11 +170,15 @@ class Renderer:
         return f"{self.root}/tasks/{id}" if is_id(id) else self.tasks_url(tag=id)
 
     def problem_url(self, problem: Problem) -> str:
-        """Return the URL of the page that shows the details of a problem."""
+        """Return the URL of the page that shows the details of a problem. The default is the cluster page.
+
+        For a problem of one queue, ``problem.about`` is the queue's name. For dead tasks, ``problem.tasks`` is a filter
+        that matches them, unless they cannot be retried.
+        """
         match problem.code:
             case "dead":
                 return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
-            case "diverged":
+            case "diverged":  # Durable tasks are paused, because their code no longer matches their step history.
                 return f"{self.root}/durable?{urlencode({'status': 'paused', 'queue': problem.about})}"
             case "failing":
                 return f"{self.root}/failures"
@@ -340,14 +344,19 @@ def describe_audit_details(change: Change) -> str:
     """
     details = []
     for name, value in change.facts.items():
-        if value in (None, "", []) or name == "paused" or (name == "key" and "name" in change.facts):
+        # The action already reads "paused" or "resumed", and an API key's name makes its ID redundant.
+        is_redundant = name == "paused" or (name == "key" and "name" in change.facts)
+        if value in (None, "", []) or is_redundant:
             continue
         text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
-        if name in ("tasks", "rejected"):
+        if name in ("tasks", "rejected"):  # These are counts, as in "3 tasks".
             details.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
-            continue
-        is_labeled = name not in UNLABELED_DETAILS or change.what.startswith("tasks.")
-        details.append(name if value is True else f"{name} {text}" if is_labeled else text)
+        elif value is True:  # A flag needs only its name.
+            details.append(name)
+        elif name in UNLABELED_DETAILS and not change.what.startswith("tasks."):
+            details.append(text)
+        else:  # An action on tasks has filters as its details, which always need their names.
+            details.append(f"{name} {text}")
     return ", ".join(details)
 
 

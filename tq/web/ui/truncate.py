@@ -31,7 +31,7 @@ class Truncator:
         budget = min(max_bytes, self._remaining_bytes)
         prefix = text[:budget]
         while (size := _count_bytes(escape(prefix))) > budget:
-            prefix = prefix[: len(prefix) * budget // size]
+            prefix = prefix[: len(prefix) * budget // size]  # Shorten it in proportion to the excess.
         self._remaining_bytes -= size
         return escape(prefix) + (ELLIPSIS if len(prefix) < len(text) else "")
 
@@ -47,11 +47,9 @@ def to_display_text(data: bytes, content_type: str | None) -> str | None:
         if len(data) <= ITEM_BYTES_MAX or error.start < ITEM_BYTES_MAX - 4:
             return None
         text = data[: error.start].decode()
-    return (
-        text
-        if text.isprintable() or not any(character < " " and character not in "\t\r\n" for character in text)
-        else None
-    )
+    # Control characters other than tabs and line endings also show that the data is binary.
+    has_controls = not text.isprintable() and any(character < " " and character not in "\t\r\n" for character in text)
+    return None if has_controls else text
 
 
 def to_editable_text(data: bytes, content_type: str | None) -> str | None:
