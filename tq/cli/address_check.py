@@ -40,6 +40,5 @@ def check_announced_address(
         reason = "the broker at that address does not belong to this cluster"
     return (
         f"{name} announces the address {address} to clients and workers, but {reason}. If the address is wrong, "
-        "correct "
-        f"`client` in the entry for {name} in its own cluster.peers, and restart its broker"
+        f"correct `client` in the entry for {name} in its own cluster.peers, and restart its broker"
     )

@@ -251,11 +251,11 @@ def is_on_command_line(context: typer.Context, option: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
-def should_list(context: typer.Context) -> bool:
-    """Return whether a command group was run without a subcommand, in which case it lists its items.
+def has_no_subcommand(context: typer.Context) -> bool:
+    """Return whether a command group was run without a subcommand, in which case the group lists its items.
 
-    Raises ``BadParameter`` for an option placed before the subcommand. It would otherwise be ignored, so that ``tq
-    queues --brokers PROD pause mail`` would pause the queue on the default broker.
+    Raises ``BadParameter`` for an option placed before the subcommand. The option would otherwise be ignored, so that
+    ``tq queues --brokers PROD pause mail`` would pause the queue on the default broker.
     """
     subcommand = context.invoked_subcommand
     if subcommand is None:

@@ -67,14 +67,16 @@ def parse_past_time(option: str, text: str | None, now: float) -> float | None:
     """Parse a timestamp, or a duration before ``now``, into a Unix time. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
-    return _parse_time(option, text, re.sub(r"\s+ago\s*$", "", text), -1, now, PAST_HINT)
+    duration_text = re.sub(r"\s+ago\s*$", "", text)
+    return _parse_time(option, text, duration_text, now, PAST_HINT, is_past=True)
 
 
 def parse_future_time(option: str, text: str | None, now: float) -> float | None:
     """Parse a timestamp, or a duration after ``now``, into a Unix time. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
-    return _parse_time(option, text, re.sub(r"^\s*in\s+", "", text), 1, now, FUTURE_HINT)
+    duration_text = re.sub(r"^\s*in\s+", "", text)
+    return _parse_time(option, text, duration_text, now, FUTURE_HINT, is_past=False)
 
 
 def _try_parse_duration(text: str) -> float | None:
@@ -93,16 +95,18 @@ def _try_parse_duration(text: str) -> float | None:
     return value if math.isfinite(value) and value >= 0 else None
 
 
-def _parse_time(option: str, text: str, duration_text: str, sign: int, now: float, hint: str) -> float:
+def _parse_time(option: str, text: str, duration_text: str, now: float, hint: str, *, is_past: bool) -> float:
     """Parse a relative time, a Unix timestamp or an ISO 8601 timestamp, and return a Unix time in seconds.
 
-    ``duration_text`` is ``text`` without a surrounding "in" or "ago". ``sign`` is -1 if a duration means a time in the
-    past, and 1 for the future. Raises ``BadParameter`` for ``option``, with ``hint`` as advice.
+    ``duration_text`` is ``text`` without a surrounding "in" or "ago". A duration counts back from ``now`` if
+    ``is_past`` is set, and forward otherwise.
+
+    Raises ``BadParameter`` for ``option``, with ``hint`` as advice.
     """
     number = None if _COMPACT_DATE.fullmatch(text.strip()) else _try_parse_duration(duration_text)
     # A small number is a duration relative to now.
     if number is not None and number < EPOCH_MIN:
-        return now + sign * number
+        return now - number if is_past else now + number
     # A larger number is a Unix timestamp, and its size shows whether it is in seconds or milliseconds.
     if number is not None and number < EPOCH_MS_MAX:
         return number / 1000 if number >= EPOCH_MS_MIN else number

@@ -41,28 +41,31 @@ def wait_until_ready(
     """
     started_at, last_reported = env.now(), ""
     status: ClusterStatus | None = None
-    committed: int | None = None
+    commit_index: int | None = None
     while True:
         try:
             status = normalize_status(client.cluster_status())
-            previous, committed = committed, max((node["commit"] or 0 for node in status["nodes"]), default=0)
-            obstacle = check(status, 0 if previous is None else committed - previous)
+            previous_commit_index = commit_index
+            commit_index = max((node["commit"] or 0 for node in status["nodes"]), default=0)
+            allowed_lag = 0 if previous_commit_index is None else commit_index - previous_commit_index
+            unready_reason = check(status, allowed_lag)
         except (BrokerUnavailable, NotLeader) as error:
-            obstacle = error.message
+            unready_reason = error.message
         waited = env.now() - started_at
-        if obstacle and obstacle != last_reported and waited >= progress_delay_s:
-            print_message(obstacle)
-            last_reported = obstacle
-        if not obstacle or waited >= timeout_s:
-            return status, obstacle
+        if unready_reason and unready_reason != last_reported and waited >= progress_delay_s:
+            print_message(unready_reason)
+            last_reported = unready_reason
+        if not unready_reason or waited >= timeout_s:
+            return status, unready_reason
         env.sleep(POLL_INTERVAL_S)
 
 
-def describe_unready(status: ClusterStatus, required: int | None, new_entries: int) -> str:
-    """Return why the cluster is not ready, or an empty string if it has a leader and ``required`` nodes are up to date.
+def describe_unready(status: ClusterStatus, required_nodes: int | None, allowed_lag: int) -> str:
+    """Return why the cluster is not ready, or an empty string if it has a leader and enough nodes are up to date.
 
-    If ``required`` is None, all nodes must be up to date. Under load, a follower always lags slightly. A node may
-    therefore be behind by up to ``new_entries``, the number of log entries committed since the previous poll.
+    ``required_nodes`` is how many nodes must be up to date, or None for all. Under load, a follower always lags
+    slightly. A node may therefore be behind by ``allowed_lag`` log entries, the number committed since the previous
+    poll.
     """
     nodes, cluster = status["nodes"], status["cluster"]
     # The cluster has not formed yet, and this field describes what it is waiting for.
@@ -71,9 +74,9 @@ def describe_unready(status: ClusterStatus, required: int | None, new_entries: i
     if not cluster.get("leader"):
         return "the cluster has no leader"
     ready = [
-        node for node in nodes if node.get("reachable") and _is_settled(node) and (node.get("lag") or 0) <= new_entries
+        node for node in nodes if node.get("reachable") and _is_settled(node) and (node.get("lag") or 0) <= allowed_lag
     ]
-    count = len(nodes) if required is None else required
+    count = len(nodes) if required_nodes is None else required_nodes
     if len(ready) >= count:
         return ""
     if count > len(nodes):

@@ -1,0 +1,1 @@
+"""The process supervisor behind ``tq dev``, which runs brokers and a worker for local development."""

@@ -18,6 +18,7 @@ from tq.errors import ConfigError
 
 HOST: Final = "127.0.0.1"
 RESERVATION_HOST: Final = "127.3.7.9"
+ANY_PORT: Final = 0  # Binding this port makes the kernel choose a free one.
 PORT_STRIDE: Final = 10  # The nodes of a cluster use 7379, 7389, 7399 and so on.
 READY_TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.05
@@ -64,21 +65,22 @@ def choose_addresses(
 
     nodes = []
     for index in range(count):
-        client = (
-            client_addresses[index]
-            if client_addresses
-            else choose_free_address(limits.PORT_CLIENT + index * PORT_STRIDE)
-        )
-        metrics_address = (
-            metrics_addresses[index] if metrics_addresses else (environ.get(METRICS_VARIABLE) if index == 0 else None)
-        )
-        metrics_address = metrics_address or choose_free_address(limits.PORT_METRICS + index)
-        web_address = web_addresses[index] if web_addresses else environ.get(WEB_VARIABLE) if index == 0 else None
-        web_address = choose_free_address(limits.PORT_HTTP + index) if web_address is None else web_address
+        node_environ = environ if index == 0 else {}  # Only one broker can use an address from the environment.
+        if client_addresses:
+            client = client_addresses[index]
+        else:
+            client = choose_free_address(limits.PORT_CLIENT + index * PORT_STRIDE)
+        metrics_address = metrics_addresses[index] if metrics_addresses else node_environ.get(METRICS_VARIABLE)
+        if not metrics_address:
+            metrics_address = choose_free_address(limits.PORT_METRICS + index)
+        web_address = web_addresses[index] if web_addresses else node_environ.get(WEB_VARIABLE)
+        if web_address is None:  # An empty address is kept, because it disables the web UI.
+            web_address = choose_free_address(limits.PORT_HTTP + index)
         if count == 1:
             nodes.append(NodeAddresses(client, metrics_address, web=web_address))
         else:
-            peer = choose_free_address(0 if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
+            # If the user chose the client addresses, the default peer ports are left free too.
+            peer = choose_free_address(ANY_PORT if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
             nodes.append(NodeAddresses(client, metrics_address, peer, f"n{index + 1}", web_address))
     return nodes
 
@@ -110,13 +112,13 @@ class PortReservations:
         for held in self._sockets:
             held.close()
 
-    def choose(self, preferred: int = 0) -> int:
+    def choose(self, preferred: int = ANY_PORT) -> int:
         """Reserve and return the ``preferred`` port if it is free, and otherwise a port that the kernel chooses.
 
         Binding port 0 lets the kernel choose. That is tried up to ten times, because another ``tq dev`` may have
         reserved the chosen port. Raises ``ConfigError`` if no port can be reserved.
         """
-        for port in (preferred, *[0] * 10):
+        for port in (preferred, *[ANY_PORT] * 10):
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 try:

@@ -39,8 +39,8 @@ class Subprocess:
         self._on_unexpected_exit = on_unexpected_exit
         self._print_line = print_line
         self._process: trio.Process | None = None
-        self._is_stopping = False
-        self._output_closed = trio.Event()
+        self._is_stopping = False  # Whether the process was asked to stop, so that its exit is expected.
+        self._output_closed = trio.Event()  # Set once all of the process's output has been printed.
 
     @property
     def exit_code(self) -> int:
@@ -52,7 +52,7 @@ class Subprocess:
         """Start the process, or restart it after it has exited."""
         self._is_stopping = False
         self._output_closed = trio.Event()
-        read_fd, write_fd = os.pipe()
+        read_fd, write_fd = os.pipe()  # The child exits when this pipe closes, so it cannot outlive this process.
         try:
             self._process = await trio.lowlevel.open_process(
                 [sys.executable, "-P", "-c", bootstrap_code(read_fd), *self._command],

@@ -225,6 +225,7 @@ def _sync_with_leader(client: Any) -> None:
     try:
         client.list(limit=1, linearizable=True, timeout=LEADER_TIMEOUT_S)
     except (BrokerUnavailable, NotLeader) as error:
+        # If the request was never even sent, no broker is reachable, so no backup is possible either.
         if isinstance(error, BrokerUnavailable) and not error.detail.get("sent"):
             raise
         print_message(f"no leader responded, so the latest tasks may be missing from this backup ({error.message})")

@@ -64,10 +64,11 @@ def run(
     from tq.observability import log_setup
 
     flags = {"node.listen": listen, "node.data_dir": data_dir, "log.level": log_level, "log.format": log_format}
+    # Switch to JSON before loading the configuration if possible, so that errors in it are logged as JSON too.
     if "json" in (log_format, os.environ.get("TQ_LOG__FORMAT")):
         log_setup.redirect_output_to_json()
     loaded = load(config, os.environ, flags)
-    if loaded.config.log.format == "json":
+    if loaded.config.log.format == "json":  # The file may be what selects JSON. Switching twice is harmless.
         log_setup.redirect_output_to_json()
     for text in describe_ignored_variables(os.environ):
         print_message(text)

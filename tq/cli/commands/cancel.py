@@ -8,7 +8,7 @@ import attrs
 import typer
 
 from tq.cli import times
-from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, DryRun, Yes, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, DryRun, Format, Yes, connect, reports_errors
 from tq.cli.commands.retry_purge import PAST_TENSE, AsOf, BulkCommand, format_task_count
 from tq.cli.options import filters
 from tq.cli.options.filters import NO_FILTER, FilterOptions, with_filter_options
@@ -64,16 +64,30 @@ def cancel(
             param_hint="--wait",
         )
     with connect(context, common) as client:
-        bulk = _CancelCommand(context, common.output, client, "cancel", grace=grace_s)
-        bulk.wait_s = wait_s
+        bulk = _CancelCommand(context, common.output, client, grace_s=grace_s, wait_s=wait_s)
         bulk.run(ids, task_filter, limit, as_of, dry_run, yes)
+
+
+def _selects_only_finished_tasks(state_name: str) -> bool:
+    """Return whether a ``--state`` value is a final state, or a state group that contains only final states."""
+    return state_name in FINAL_STATE_NAMES or (state_name in STATE_GROUPS and STATE_GROUPS[state_name] <= FINAL_STATES)
 
 
 class _CancelCommand(BulkCommand):
     """A bulk command that cancels tasks, and can wait for running tasks to stop."""
 
     task_adjective = "unfinished"
-    wait_s: float | None = None
+
+    def __init__(
+        self, context: typer.Context, output: Format, client: Any, *, grace_s: float | None, wait_s: float | None
+    ) -> None:
+        """Prepare a cancellation.
+
+        Running tasks get ``grace_s`` seconds to stop, or the default period if it is None. ``wait_s`` is how long the
+        command waits for each of them, or None if it should not wait.
+        """
+        super().__init__(context, output, client, "cancel", grace=grace_s)
+        self.wait_s = wait_s
 
     def run_for_filter(
         self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
@@ -85,11 +99,7 @@ class _CancelCommand(BulkCommand):
         """
         states = task_filter.to_client_arguments(self.env).get("state", [])
         requested_states = [states] if isinstance(states, str) else states
-        cancellable_states = [
-            name
-            for name in requested_states
-            if name not in FINAL_STATE_NAMES and not STATE_GROUPS.get(name, STATE_GROUPS["live"]) <= FINAL_STATES
-        ]
+        cancellable_states = [name for name in requested_states if not _selects_only_finished_tasks(name)]
         if cancellable_states or not requested_states or dry_run:  # A dry run lets the broker report an invalid filter.
             super().run_for_filter(
                 attrs.evolve(task_filter, state=cancellable_states or task_filter.state), limit, as_of, dry_run, yes
@@ -97,7 +107,7 @@ class _CancelCommand(BulkCommand):
             return
         from tq.client.models import Job
 
-        self.print_outcome(task_filter, Job("", "cancel", 0, 0, True))
+        self.print_outcome(task_filter, Job(operation="", verb="cancel", done=0, matched=0, finished=True))
 
     def apply_to_ids(self, ids: list[str]) -> None:
         """Cancel the tasks and print their states. With ``--wait``, first wait for the running ones to stop."""

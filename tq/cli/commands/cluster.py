@@ -109,8 +109,8 @@ def status(
             common.output,
             every_s,
             fetch,
-            _report_to_json,
-            lambda report, _lines_max: _print_status(env, *report, wide),
+            to_json=_report_to_json,
+            print_table=lambda report, _lines_max: _print_status(env, *report, wide),
         )
 
 
@@ -140,15 +140,15 @@ def wait_ready(
     env = get_env(context)
     timeout_s = times.parse_duration("--within", within) or 0.0
     with connect(context, common) as client:
-        status, obstacle = cli_wait_ready.wait_until_ready(
+        status, unready_reason = cli_wait_ready.wait_until_ready(
             env,
             client,
-            lambda status, new_entries: cli_wait_ready.describe_unready(status, nodes, new_entries),
+            lambda status, allowed_lag: cli_wait_ready.describe_unready(status, nodes, allowed_lag),
             timeout_s,
-            0 if common.verbose else float("inf"),
+            progress_delay_s=0 if common.verbose else float("inf"),  # Progress is printed only with --verbose.
         )
-    if obstacle or status is None:
-        fail(f"the cluster was not ready within {times.format_duration(timeout_s)}: {obstacle}", EXIT_FAILED)
+    if unready_reason or status is None:
+        fail(f"the cluster was not ready within {times.format_duration(timeout_s)}: {unready_reason}", EXIT_FAILED)
     if common.output is Format.TABLE:
         print_message(format_headline(status))
     else:
@@ -194,11 +194,10 @@ def _report_to_json(report: StatusReport) -> dict[str, Any]:
 
 
 def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], wide: bool) -> None:
-    """Print the cluster's one-line health summary, a table of its nodes, and any problems that the summary does not
-    cover.
+    """Print the cluster's one-line health summary, a table of its nodes, and any problems that the summary omits.
 
-    Nodes that are running but have not been added to the cluster appear with the role ``waiting``. The ``standing``
-    column is a node's membership status, which gets a more readable label on a terminal.
+    The ``standing`` column is a node's membership status, which gets a more readable label on a terminal. Nodes that
+    are running but have not been added to the cluster get the role ``waiting`` and the status ``waits``.
     """
     from tq.observability.node_diagnostics import list_newcomers
 
@@ -211,10 +210,12 @@ def _print_status(env: CliEnv, status: ClusterStatus, problems: list[Problem], w
     render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, wide=wide)
     node_ids = {node["id"] for node in nodes}
     for problem in problems:
-        if problem.about in node_ids:
+        if problem.about in node_ids:  # The problem concerns one node.
             print_message(f"{problem.about}: {problem.text}{format_fix(problem)}")
         elif problem.code not in HEADLINE_CODES:
-            print_message(f"{problem}{format_fix(problem) if problem.code in ADD_NODE_CODES else ''}")
+            # Other problems are printed without their fix, unless the fix is to add a node.
+            fix = format_fix(problem) if problem.code in ADD_NODE_CODES else ""
+            print_message(f"{problem}{fix}")
 
 
 def format_fix(problem: Problem) -> str:

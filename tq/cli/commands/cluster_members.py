@@ -92,9 +92,11 @@ def add(
         status = change.wait_for_new_nodes()
         _check_rejected(status, change.nodes)
         plan = change.fetch_plan(add=change.nodes)
-        replaced, leaving = plan["replaced"], _list_leaving(status)
+        replaced = plan["replaced"]  # Members that have returned with an empty data directory.
+        leaving = _list_leaving(status)  # Members that are being removed. Adding one withdraws its removal.
         new = [node for node in change.nodes if node not in plan["members"] or node in leaving]
-        _check_running(status, [node for node in change.nodes if node not in (*new, *replaced)])
+        unchanged = [node for node in change.nodes if node not in (*new, *replaced)]
+        _check_running(status, unchanged)
         if change.print_plan(plan, dry_run):
             return
         for node in replaced:
@@ -102,10 +104,11 @@ def add(
             confirm(context, yes, f"{empty}. Permanently discard its old data directory?")
         if new:
             confirm(context, yes, f"Add {join_names(new)}?")
-        # No request is sent for other members: it would replace a directory that became empty after the confirmation.
-        change.request(client.add_node, [node for node in change.nodes if node in (*new, *replaced)])
+        # Unchanged members get no request. If one had lost its data since the confirmation, the request would discard
+        # its old data directory without asking.
+        change.request(client.add_node, [node for node in change.nodes if node not in unchanged])
         voters = set(change.nodes) & set(plan["voters"])
-        # A removal can be withdrawn while the node is down.
+        # The command waits until these nodes are running. A node whose removal is only withdrawn may stay down.
         must_run = [node for node in change.nodes if node in replaced or node not in leaving]
 
         def is_done(plan: Plan, status: ClusterStatus) -> bool:
@@ -290,9 +293,8 @@ def _check_running(status: ClusterStatus, members: Collection[str]) -> None:
         if node["id"] in members and is_down(node):
             fail(
                 f"cannot add {node['id']}: it is already a member, but cannot be reached "
-                f"({format_reason(node['reason'])}). "
-                "Start "
-                "its broker. If the broker is running, its log shows why it cannot connect. Nothing was changed"
+                f"({format_reason(node['reason'])}). Start its broker. If the broker is running, its log shows why it "
+                "cannot connect. Nothing was changed"
             )
 
 
@@ -352,8 +354,7 @@ def _describe_added(plan: Plan, status: ClusterStatus, names: Sequence[str]) -> 
     command = quote_command("tq cluster remove" + " {}" * len(unreachable), *unreachable)
     yield (
         f"{summary}. No voter is added while {join_names(unreachable)} cannot be reached. To replace "
-        f"{join_names(unreachable)} "
-        f"permanently, run `{command}`"
+        f"{join_names(unreachable)} permanently, run `{command}`"
     )
 
 
@@ -394,7 +395,9 @@ def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
 
 def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
     """Return how many more voters can fail before the quorum is lost."""
-    return max(0, sum(1 for voter in voters if voter not in down) - len(voters) // 2 - 1)
+    available_count = sum(1 for voter in voters if voter not in down)
+    quorum = len(voters) // 2 + 1
+    return max(0, available_count - quorum)
 
 
 def _format_role(names: list[str], noun: str) -> str:

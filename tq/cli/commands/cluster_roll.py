@@ -90,16 +90,15 @@ def roll(
     env = get_env(context)
     timeout_s = times.parse_duration("--within", within) or 0.0
     with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
-        status = wait_ready.normalize_status(client.cluster_status())
-        if _describe_non_followers(status, 0):
-            status = (
-                wait_ready.wait_until_ready(env, client, _describe_non_followers, ELECTION_TIMEOUT_S, PROGRESS_DELAY_S)[
-                    0
-                ]
-                or status
-            )
+        status = _fetch_status_after_election(env, client)
         rolling = RollingRestart(
-            env, client, command, nodes or [], timeout_s, 0 if verbose else PROGRESS_DELAY_S, status
+            env,
+            client,
+            command,
+            selected_ids=nodes or [],
+            timeout_s=timeout_s,
+            progress_delay_s=0 if verbose else PROGRESS_DELAY_S,
+            status=status,
         )
         rolling.check()
         plan = "\n".join(f"{node['id']}: {expand_command(command, node)}" for node in rolling.list_remaining())
@@ -155,8 +154,7 @@ class RollingRestart:
             if name not in ids:
                 fail(
                     f"the cluster has no node {name}. Its nodes are {join_names(ids)}. If {name} is part of COMMAND, "
-                    "put "
-                    "the whole command in quotes",
+                    "put the whole command in quotes",
                     EXIT_USAGE,
                 )
         if len(ids) > 1 and not _PLACEHOLDER.search(self.command):
@@ -194,8 +192,7 @@ class RollingRestart:
             if node["reachable"]:
                 print_message(
                     f"{node['id']} already runs {_format_build(node)}. It is restarted only if the other nodes are "
-                    "upgraded "
-                    "to a different version"
+                    "upgraded to a different version"
                 )
             else:
                 print_message(f"skipping {node['id']}, because it cannot be reached")
@@ -208,18 +205,16 @@ class RollingRestart:
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
         def is_remaining(node: NodeStatus) -> bool:
-            """Return whether a node should be restarted.
-
-            If the user selected nodes, only those are restarted. Otherwise, every reachable node is restarted unless an
-            earlier rollout appears to have upgraded it. Such a node is restarted after all if its version differs from
-            that of the node that was restarted most recently.
-            """
+            """Return whether a node needs a restart: it was selected, or else it is reachable and not yet upgraded."""
             if self.selected_ids:
                 return node["id"] in self.selected_ids
-            needs_upgrade = node["id"] not in self.upgraded_ids or (
-                self.restarted_ids and builds[node["id"]] != builds[self.restarted_ids[-1]]
-            )
-            return bool(needs_upgrade and node["reachable"])
+            if not node["reachable"]:
+                return False
+            if node["id"] not in self.upgraded_ids:
+                return True
+            # An interrupted earlier run has upgraded this node. It needs another restart only if this run turns out to
+            # install a different build.
+            return bool(self.restarted_ids) and builds[node["id"]] != builds[self.restarted_ids[-1]]
 
         remaining = [
             node for node in self.status["nodes"] if node["id"] not in self.restarted_ids and is_remaining(node)
@@ -259,9 +254,9 @@ class RollingRestart:
             raise RestartFailed(f"the command for {id} failed with exit code {exit_code}")
         self._wait_up_to_date([*others, id], id, started_at)
         new_build = next(_format_build(other) for other in self.status["nodes"] if other["id"] == id)
-        comparison = (
-            "" if not node["reachable"] else " (unchanged)" if old_build == new_build else f" (was {old_build})"
-        )
+        comparison = " (unchanged)" if old_build == new_build else f" (was {old_build})"
+        if not node["reachable"]:  # The node was down before the restart, so its old build is unknown.
+            comparison = ""
         print_message(
             f"{id} restarted with version {new_build}{comparison} and was up to date after "
             f"{times.format_duration(self.env.now() - started_at)}"
@@ -273,21 +268,23 @@ class RollingRestart:
         If ``restarted_id`` is set, that node must also have restarted since the time ``started_at``.
         """
 
-        def describe_obstacle(status: ClusterStatus, new_entries: int) -> str:
+        def describe_unready_nodes(status: ClusterStatus, allowed_lag: int) -> str:
             """Return why the awaited nodes are not ready yet, or an empty string if they are."""
             nodes = [node for node in status["nodes"] if node["id"] in ids]
             for node in nodes:
-                if node["id"] == restarted_id and (obstacle := self._describe_restart_wait(status, node, started_at)):
-                    return obstacle
-            return wait_ready.describe_unready({**status, "nodes": nodes}, None, new_entries)
+                if node["id"] == restarted_id and (
+                    unready_reason := self._describe_restart_wait(status, node, started_at)
+                ):
+                    return unready_reason
+            return wait_ready.describe_unready({**status, "nodes": nodes}, required_nodes=None, allowed_lag=allowed_lag)
 
-        status, obstacle = wait_ready.wait_until_ready(
-            self.env, self.client, describe_obstacle, self.timeout_s, self.progress_delay_s
+        status, unready_reason = wait_ready.wait_until_ready(
+            self.env, self.client, describe_unready_nodes, self.timeout_s, self.progress_delay_s
         )
         self.status = status or self.status
-        if obstacle:
+        if unready_reason:
             raise RestartFailed(
-                f"the nodes were not up to date within {times.format_duration(self.timeout_s)}: {obstacle}"
+                f"the nodes were not up to date within {times.format_duration(self.timeout_s)}: {unready_reason}"
             )
 
     def _describe_restart_wait(self, status: ClusterStatus, node: NodeStatus, started_at: float) -> str:
@@ -353,7 +350,21 @@ def expand_command(command: str, node: NodeStatus) -> str:
     return _PLACEHOLDER.sub(substitute, command)
 
 
-def _describe_non_followers(status: ClusterStatus, _new_entries: int) -> str:
+def _fetch_status_after_election(env: CliEnv, client: Any) -> ClusterStatus:
+    """Return the cluster status, after waiting briefly until all reachable nodes follow the same leader.
+
+    Right after an election, some nodes have not learned of the new leader yet.
+    """
+    status = wait_ready.normalize_status(client.cluster_status())
+    if not _describe_non_followers(status):
+        return status
+    later_status, _unready_reason = wait_ready.wait_until_ready(
+        env, client, lambda polled, _allowed_lag: _describe_non_followers(polled), ELECTION_TIMEOUT_S, PROGRESS_DELAY_S
+    )
+    return later_status or status
+
+
+def _describe_non_followers(status: ClusterStatus) -> str:
     """List the reachable nodes that are not following the current leader. Returns an empty string if there are none."""
     leader = status["cluster"]["leader"]
     return ", ".join(node["id"] for node in status["nodes"] if node["reachable"] and node["leader"] != leader)
@@ -368,11 +379,9 @@ def _find_upgraded(nodes: list[NodeStatus]) -> set[str]:
     """
     newest_first = sorted((node for node in nodes if node["reachable"]), key=lambda node: int(node["uptime_ms"]))
     with_newest_build = [node for node in newest_first if _format_build(node) == _format_build(newest_first[0])]
-    return (
-        {node["id"] for node in with_newest_build}
-        if with_newest_build == newest_first[: len(with_newest_build)] and len(with_newest_build) < len(newest_first)
-        else set()
-    )
+    have_started_last = with_newest_build == newest_first[: len(with_newest_build)]
+    has_other_build = len(with_newest_build) < len(newest_first)
+    return {node["id"] for node in with_newest_build} if have_started_last and has_other_build else set()
 
 
 def _format_build(node: NodeStatus) -> str:

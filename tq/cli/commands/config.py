@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -22,7 +22,7 @@ from tq.util.shell_quote import command
 
 if TYPE_CHECKING:
     from tq.cli.commands.config_init import Machine
-    from tq.config import Config
+    from tq.config import Config, PeerEntry
 
 
 PORT_MAX = 65_532
@@ -69,7 +69,7 @@ def init(
             "a PORT for clients, the node also uses the next three ports.",
         ),
     ] = None,
-    later: Annotated[
+    future_hosts: Annotated[
         list[str] | None,
         typer.Option(
             "--later",
@@ -77,7 +77,7 @@ def init(
             help="Host name of a node that you may add later, to include in the certificates. Can be repeated.",
         ),
     ] = None,
-    alone: Annotated[
+    single_node_file: Annotated[
         Path | None,
         typer.Option(
             "--from",
@@ -87,7 +87,7 @@ def init(
             autocompletion=completion.complete_files,
         ),
     ] = None,
-    more: Annotated[
+    is_adding: Annotated[
         bool,
         typer.Option(
             "--add", help="Configure the --host machines as new nodes of the cluster whose files are already in FOLDER."
@@ -127,17 +127,17 @@ def init(
             raise typer.BadParameter(
                 "this option cannot be combined with --host, which creates one node per host", param_hint="--nodes"
             )
-        if more and alone is not None:
+        if is_adding and single_node_file is not None:
             raise typer.BadParameter(
                 "this option cannot be combined with --from. Use --add to extend a cluster, or --from to expand a "
                 "single node",
                 param_hint="--add",
             )
-        _init_machines(context, folder, host, None if more else name, alone, later or [])
+        _init_machines(context, folder, host, name, single_node_file, future_hosts or [], is_adding=is_adding)
         return
-    if more or alone is not None:
+    if is_adding or single_node_file is not None:
         raise typer.BadParameter(
-            "this option requires a --host for each node", param_hint="--add" if more else "--from"
+            "this option requires a --host for each node", param_hint="--add" if is_adding else "--from"
         )
     local_nodes = node_files.plan_local_nodes(nodes)
     existing = [node.file for node in local_nodes if os.path.exists(folder / node.file)]
@@ -152,7 +152,7 @@ def init(
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for node in local_nodes:
-        load(folder / node.file, {})
+        load(folder / node.file, {})  # Check that the written file is valid without any environment variables.
         echo(command("tq broker --config {}", folder / node.file))
     addresses = ",".join(node.listen for node in local_nodes)
     print_message(
@@ -186,18 +186,21 @@ def _init_machines(
     context: typer.Context,
     folder: Path,
     hosts: list[str],
-    name: str | None,
+    name: str,
     single_node_file: Path | None,
     future_hosts: list[str],
+    *,
+    is_adding: bool,
 ) -> None:
     """Write a directory of configuration files for each host, and print what the user should do next.
 
     This handles three cases: creating a cluster, adding nodes to a cluster, and expanding a single node into a cluster.
 
     Args:
-        name: The name of a new cluster, or None to add nodes to the cluster in ``folder``.
+        name: The name of a new cluster.
         single_node_file: The configuration of an existing single node that becomes the first host.
         future_hosts: Additional host names to include in the certificates.
+        is_adding: Add the hosts to the existing cluster whose files are in ``folder``.
     """
     from tq.cli.commands import certs, config_init
     from tq.cli.provisioning import first_node
@@ -205,35 +208,33 @@ def _init_machines(
     from tq.system import RealRandom
 
     machines = [_parse_machine(host) for host in hosts]
-    for machine in future_hosts:
-        certs.check_host(machine)
+    for future_host in future_hosts:
+        certs.check_host(future_host)
     first_config = None if single_node_file is None else first_node.load_single_node(single_node_file)
     if first_config is not None:
         machines[0] = attrs.evolve(machines[0], existing_config=first_config)
         name = first_config.config.cluster.name
-        if machines[0].port not in (None, machines[0].ports[0]):
+        client_port, _peer_port, _metrics_port = machines[0].ports
+        if machines[0].port not in (None, client_port):
             raise typer.BadParameter(
-                f"{hosts[0]!r} must use port {machines[0].ports[0]}, because the existing node's clients connect to "
-                "that port",
+                f"{hosts[0]!r} must use port {client_port}, because the existing node's clients connect to that port",
                 param_hint="--host",
             )
     names = [machine.name for machine in machines]
-    if name is not None and (len(hosts) not in CLUSTER_SIZES or len(set(names)) < len(names)):
+    if not is_adding and (len(hosts) not in CLUSTER_SIZES or len(set(names)) < len(names)):
         raise typer.BadParameter(
             f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
         )
     authority = certs.import_certificate_authority()
-    ca_files = () if name is None else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
+    ca_files = () if is_adding else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
     existing = [file for file in (*ca_files, *names) if os.path.exists(folder / file)]
     if existing:
-        advice = (
-            "Choose another directory" if name is not None else "Copy it to its machine, or delete it and try again"
-        )
+        advice = "Copy it to its machine, or delete it and try again" if is_adding else "Choose another directory"
         fail(f"{folder / existing[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
     now_s = get_env(context).now()
     try:
         # Added nodes reuse the existing cluster's certificate authority, secret and admin key.
-        if name is None:
+        if is_adding:
             shared = config_init.read_shared_config(folder, authority)
         else:
             folder.mkdir(parents=True, exist_ok=True)
@@ -243,21 +244,11 @@ def _init_machines(
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for file in written:
-        load(file, {})
+        load(file, {})  # Check that the written file is valid without any environment variables.
         echo(str(file))
-    if name is None:
-        if len(shared.peers) == 1:
-            only_id = shared.peers[0].id
-            print_message(
-                f"{only_id} needs the same cluster.peers as the new nodes. Copy the list into its configuration and "
-                "restart it before you continue"
-            )
-        print_message(
-            "wrote the configuration. Copy each directory to its machine, start the brokers there, and then run "
-            f"`{_format_add_command(names)}`"
-        )
-        return
-    if first_config is not None:
+    if is_adding:
+        _print_added_node_steps(shared.peers, names)
+    elif first_config is not None:
         _print_first_node_steps(machines[0], single_node_file, written[0])
         print_message(
             "next, copy the other directories to their machines, start the brokers there, and run "
@@ -267,12 +258,32 @@ def _init_machines(
             "delete old VM snapshots of the first machine. A broker started from one would run as a separate single "
             "node"
         )
-        return
+    else:
+        _print_new_cluster_steps(folder, machines)
+
+
+def _print_added_node_steps(existing_peers: Sequence[PeerEntry], new_names: list[str]) -> None:
+    """Tell the user how to start the newly configured nodes and add them to the existing cluster."""
+    if len(existing_peers) == 1:
+        print_message(
+            f"{existing_peers[0].id} needs the same cluster.peers as the new nodes. Copy the list into its "
+            "configuration and restart it before you continue"
+        )
+    print_message(
+        "wrote the configuration. Copy each directory to its machine, start the brokers there, and then run "
+        f"`{_format_add_command(new_names)}`"
+    )
+
+
+def _print_new_cluster_steps(folder: Path, machines: Sequence[Machine]) -> None:
+    """Tell the user how to start a new cluster, whose nodes are either all on this machine or on other machines."""
+    from tq.cli.commands import config_init
+
     if all(machine.is_loopback for machine in machines):
         brokers = ",".join(f"tqs://{machine.format_address(machine.ports[0])}" for machine in machines)
         status_command = command(
             "tq cluster-status --brokers {} --ca-file {} --api-key-file {}",
-            brokers, folder / config_init.CA_CERT_FILE, folder / names[0] / config_init.ADMIN_KEY_FILE,
+            brokers, folder / config_init.CA_CERT_FILE, folder / machines[0].name / config_init.ADMIN_KEY_FILE,
         )  # fmt: skip
         print_message(
             "wrote the configuration. Run `tq broker --config FILE` for each file above, and then check the cluster "
@@ -295,8 +306,7 @@ def _print_first_node_steps(machine: Machine, old_file: Path | None, new_file: P
     print_message(
         f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {old_file} "
         f"with the files in {new_file.parent} and restart the broker. Clients on that machine can connect without TLS "
-        "or "
-        "an API key until you set tls.clients and auth.required to true"
+        "or an API key until you set tls.clients and auth.required to true"
     )
 
 

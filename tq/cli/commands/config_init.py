@@ -73,7 +73,7 @@ class Machine:
     @property
     def is_loopback(self) -> bool:
         """Whether the node is reachable only from this machine, as in a local trial."""
-        return is_strictly_local(self.format_address(1))
+        return is_strictly_local(self.format_address(port=1))  # Only the host matters.
 
 
 @attrs.frozen
@@ -122,7 +122,7 @@ def read_shared_config(folder: Path, authority: Any) -> SharedConfig:
             f"{folder} contains no node directories. Pass the directory that `tq config init --host` created"
         )
     peers = tuple(peer for config in configs for peer in config.cluster.peers if peer.id == config.node.id)
-    ca = authority.KeyPair((folder / CA_CERT_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes(), 0)
+    ca = authority.KeyPair((folder / CA_CERT_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes(), expires_at=0)
     cluster = configs[0].cluster
     secret, admin_key = (Path(file).read_bytes() for file in (cluster.secret_file, configs[0].auth.admin_key_file))
     return SharedConfig(cluster.name, ca, secret, admin_key, peers)
@@ -196,22 +196,18 @@ def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is
     )
     client, peer, metrics = machine.ports
     format_listen_address = machine.format_address if machine.is_loopback else "0.0.0.0:{}".format
-    extra_sections = (
-        "" if machine.port is None else f'\n[http]\nlisten = "127.0.0.1:{machine.port + 3}"  # Serves the web UI.\n'
-    )
-    data_dir = "data" if machine.is_loopback else DATA_DIR
-    tls_clients_line = (
-        "clients = true  # Requires TLS even though the node listens only on this machine.\n"
-        if machine.is_loopback
-        else ""
-    )
-    auth_required_line = "required = true\n" if machine.is_loopback else ""
+    data_dir, tls_clients_line, auth_required_line, extra_sections = DATA_DIR, "", "", ""
+    if machine.port is not None:
+        web_port = machine.port + 3  # It follows the client, peer and metrics ports.
+        extra_sections = f'\n[http]\nlisten = "127.0.0.1:{web_port}"  # Serves the web UI.\n'
     if machine.existing_config is not None:
-        data_dir, extra_sections = (
-            machine.existing_config.config.node.data_dir,
-            first_node.render_kept_sections(machine.existing_config),
-        )
-        tls_clients_line, auth_required_line = first_node.TRANSITION_SETTINGS
+        data_dir = machine.existing_config.config.node.data_dir
+        extra_sections = first_node.render_kept_sections(machine.existing_config)
+        tls_clients_line, auth_required_line = first_node.LINES_FOR_EXISTING_CLIENTS
+    elif machine.is_loopback:
+        data_dir = "data"
+        tls_clients_line = "clients = true  # Requires TLS even though the node listens only on this machine.\n"
+        auth_required_line = "required = true\n"
     return f"""\
 # Configuration for the broker on {machine.name}.
 # To list all settings with their values and descriptions, run `tq config show --config {CONFIG_FILE} -v`.

@@ -20,9 +20,9 @@ from tq.cli.base import (
     connect,
     fail,
     get_env,
+    has_no_subcommand,
     omit_none,
     reports_errors,
-    should_list,
 )
 from tq.cli.console import echo, echo_line, escape_line, print_message
 from tq.cli.options import app_path, completion, shared
@@ -67,7 +67,7 @@ def cron(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> Non
 
     Example: tq cron set cleanup "0 3 * * *" --tz Europe/Berlin --type cleanup
     """
-    if should_list(context):
+    if has_no_subcommand(context):
         _print_schedules(context, common)
 
 
@@ -95,7 +95,6 @@ def _print_schedules(context: typer.Context, common: CommonOptions) -> None:
                 env,
                 common.output,
                 [row for schedule in schedules for row in _build_terminal_rows(env, schedule)],
-                TERMINAL_COLUMNS,
                 TERMINAL_COLUMNS,
             )
         for schedule in schedules:
@@ -379,6 +378,7 @@ def sync(
             echo_line(f"registered: {', '.join(sorted(names))}")
         if not prune:
             return
+        # A schedule is obsolete if it came from code, and neither a running worker nor this app still defines it.
         obsolete = [
             schedule.name
             for schedule in client.crons()

@@ -156,8 +156,18 @@ def run(
         os.environ.pop(variable, None)  # The development brokers use neither API keys nor TLS.
     log_format = os.environ["TQ_LOG__FORMAT"] = log_format.lower()
     options = DevOptions(
-        app_path.resolve_app_path(module), listen, data, concurrency, queues, reload, log_level.lower(), nodes, metrics, http, log_format
-    )  # fmt: skip
+        module=app_path.resolve_app_path(module),
+        listen=listen,
+        data=data,
+        concurrency=concurrency,
+        queues=queues,
+        reload=reload,
+        log_level=log_level.lower(),
+        nodes=nodes,
+        metrics=metrics,
+        web=http,
+        log_format=log_format,
+    )
     log_setup.configure("info", log_format)
     is_coloured = get_env(context).has_colour()
 
@@ -242,9 +252,9 @@ class EventReporter:
 
     def __init__(self, print_line: Callable[[str], None]) -> None:
         self._print_line = print_line
-        self._started_at: dict[str, float] = {}
-        self._second = 0
-        self._event_count = 0
+        self._started_at: dict[str, float] = {}  # When each running attempt started, by task ID.
+        self._current_second = 0  # The Unix time, in whole seconds, of the events that are being counted.
+        self._events_this_second = 0  # This includes the events that were not printed.
 
     def add(self, event: TaskEvent) -> None:
         """Process one task event, and print a line if it ends an attempt or a task.
@@ -260,11 +270,11 @@ class EventReporter:
         if event.kind not in REPORTED_KINDS:
             return
         started_at = self._started_at.pop(event.id, None)
-        if int(event.time) != self._second:
+        if int(event.time) != self._current_second:
             self.flush()
-            self._second = int(event.time)
-        self._event_count += 1
-        if self._event_count <= LINES_PER_SECOND_MAX:
+            self._current_second = int(event.time)
+        self._events_this_second += 1
+        if self._events_this_second <= LINES_PER_SECOND_MAX:
             duration = "" if started_at is None else f" after {times.format_duration(event.time - started_at)}"
             details = describe_extra(event, render.format_cell("extra", event.extra))
             outcome = event.kind.replace("_", " ")
@@ -276,8 +286,8 @@ class EventReporter:
 
     def flush(self) -> None:
         """Report how many events of the current second were not printed, and reset the count."""
-        if self._event_count > LINES_PER_SECOND_MAX:
+        if self._events_this_second > LINES_PER_SECOND_MAX:
             self._print_line(
-                f"and {self._event_count - LINES_PER_SECOND_MAX:,} more task events in that second (not shown)"
+                f"and {self._events_this_second - LINES_PER_SECOND_MAX:,} more task events in that second (not shown)"
             )
-        self._event_count = 0
+        self._events_this_second = 0

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from tq.config import Config
 
 COLUMNS = ("node", "about", "state", "text")
+PROBLEM_STATE = "wrong"
+"""The ``state`` of a finding that makes the command fail. The other states are ``ok`` and ``note``."""
 
 Row = dict[str, Any]
 
@@ -84,15 +86,21 @@ def doctor(
     if config is None or common.brokers or env.environ.get("TQ_BROKERS"):
         with connect(context, common) as client:
             findings += _check_cluster(client, node_id, check_address)
-    if findings[-1]["about"] == "forming":  # Each node reports only the peers that it is waiting for, so ask them all.
+    # If the cluster has not formed yet, the last finding lists only the peers that the responding node is waiting for.
+    # Replace that finding with the view of every node.
+    if findings[-1]["about"] == "forming":
         findings.pop()
         for address in (common.brokers or "").split(","):
             with connect(context, attrs.evolve(common, brokers=address or None)) as client:
                 findings += _check_cluster(client, node_id, check_address)
-    problem_count = sum(1 for row in findings if row["state"] == "wrong")
+    problem_count = sum(1 for row in findings if row["state"] == PROBLEM_STATE)
     if common.output is Format.TABLE:
         for row in findings:
-            mark = render.colourize(env, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
+            mark = (
+                render.colourize(env, "FAIL", "red", bold=True)
+                if row["state"] == PROBLEM_STATE
+                else f"{row['state']:<4}"
+            )
             prefix = f"{row['node']}: {row['about']}: " if row["node"] else ""
             render.print_wrapped(env, f"{mark} {prefix}{sanitize(row['text'])}", len("FAIL "))
         print_message(f"{pluralize(problem_count, 'problem')} found" if problem_count else "no problems found")
@@ -102,13 +110,15 @@ def doctor(
         raise typer.Exit(EXIT_FAILED)
 
 
-def _build_finding(node: str | None, about: str, text: str, *, is_wrong: bool = False, ok_state: str = "ok") -> Row:
+def _build_finding(
+    node: str | None, about: str, text: str, *, is_problem: bool = False, state_otherwise: str = "ok"
+) -> Row:
     """Build one row of the report about the subject ``about``, for one node or, with None, for the whole cluster.
 
-    Its state is ``wrong`` if ``is_wrong`` is set. Otherwise it is ``ok_state``, which is ``ok``, or ``note`` for a
-    problem that is not urgent.
+    If ``is_problem`` is set, the finding makes the command fail. If not, it gets the state ``state_otherwise``, which
+    is ``ok``, or ``note`` for something that is worth reading but not urgent.
     """
-    return {"node": node, "about": about, "state": "wrong" if is_wrong else ok_state, "text": text}
+    return {"node": node, "about": about, "state": PROBLEM_STATE if is_problem else state_otherwise, "text": text}
 
 
 def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
@@ -122,14 +132,14 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
         settings = load(file, os.environ).config
         check_broker_files(settings, warnings.append)
     except ConfigError as error:
-        return None, [_build_finding(None, "configuration", error.message, is_wrong=True)]
+        return None, [_build_finding(None, "configuration", error.message, is_problem=True)]
     node = settings.node.id
     rows = [_build_finding(node, "configuration", "valid")]
-    rows += [_build_finding(node, "configuration", text, is_wrong=True) for text in warnings]
+    rows += [_build_finding(node, "configuration", text, is_problem=True) for text in warnings]
     for finding in broker_doctor.check_node(settings, RealClock(), is_deep=is_deep):
         if finding.text in warnings:
             continue
-        rows.append(_build_finding(node, finding.subject, finding.text, is_wrong=finding.is_problem))
+        rows.append(_build_finding(node, finding.subject, finding.text, is_problem=finding.is_problem))
     return settings, rows
 
 
@@ -149,15 +159,16 @@ def _check_cluster(
         text = error.message
         if isinstance(error, BrokerUnavailable):
             text += f"{'' if text.endswith('?') else '.'} Start the broker with `tq broker --config FILE`"
-        yield _build_finding(None, "cluster", text, is_wrong=True)
+        yield _build_finding(None, "cluster", text, is_problem=True)
         return
     nodes, cluster = status["nodes"], status["cluster"]
-    # The cluster is still waiting for its initial nodes, so there is nothing else to check.
+    # The "waits" field is set while the cluster is still waiting for its initial nodes.
+    # Nothing else can be checked before that.
     if cluster.get("waits"):
-        yield _build_finding(None, "forming", format_headline(status), is_wrong=True)
+        yield _build_finding(None, "forming", format_headline(status), is_problem=True)
         return
     yield _build_finding(
-        None, "cluster", format_headline(status), is_wrong=not cluster.get("leader") or lacks_redundancy(status)
+        None, "cluster", format_headline(status), is_problem=not cluster.get("leader") or lacks_redundancy(status)
     )
     problems = fetch_problems(client, status)
     with_problems = {problem.about for problem in problems}
@@ -171,22 +182,23 @@ def _check_cluster(
         text = find_rejection(status, str(node_id)) or (
             "not a member of this cluster, and not waiting to be added. Start its broker and run "
             f"`{quote_command('tq cluster add {}', node_id)}`. If the broker is already running, its log shows why it "
-            "cannot "
-            "connect, for example because its cluster secret differs"
+            "cannot connect, for example because its cluster secret differs"
         )
-        yield _build_finding(node_id, "status", text, is_wrong=True)
+        yield _build_finding(node_id, "status", text, is_problem=True)
     if node_id is not None and (wrong_address := check_address(status, node_id)):
-        yield _build_finding(node_id, "address", wrong_address, is_wrong=True)
+        yield _build_finding(node_id, "address", wrong_address, is_problem=True)
     for problem in problems:
         # The cluster's summary line above already reports this problem.
         if problem.code in HEADLINE_CODES:
             continue
-        about_node = problem.about in member_ids
-        text = (problem.text if about_node else str(problem)) + format_fix(problem)
-        yield _build_finding(
-            problem.about if about_node else None, "status" if about_node else problem.code.replace("_", " "), text,
-            is_wrong=about_node or not problem.about or problem.urgency == "now", ok_state="note",
-        )  # fmt: skip
+        # ``problem.about`` names the affected node, queue or worker, and is empty for the whole cluster.
+        if problem.about in member_ids:
+            yield _build_finding(problem.about, "status", problem.text + format_fix(problem), is_problem=True)
+            continue
+        # A problem of one queue or worker is only a note, unless it is urgent.
+        is_problem = not problem.about or problem.urgency == "now"
+        subject, text = problem.code.replace("_", " "), str(problem) + format_fix(problem)
+        yield _build_finding(None, subject, text, is_problem=is_problem, state_otherwise="note")
     yield from _check_schedules(client)
 
 
@@ -206,5 +218,5 @@ def _check_schedules(client: Any) -> Iterator[Row]:
                 None,
                 "schedule",
                 f"schedule {schedule.name} ({schedule.expression!r}): {schedule.fault}",
-                ok_state="note",
+                state_otherwise="note",
             )

@@ -23,6 +23,8 @@ KIND_COLOURS = {
 QUEUE_KINDS = ("queue_paused", "queue_resumed", "queue_set")
 """Event kinds that concern a whole queue and have no task."""
 ID_CELLS = 36
+TEXT_WIDTH_MIN = 8
+"""The width that an event's description gets even on a very narrow terminal."""
 
 
 def _complete_kind(prefix: str) -> list[str]:
@@ -118,27 +120,36 @@ def _print_event(env: CliEnv, output: Format, event: Any) -> None:
     if output is not Format.TABLE:
         render.print_json_line(row)
         return
+    # The ``extra`` field holds the details of this kind of event, such as the error of a failed attempt.
     extra = "" if row["extra"] is None else render.format_cell("extra", row["extra"])
     position = f"{event.index}.{event.ordinal}"
     if not env.is_terminal():
         echo_fields(times.format_timestamp(event.time), position, event.kind, event.id, event.queue, event.type, extra)
         return
-    from tq.cli.output.table import shorten
+    _print_event_on_terminal(env, event, details=sanitize(describe_extra(event, extra)))
+
+
+def _print_event_on_terminal(env: CliEnv, event: Any, details: str) -> None:
+    """Print an event's time, kind and task or queue in columns, followed by ``details``, within the terminal's width.
+
+    Details that do not fit go on a second, indented line.
+    """
+    from tq.cli.output.table import GAP, shorten
 
     clock, kind = times.format_time_of_day(event.time), f"{event.kind:<10}"
     is_task_event = event.kind not in QUEUE_KINDS
     subject = event.id if is_task_event else f"{escape_line(f'queue {event.queue}'):<{ID_CELLS}}"
     name = sanitize(f"{event.type} @{event.queue}") if is_task_event else ""
-    details = sanitize(describe_extra(event, extra))
     width = env.terminal_size()[0]
-    available = max(8, width - sum(map(len, (clock, kind, subject))) - 6)
+    columns_width = sum(len(column) + GAP for column in (clock, kind, subject))
+    available = max(TEXT_WIDTH_MIN, width - columns_width)
     fits_on_line = len(name) + len(details) < available
     coloured_kind = render.colourize(env, kind, KIND_COLOURS.get(event.kind))
     rest = " ".join(filter(None, (name, details))) if fits_on_line else name
     render.print_styled(env, f"{clock}  {coloured_kind}  {subject}  {shorten(rest, available)}".rstrip())
-    # Details that do not fit go on a second, indented line.
     if not fits_on_line and details:
-        render.print_styled(env, f"{'':{len(clock)}}  {shorten(details, max(8, width - len(clock) - 2))}")
+        indent = len(clock) + GAP
+        render.print_styled(env, " " * indent + shorten(details, max(TEXT_WIDTH_MIN, width - indent)))
 
 
 def describe_extra(event: Any, fallback: str) -> str:

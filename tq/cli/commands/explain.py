@@ -129,9 +129,9 @@ def suggest_next_steps(facts: ExplainFacts, workers: Sequence[Any] = ()) -> list
     match facts["state"]:
         case "scheduled":
             return [*trace, f"the task starts automatically when it is due. To cancel it, run `tq cancel {id}`"]
-        case "waiting" if facts.get("reason") == "unanswered":
+        case "waiting" if facts.get("reason") == "unanswered":  # The task is itself a promise.
             return [f"complete this promise with `tq complete {id} JSON`"]
-        case "waiting" if promise_id := facts.get("question"):
+        case "waiting" if promise_id := facts.get("question"):  # The task waits for this promise.
             return [
                 f"complete the promise with `tq complete {promise_id} JSON`. To see its details, run `tq explain "
                 f"{promise_id}`"

@@ -55,9 +55,15 @@ def failures(
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            env, common.output, every_s, client.failures, lambda groups: [render.to_json(group) for group in groups],
-            lambda groups, lines_max: _print_failures(env, [render.to_json(group) for group in groups], lines_max, wide),
-        )  # fmt: skip
+            env,
+            common.output,
+            every_s,
+            fetch=client.failures,
+            to_json=lambda groups: [render.to_json(group) for group in groups],
+            print_table=lambda groups, lines_max: _print_failures(
+                env, [render.to_json(group) for group in groups], lines_max, wide
+            ),
+        )
 
 
 def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:

@@ -57,14 +57,17 @@ def history(
     if common.output is not Format.TABLE:
         render.print_record(env, common.output, render.to_json(activity))
         return
+    # The gauges, such as the number of pending tasks, are recorded only for the whole cluster.
     names = COUNTERS if queue is not None else (*COUNTERS, *GAUGES)
-    cells = min(CHART_CELLS_MAX, max(1, env.terminal_size()[0] - LABEL_CELLS)) if env.is_terminal() else CHART_CELLS_MAX
-    rows = [_build_row(name, getattr(activity, name), cells) for name in names]
+    chart_width = (
+        min(CHART_CELLS_MAX, max(1, env.terminal_size()[0] - LABEL_CELLS)) if env.is_terminal() else CHART_CELLS_MAX
+    )
+    rows = [_build_row(name, getattr(activity, name), chart_width) for name in names]
     if env.is_terminal():
         rows = [{**row, "name": SERIES_LABELS.get(name, name)} for name, row in zip(names, rows, strict=True)]
     render.print_rows(env, Format.TABLE, rows, ("name", "total", "chart"))
-    _print_marks(env, activity)
-    _print_run_times(env, activity, min(cells, RUN_TIME_INTERVALS))
+    _print_operational_events(env, activity)
+    _print_run_times(env, activity, min(chart_width, RUN_TIME_INTERVALS))
     if all(value is None for value in activity.submitted):
         print_message(
             "there is no history yet. Brokers record it only while they are running"
@@ -73,46 +76,49 @@ def history(
         )
 
 
-def _build_row(name: str, values: Sequence[float | None], cells: int) -> dict[str, object]:
+def _build_row(name: str, values: Sequence[float | None], chart_width: int) -> dict[str, object]:
     """Return a series' table row. Its total is the sum for a counter, and the latest value for a gauge."""
     samples = [value for value in values if value is not None]
     if name not in GAUGES:
-        return {"name": name, "total": sum(samples), "chart": draw_sparkline(values, cells)}
+        return {"name": name, "total": sum(samples), "chart": draw_sparkline(values, chart_width)}
     last = samples[-1] if samples else 0
     return {
         "name": name,
         "total": times.format_duration(last) if name == "oldest" else last,
-        "chart": draw_sparkline(values, cells, is_gauge=True),
+        "chart": draw_sparkline(values, chart_width, is_gauge=True),
     }
 
 
-def draw_sparkline(values: Sequence[float | None], cells: int = CHART_CELLS_MAX, *, is_gauge: bool = False) -> str:
-    """Draw values as a bar chart of at most ``cells`` characters.
+def draw_sparkline(
+    values: Sequence[float | None], chart_width: int = CHART_CELLS_MAX, *, is_gauge: bool = False
+) -> str:
+    """Draw values as a bar chart of at most ``chart_width`` characters.
 
     Each character shows the sum of its values, or the last one for a gauge. A dot means that there is no data.
     """
-    values_per_cell = max(1, -(-len(values) // cells))
+    values_per_cell = max(1, ceil(len(values) / chart_width))
     heights: list[float | None] = []
     for start in range(0, len(values), values_per_cell):
         samples = [value for value in values[start : start + values_per_cell] if value is not None]
         heights.append(None if not samples else samples[-1] if is_gauge else sum(samples))
     maximum = max((height for height in heights if height is not None), default=0)
-    return "".join(
-        NO_DATA_CHAR
-        if height is None
-        else " "
-        if height == 0
-        else BAR_CHARS[ceil(height * len(BAR_CHARS) / maximum) - 1]
-        for height in heights
-    )
+    return "".join(_draw_bar(height, maximum) for height in heights)
 
 
-def _print_run_times(env: CliEnv, activity: History, cells: int) -> None:
-    """Print each task type's median and p95 (``slow``) run time, with a trend chart of ``cells`` characters."""
+def _draw_bar(height: float | None, maximum: float) -> str:
+    """Return the character for one bar of a chart whose tallest bar is ``maximum``. None stands for missing data."""
+    if height is None:
+        return NO_DATA_CHAR
+    return " " if height == 0 else BAR_CHARS[ceil(height * len(BAR_CHARS) / maximum) - 1]
+
+
+def _print_run_times(env: CliEnv, activity: History, chart_width: int) -> None:
+    """Print each task type's median and p95 (``slow``) run time, with a trend chart of ``chart_width`` characters."""
     rows = [
         {
             "type": run_time.type, "queue": run_time.queue, "median": times.format_duration(run_time.median),
-            "slow": times.format_duration(run_time.slow), "last_hour": draw_sparkline(run_time.trend, cells, is_gauge=True),
+            "slow": times.format_duration(run_time.slow),
+            "last_hour": draw_sparkline(run_time.trend, chart_width, is_gauge=True),
         }
         for run_time in activity.run_times
     ]  # fmt: skip
@@ -121,7 +127,7 @@ def _print_run_times(env: CliEnv, activity: History, cells: int) -> None:
         render.print_rows(env, Format.TABLE, rows, ("type", "queue", "median", "slow", "last_hour"))
 
 
-def _print_marks(env: CliEnv, activity: History) -> None:
+def _print_operational_events(env: CliEnv, activity: History) -> None:
     """Print the most recent operational events, such as leader changes and queue pauses."""
     rows = [
         {"at": times.format_timestamp(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}

@@ -16,9 +16,9 @@ from tq.cli.base import (
     Watch,
     connect,
     get_env,
+    has_no_subcommand,
     parse_watch_interval,
     reports_errors,
-    should_list,
 )
 from tq.cli.console import echo, print_message
 from tq.cli.numbers import make_integer_parser
@@ -62,15 +62,21 @@ def jobs(
 
     Example: tq jobs --watch
     """
-    if not should_list(context):
+    if not has_no_subcommand(context):
         return
     env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            env, common.output, every_s, lambda: client.jobs(limit=limit), lambda operations: [render.to_json(job) for job in operations],
-            lambda operations, lines_max: _print_jobs(env, [render.to_json(job) for job in operations], lines_max),
-        )  # fmt: skip
+            env,
+            common.output,
+            every_s,
+            fetch=lambda: client.jobs(limit=limit),
+            to_json=lambda operations: [render.to_json(job) for job in operations],
+            print_table=lambda operations, lines_max: _print_jobs(
+                env, [render.to_json(job) for job in operations], lines_max
+            ),
+        )
 
 
 @reports_errors
@@ -124,13 +130,10 @@ def _format_filter(task_filter: dict[str, Any]) -> str:
     """Format a filter like command-line options, without the dashes."""
     parts = []
     for name, value in task_filter.items():
-        text = (
-            times.format_timestamp(value)
-            if name in TIME_OPTION_NAMES
-            else ",".join(value)
-            if isinstance(value, list)
-            else value
-        )
+        if name in TIME_OPTION_NAMES:
+            text = times.format_timestamp(value)
+        else:
+            text = ",".join(value) if isinstance(value, list) else value
         parts.append(f"{TIME_OPTION_NAMES.get(name, name.removesuffix('_prefix'))} {text}")
     return ", ".join(parts) or "all"
 

@@ -18,8 +18,8 @@ from tq.cli.base import (
     connect,
     fail,
     get_env,
+    has_no_subcommand,
     reports_errors,
-    should_list,
 )
 from tq.cli.console import echo, echo_line, print_message
 from tq.cli.options import completion
@@ -80,7 +80,7 @@ def keys(
 
     Example: tq keys create --name ci --queue 'mail.*' --key-file ci.key
     """
-    if not should_list(context):
+    if not has_no_subcommand(context):
         return
     with connect(context, common) as client:
         api_keys = [key for key in client.list_keys() if all_ or key.ended_at is None]
@@ -89,7 +89,7 @@ def keys(
         return
     env = get_env(context)
     if api_keys or not env.is_terminal():
-        render.print_rows(env, common.output, [_key_to_json(key) for key in api_keys], LIST_COLUMNS, LIST_COLUMNS)
+        render.print_rows(env, common.output, [_key_to_json(key) for key in api_keys], LIST_COLUMNS)
     if not api_keys:
         print_message("there are no API keys. Create one with `tq keys create`")
 
@@ -134,24 +134,31 @@ def create(
 
     Example: tq keys create --name ci --key-file ci.key --expires 90d
     """
-    from tq.auth import api_keys
-    from tq.system import RealRandom
-
     completion.check_name("--name", name)
     if role not in ROLES:
         raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
     limits = parse_fields(KEY, field_values, {"rate": _parse_rate})
     with connect(context, common) as client:
-        secret = None
-        if key_file is not None:
-            secret = _read_password(key_file)
-            stored_keys = () if secret is not None else _read_keys(key_file)
-            if secret is None:
-                secret = stored_keys[0].text if stored_keys else api_keys.new(RealRandom()).text
-                if not stored_keys:  # Store the key before registering it, because it cannot be retrieved later.
-                    _write_keys(key_file, secret)
+        secret = None if key_file is None else _read_or_create_secret(key_file)
         created = client.create_key(name, role, key=secret, **limits)
     _print_new_key(created, key_file, common.output)
+
+
+def _read_or_create_secret(file: Path) -> str:
+    """Return the ``NAME:SECRET`` password or the first API key in a file. If it has neither, store a new key in it.
+
+    A new key is stored before the caller registers it, because the cluster cannot return a secret later.
+    """
+    from tq.auth import api_keys
+    from tq.system import RealRandom
+
+    if (password := _read_password(file)) is not None:
+        return password
+    if stored_keys := _read_keys(file):
+        return stored_keys[0].text
+    secret = api_keys.new(RealRandom()).text
+    _write_keys(file, secret)
+    return secret
 
 
 @reports_errors
@@ -366,7 +373,7 @@ def audit(
         for change in changes
     ]
     if rows or not env.is_terminal():
-        render.print_rows(env, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
+        render.print_rows(env, common.output, rows, AUDIT_COLUMNS)
     if not rows:
         print_message("no audit log entries match")
 

@@ -51,9 +51,13 @@ def depth(
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            env, common.output, every_s, client.queues, lambda queues: [queue_to_json(queue) for queue in queues],
-            lambda queues, lines_max: _print_depths(env, queues, lines_max),
-        )  # fmt: skip
+            env,
+            common.output,
+            every_s,
+            fetch=client.queues,
+            to_json=lambda queues: [queue_to_json(queue) for queue in queues],
+            print_table=lambda queues, lines_max: _print_depths(env, queues, lines_max),
+        )
 
 
 def _print_depths(env: CliEnv, queues: list[Any], lines_max: int | None) -> None:

@@ -16,9 +16,9 @@ from tq.cli.base import (
     Watch,
     connect,
     get_env,
+    has_no_subcommand,
     parse_watch_interval,
     reports_errors,
-    should_list,
 )
 from tq.cli.console import echo_line, print_message
 from tq.cli.numbers import make_integer_parser
@@ -78,15 +78,19 @@ def queues(
 
     Example: tq queues --watch
     """
-    if not should_list(context):
+    if not has_no_subcommand(context):
         return
     env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            env, common.output, every_s, client.queues, lambda queue_infos: [queue_to_json(queue) for queue in queue_infos],
-            lambda queue_infos, lines_max: _print_queues(env, queue_infos, lines_max),
-        )  # fmt: skip
+            env,
+            common.output,
+            every_s,
+            fetch=client.queues,
+            to_json=lambda queue_infos: [queue_to_json(queue) for queue in queue_infos],
+            print_table=lambda queue_infos, lines_max: _print_queues(env, queue_infos, lines_max),
+        )
 
 
 def queue_to_json(queue: Any) -> dict[str, Any]:
@@ -142,7 +146,7 @@ def pause(
     """
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        warning = completion.check_queue_known(client, queue)
+        warning = completion.describe_unknown_queue(client, queue)
         settings = client.pause(queue, reason=reason)
     _print_change(
         get_env(context),
@@ -163,7 +167,7 @@ def resume(context: typer.Context, queue: Name, common: CommonOptions = DEFAULT_
     with connect(context, common) as client:
         before = next((info for info in client.queues() if info.name == queue), None)
         was_paused = before is not None and before.settings.paused is not None
-        warning = "" if was_paused else completion.check_queue_known(client, queue)
+        warning = "" if was_paused else completion.describe_unknown_queue(client, queue)
         settings = client.resume(queue)
     _print_change(
         get_env(context),
@@ -204,7 +208,7 @@ def set_queue(
         )
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        warning = completion.check_queue_known(client, queue)
+        warning = completion.describe_unknown_queue(client, queue)
         updated = client.set_queue(queue, **settings)
     summary = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _format_settings(updated).items())
     _print_change(

@@ -50,8 +50,9 @@ def resolve(
 ) -> None:
     """List paused durable tasks, or continue them.
 
-    A durable task pauses when its code no longer matches its step history. Without arguments, this command lists each
-    distinct divergence with an example task. tq explain ID shows the unmatched record and the held calls.
+    A durable task pauses when its code no longer matches its step history. The calls that the code made instead of the
+    recorded one are held, which means that they have not run. Without arguments, this command lists each distinct
+    divergence with an example task. tq explain ID shows the unmatched record and the held calls.
 
     Use use-recorded if a step's arguments or name changed: the held call receives the recorded result. Use run-new if a
     step was inserted: the held call runs. Use skip if a step was removed: its record is ignored. Use retry after you

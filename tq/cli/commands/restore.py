@@ -164,19 +164,19 @@ def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence
     from tq.config import CLUSTER_SIZES
 
     others = [peer.id for peer in peers if peer.id != node]
-    peers_differ = bool(old_peers) and set(old_peers) != set(peers) and (len(old_peers) > 1 or bool(peers))
+    # A single node needs no cluster.peers, so an empty list matches an old cluster of one node.
+    is_still_single_node = len(old_peers) == 1 and not peers
+    peers_differ = bool(old_peers) and set(old_peers) != set(peers) and not is_still_single_node
     if peers_differ:
         print_message(
-            f"The configuration lists {join_names([node, *others])}, but the old cluster had other nodes or addresses. To "
-            "use "
-            "the old ones, put this under [cluster] on each node before you start any broker:"
+            f"The configuration lists {join_names([node, *others])}, but the old cluster had other nodes or addresses. "
+            "To use the old ones, put this under [cluster] on each node before you start any broker:"
         )
         echo(node_files.render_peers(old_peers))
     if len(peers) not in CLUSTER_SIZES:
         print_message(
             f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each "
-            "node, "
-            "and add the others later with `tq cluster add`"
+            "node, and add the others later with `tq cluster add`"
         )
     if not others:
         print_message(f"Start the broker of {node}")

@@ -42,9 +42,13 @@ def stats(
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            env, common.output, every_s, client.stats, render.to_json,
-            lambda values, lines_max: _print_stats(env, flatten(render.to_json(values)), lines_max),
-        )  # fmt: skip
+            env,
+            common.output,
+            every_s,
+            fetch=client.stats,
+            to_json=render.to_json,
+            print_table=lambda values, lines_max: _print_stats(env, flatten(render.to_json(values)), lines_max),
+        )
 
 
 def _print_stats(env: CliEnv, values: dict[str, Any], lines_max: int | None) -> None:

@@ -40,20 +40,25 @@ def stream(
     """
     with connect(context, common) as client:
         task_id = filters.resolve_id(client, id)
+        is_json = common.output is not Format.TABLE
+        is_line_open = False  # Whether the text printed so far lacks a final newline.
         page: StreamPage | None = None
-        last_text, is_json = "\n", common.output is not Format.TABLE
         while page is None or page.end is None:
-            page = client.streamed(task_id, page or after)
-            for part in page.entries:
-                if is_json and (part.kind == "part" or after is not None):
-                    render.print_json_line(render.to_json(part))
-                elif part.kind != "part":
-                    if not last_text.endswith("\n"):
-                        echo(last_text := "\n", nl=False)
-                    print_message(_describe_marker(part))
-                elif text := _format_part(part):
-                    echo(last_text := text, nl=False)
-    if not last_text.endswith("\n"):
+            # The first request starts at --after. Each later one continues after the previous page.
+            page = client.streamed(task_id, after if page is None else page)
+            for entry in page.entries:
+                is_marker = entry.kind != "part"  # A marker reports lost parts or a restarted step.
+                if is_json and (not is_marker or after is not None):
+                    render.print_json_line(render.to_json(entry))
+                elif is_marker:
+                    if is_line_open:
+                        echo()
+                        is_line_open = False
+                    print_message(_describe_marker(entry))
+                elif text := _format_part(entry):
+                    echo(text, nl=False)
+                    is_line_open = not text.endswith("\n")
+    if is_line_open:
         echo()
     print_message(f"the task finished: {page.end}")
 

@@ -104,6 +104,7 @@ def submit(
 
     Example: tq submit --type report --delay 10m --payload @month.json
     """
+    # ``field_values`` holds the options that ``@with_fields`` generates from the task's fields, such as --delay.
     if field_values["delay"] is not None and field_values["not_before"] is not None:
         raise typer.BadParameter("--delay and --not-before cannot be combined")
     now = get_env(context).now()
@@ -120,11 +121,10 @@ def submit(
     if fields.get("not_before", now) < now:
         print_message("--not-before is in the past, so the task can start immediately")
     task_payload = payloads.read_payload(payload, type, field_values["content_type"])
-    declared_queue = (
-        None
-        if app is None
-        else app_lookup.validate_submission(app, type, task_payload.data, field_values["content_type"] or "")
-    )
+    declared_queue = None  # The task's queue according to --app.
+    if app is not None:
+        content_type = field_values["content_type"] or ""
+        declared_queue = app_lookup.validate_submission(app, type, task_payload.data, content_type)
     time_limit_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
     if time_limit_s is not None and time_limit_s <= fields.get("delay", 0.0):
         print_message(
@@ -149,30 +149,43 @@ def submit(
             raise typer.Exit(EXIT_INTERRUPTED) from None
         if submitted.outcome != "created":
             print_message(f"{submitted.outcome}: task {submitted.id} is {submitted.state}")
-        elif choice.notice and not field_values["promise"]:
+        elif choice.notice and not field_values["promise"]:  # The notice is about workers, which never run a promise.
             print_message(choice.notice)
-        if task_payload.warning and declared_queue is None:
+        if task_payload.warning and app is None:  # The warning is a guess, whereas --app has validated the payload.
             print_message(task_payload.warning)
         if wait or wait_s is not None:
-            if common.verbose:
-                print_message(f"submitted {submitted.id}. Waiting for it to finish")
-            try:
-                info = _wait(client, submitted.id, wait_s)
-            except KeyboardInterrupt:
-                print_message(
-                    f"stopped waiting. The task was not cancelled. Follow it with `tq status {submitted.id} --watch`"
-                )
-                raise typer.Exit(EXIT_INTERRUPTED) from None
-            _print_outcome(context, common.output, info)
-            return
-        try:
-            if common.output is Format.TABLE:
-                echo(submitted.id)
-            else:
-                render.print_document(render.to_json(submitted), common.output)
-        except OSError:  # Report the submission, so that the user does not repeat it.
-            print_message(f"the task was submitted with ID {submitted.id}")
-            raise
+            _wait_and_print_result(context, common, client, submitted.id, wait_s)
+        else:
+            _print_submitted(common.output, submitted)
+
+
+def _wait_and_print_result(
+    context: typer.Context, common: CommonOptions, client: Any, id: str, wait_s: float | None
+) -> None:
+    """Wait up to ``wait_s`` seconds for a submitted task, and print its result. Ctrl-C does not cancel the task."""
+    if common.verbose:
+        print_message(f"submitted {id}. Waiting for it to finish")
+    try:
+        info = _wait(client, id, wait_s)
+    except KeyboardInterrupt:
+        print_message(f"stopped waiting. The task was not cancelled. Follow it with `tq status {id} --watch`")
+        raise typer.Exit(EXIT_INTERRUPTED) from None
+    _print_outcome(context, common.output, info)
+
+
+def _print_submitted(output: Format, submitted: Any) -> None:
+    """Print a submitted task's ID.
+
+    If standard output fails, the ID goes to standard error, so that the user does not submit the task again.
+    """
+    try:
+        if output is Format.TABLE:
+            echo(submitted.id)
+        else:
+            render.print_document(render.to_json(submitted), output)
+    except OSError:
+        print_message(f"the task was submitted with ID {submitted.id}")
+        raise
 
 
 def _parse_priority(text: str | None) -> int | None:

@@ -183,7 +183,7 @@ def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], v
         parts = [
             f"{name} {render.format_cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]
         ]
-        echo_fields("past", *parts)
+        echo_fields("past", *parts)  # The first field marks the line as a past attempt.
     _print_errors(info, verbose)
     steps.print_steps(env, task_steps, info.ended_at)
 
@@ -220,7 +220,7 @@ def _print_errors(info: Any, verbose: bool) -> None:
     for attempt in info.history:
         if attempt.error:
             echo_line(f"  {_format_error(attempt)}")
-            if verbose and len(attempt.error) > 2:
+            if verbose and len(attempt.error) > 2:  # An error is (type, message, traceback).
                 for line in attempt.error[2].splitlines():
                     echo_line(f"  | {line}")
 
@@ -317,7 +317,9 @@ def list_tasks(
                 _add_errors(client, task_list.rows[: lines_max or ERRORS_MAX])
             _print_list(env, task_filter, task_list, lines_max)
 
-        task_list = fetch_and_print(env, common.output, every_s, fetch, lambda task_list: task_list.rows, draw)
+        task_list = fetch_and_print(
+            env, common.output, every_s, fetch, to_json=lambda task_list: task_list.rows, print_table=draw
+        )
         if not task_list.rows:
             filters.warn_unknown_names(client, task_filter.queue, task_filter.type)
     if task_list.cursor is not None:
@@ -367,7 +369,7 @@ def _print_list(env: CliEnv, task_filter: filters.FilterOptions, task_list: _Tas
     if not task_list.rows:
         if not env.is_terminal():
             render.print_rows(env, Format.TABLE, [], LIST_PIPE_COLUMNS)
-        filter_note = f" with {task_filter}" if str(task_filter) else ""
+        filter_note = "" if task_filter.is_empty else f" with {task_filter}"
         print_message(
             f"there are no tasks{filter_note}" + ("" if filter_note else ". Submit one with `tq submit --type TYPE`")
         )

@@ -135,21 +135,21 @@ def web(
         raise ConfigError(str(error)) from None
     access = get_env(context).access
     settings = Settings(
-        brokers,
-        access.get("ca_file"),
-        http.host_names,
-        access.get("api_key"),
-        idle,
-        cert,
-        key,
-        access.get("insecure", False),
-        parent,
-        (grpc, grpc_pair) if grpc else None,
-        http.path_prefix,
-        http.log_url,
-        cluster,
-        split_commas(http.origins),
-        split_commas(http.proxies),
+        brokers=brokers,
+        ca_file=access.get("ca_file"),
+        hosts=http.host_names,
+        visitor_key=access.get("api_key"),
+        idle_s=idle,
+        cert_file=cert,
+        key_file=key,
+        insecure=access.get("insecure", False),
+        parent_pipe=parent,
+        grpc=(grpc, grpc_pair) if grpc else None,
+        path_prefix=http.path_prefix,
+        log_url=http.log_url,
+        cluster=cluster,
+        origins=split_commas(http.origins),
+        proxies=split_commas(http.proxies),
     )
     if inherited:  # The parent broker opened these sockets and keeps them open.
         listeners = [socket.socket(fileno=number) for number in inherited]

@@ -104,7 +104,7 @@ def run(
     access = get_env(context).access
     _export_access_options(access)
     target = app_path.resolve_app_path(module)
-    if celery:
+    if celery:  # The worker imports tq's Celery adapter, which finds the user's app in the environment.
         os.environ["TQ_CELERY_APP"], target = target, "tq.contrib.celery_transport.task_runner"
         os.environ["TQ_CELERY_WORKER_NAME"] = name or ""
     options = WorkerOptions(

@@ -16,9 +16,9 @@ from tq.cli.base import (
     Wide,
     connect,
     get_env,
+    has_no_subcommand,
     parse_watch_interval,
     reports_errors,
-    should_list,
 )
 from tq.cli.console import echo_line, print_message
 from tq.cli.output import render
@@ -53,15 +53,21 @@ def workers(
 
     Example: tq workers --watch
     """
-    if not should_list(context):
+    if not has_no_subcommand(context):
         return
     env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            env, common.output, every_s, client.workers, lambda worker_infos: [render.to_json(worker) for worker in worker_infos],
-            lambda worker_infos, lines_max: _print_workers(env, [render.to_json(worker) for worker in worker_infos], lines_max, wide),
-        )  # fmt: skip
+            env,
+            common.output,
+            every_s,
+            fetch=client.workers,
+            to_json=lambda worker_infos: [render.to_json(worker) for worker in worker_infos],
+            print_table=lambda worker_infos, lines_max: _print_workers(
+                env, [render.to_json(worker) for worker in worker_infos], lines_max, wide
+            ),
+        )
 
 
 @reports_errors

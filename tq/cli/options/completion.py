@@ -59,7 +59,7 @@ def list_new_nodes(client: Any) -> Names:
 # ---- unknown names -------------------------------------------------------------------------------------
 
 
-def check_queue_known(client: Any, queue: str) -> str:
+def describe_unknown_queue(client: Any, queue: str) -> str:
     """Return a warning if a queue has no tasks, settings or workers, and otherwise an empty string."""
     known_names = {DEFAULT_QUEUE}
     for name in list_queues(client):
@@ -73,7 +73,7 @@ def check_queue_known(client: Any, queue: str) -> str:
     return f"queue {queue!r} has no tasks, settings or workers{hint}"
 
 
-def check_type_known(client: Any, type: str) -> str:
+def describe_unknown_type(client: Any, type: str) -> str:
     """Return a warning if no worker or recent task has this type, and otherwise an empty string."""
     names = sorted(set(list_types(client)))
     if type in names:
@@ -181,7 +181,10 @@ def make_completer(
 
 
 def _get_brokers(context: typer.Context) -> str | None:
-    """Return the broker addresses from the command line being completed, or from the environment."""
+    """Return the ``--brokers`` value of the command that is being completed, or None for the default address.
+
+    Typer has already filled in the option from ``TQ_BROKERS`` if it is not on the command line.
+    """
     brokers = context.params.get("brokers")
     return None if brokers is None else str(brokers)
 

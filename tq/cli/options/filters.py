@@ -214,6 +214,11 @@ class FilterOptions:
         }
         return attrs.evolve(self, **zoned)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no filter option has a value."""
+        return not str(self)
+
     def __str__(self) -> str:
         """Format the filter like command-line options, without the dashes."""
         parts = []
@@ -248,12 +253,11 @@ def with_filter_options(command: Callable[..., T]) -> Callable[..., T]:
 
 def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) -> None:
     """Warn if the queue or task type is unknown to the cluster. Call this when a filter matched no tasks."""
-    for text in (
-        completion.check_queue_known(client, queue) if queue else "",
-        completion.check_type_known(client, type) if type else "",
-    ):
-        if text:
-            print_message(text)
+    queue_warning = completion.describe_unknown_queue(client, queue) if queue else ""
+    type_warning = completion.describe_unknown_type(client, type) if type else ""
+    for warning in (queue_warning, type_warning):
+        if warning:
+            print_message(warning)
 
 
 def resolve_ids(client: Any, texts: list[str]) -> list[str]:
@@ -293,7 +297,7 @@ def resolve_id(client: Any, text: str) -> str:
 
 def reject_filter(task_filter: FilterOptions, limit: int | None) -> None:
     """Raise ``BadParameter`` if filter options or ``--limit`` were passed together with task IDs."""
-    if str(task_filter) or limit is not None:
+    if not task_filter.is_empty or limit is not None:
         raise typer.BadParameter("task IDs cannot be combined with filter options or --limit")
 
 
@@ -304,11 +308,12 @@ def require_filter(task_filter: FilterOptions) -> None:
     """
     for field in attrs.fields(FilterOptions):
         value = getattr(task_filter, field.name)
-        if value is not None and not "".join(value).strip(" ,"):
+        text = "".join(value) if isinstance(value, list) else value  # A repeatable option has a list of values.
+        if text is not None and not text.strip(" ,"):
             raise typer.BadParameter(
                 "the value is empty. To match any value, omit the option", param_hint=_format_flag(field.name)
             )
-    if not str(task_filter):
+    if task_filter.is_empty:
         raise typer.BadParameter(
             "no tasks were selected. Pass task IDs, or filter options such as --state dead --queue NAME"
         )

@@ -24,7 +24,8 @@ def _build_parameter(field: Field) -> inspect.Parameter:
     if isinstance(field.form, Flag):
         annotation = Annotated[bool, typer.Option(format_flag(field), help=field.help)]
         return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=False, annotation=annotation)
-    metavar, default, is_integer = field.metavar, field.default, field.metavar == "N"
+    metavar, default = field.metavar, field.default
+    is_integer = metavar == "N"  # Only integer options are shown as N in the help text.
     if isinstance(field.form, Choice):
         metavar, default = "|".join(field.form.choices), field.form.choices[0]
     value_type = int if is_integer else list[str] if field.is_repeatable else str

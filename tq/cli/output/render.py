@@ -10,13 +10,16 @@ import base64
 import json
 import sys
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
 from tq.cli import times
 from tq.cli.base import CliEnv, Format
 from tq.cli.console import can_encode, echo, echo_fields, escape_line, print_message, sanitize, sanitize_json, wrap_text
+
+if TYPE_CHECKING:
+    from tq.cli.output.table import Column
 
 Row = dict[str, Any]
 
@@ -28,7 +31,7 @@ HIDDEN_WHEN_ZERO = ("attempt", "crashes", "snoozes", "waiting", "completed")
 """Fields that a terminal omits when they are zero."""
 ID_COLUMNS = ("id", "operation")
 """First columns that are abbreviated to a prefix if other columns would not fit."""
-ID_CELLS = (18, 23)
+ABBREVIATED_ID_LENGTHS = (18, 23)
 """The lengths of an abbreviated UUID: its timestamp plus 12 random bits, or plus another 14."""
 PATH_COLUMNS = ("place", "type", "types")
 """Columns that are shortened at the front, because they start with a directory or module name."""
@@ -226,17 +229,17 @@ def _print_table(
     """Print a table that fits a terminal of ``width`` columns and ``lines_max`` lines, and report any hidden rows and
     columns.
     """
-    from tq.cli.output.table import Cell, Column, lay_out
+    from tq.cli.output.table import Cell, lay_out
 
     visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 1)]
     cells = [[Cell(*_format_terminal_cell(env, name, row.get(name))) for name in names] for row in visible_rows]
-    columns = [_describe_column(name, [row.get(name) for row in visible_rows], unshortened) for name in names]
-    layout = lay_out([Column(*column) for column in columns], cells, width)
+    columns = [_build_column(name, [row.get(name) for row in visible_rows], unshortened) for name in names]
+    layout = lay_out(columns, cells, width)
     # Some columns do not fit. Abbreviate the IDs in the first column to make room for them.
     if layout.hidden and names[0] in ID_COLUMNS:
         short_ids = abbreviate_ids([row[0].text for row in cells])
         cells = [[Cell(id), *row[1:]] for id, row in zip(short_ids, cells, strict=True)]
-        layout = lay_out([Column(*column) for column in columns], cells, width)
+        layout = lay_out(columns, cells, width)
     hidden_note = _describe_hidden_columns(layout.hidden)
     extra_note_lines = wrap_text(hidden_note, width).count("\n")
     # The note about hidden columns wraps onto extra lines, so drop rows to stay within the height.
@@ -252,9 +255,15 @@ def _print_table(
 
 
 def abbreviate_ids(ids: Sequence[str]) -> list[str]:
-    """Shorten IDs to the shortest length in ``ID_CELLS`` that keeps them distinct. Commands accept such prefixes."""
-    cells = next((cells for cells in ID_CELLS if len({id[:cells] for id in ids}) == len(ids)), None)
-    return [id[:cells] for id in ids]
+    """Shorten IDs to the shortest standard length that keeps them distinct, or leave them whole if there is none.
+
+    Commands accept such prefixes in place of an ID.
+    """
+    for length in ABBREVIATED_ID_LENGTHS:
+        prefixes = [id[:length] for id in ids]
+        if len(set(prefixes)) == len(ids):
+            return prefixes
+    return list(ids)
 
 
 def _describe_hidden_columns(columns: Sequence[str]) -> str:
@@ -273,21 +282,22 @@ def _apply_style(env: CliEnv, text: str, style: str | None) -> str:
     return colourize(env, text, None, bold=True) if style == "bold" else colourize(env, text, style)
 
 
-def _describe_column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> tuple[str, bool, bool, bool]:
-    """Return the arguments for a table ``Column``, derived from its field name and its values.
+def _build_column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> Column:
+    """Return the title, alignment and shortening rule of a table column, derived from its field name and its values.
 
-    They are the title, whether the text may be shortened, whether it is right-aligned (numbers), and whether it is
-    shortened at the front (paths).
+    ``unshortened`` lists the columns of this table that must never be shortened.
     """
+    from tq.cli.output.table import Column
+
     is_number = all(
         isinstance(value, (int, float)) and not isinstance(value, bool) for value in values if value is not None
     )
-    can_shorten = not is_number and name not in UNSHORTENED_COLUMNS and name not in unshortened
-    return (
+    is_timestamp = name.endswith("_at")  # A timestamp is a number too, but is displayed as an age.
+    return Column(
         TITLES.get(name) or name.removesuffix("_at").removesuffix("_total").replace("_", " "),
-        can_shorten,
-        is_number and not name.endswith("_at"),
-        name in PATH_COLUMNS,
+        can_shorten=not is_number and name not in UNSHORTENED_COLUMNS and name not in unshortened,
+        is_right_aligned=is_number and not is_timestamp,
+        keeps_end=name in PATH_COLUMNS,
     )
 
 

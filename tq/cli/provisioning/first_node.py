@@ -13,7 +13,7 @@ REPLACED_SECTIONS: Final = ("node", "cluster", "tls", "auth")
 """The sections that are generated from scratch."""
 SHARED_SECTIONS: Final = ("leases", "retention")
 """The sections that are copied to every node, because they should be identical."""
-TRANSITION_SETTINGS: Final = (
+LINES_FOR_EXISTING_CLIENTS: Final = (
     'clients = "both"  # Accepts clients with and without TLS. Set to true when all clients use TLS.\n',
     'required = "elsewhere"  # Only remote clients need an API key. Set to true when all clients have one.\n',
 )

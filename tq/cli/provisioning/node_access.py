@@ -36,9 +36,7 @@ def _build_access_options(settings: Config, addresses: list[str], env: CliEnv) -
         else:
             options["ca_file"] = settings.tls.ca_file
     has_key_in_environ = env.environ.get("TQ_API_KEY") or env.environ.get("TQ_API_KEY_FILE")
-    can_send_key = settings.accepts_client_tls or all(
-        map(is_strictly_local, addresses)
-    )  # Otherwise the key would cross the network unencrypted.
+    can_send_key = settings.accepts_client_tls or all(map(is_strictly_local, addresses))
     if settings.auth.admin_key_file and can_send_key and not has_key_in_environ:
         options["api_key"] = Path(settings.auth.admin_key_file)
     return options

@@ -90,11 +90,11 @@ def test_completion_is_silent_without_a_broker(error: Exception) -> None:
     ],
 )
 def test_unknown_queue_gets_a_warning(queue: str, expected: str) -> None:
-    assert completion.check_queue_known(FakeClient(**RESPONSES), queue) == expected
+    assert completion.describe_unknown_queue(FakeClient(**RESPONSES), queue) == expected
 
 
 def test_default_queue_never_gets_a_warning() -> None:
-    assert completion.check_queue_known(FakeClient(queues=[], workers=[]), "default") == ""
+    assert completion.describe_unknown_queue(FakeClient(queues=[], workers=[]), "default") == ""
 
 
 @pytest.mark.parametrize(
